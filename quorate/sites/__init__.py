@@ -1,1 +1,1 @@
-"""Federations that stay connected: the queue of trainings, the sites, their live pages and their reports."""
+"""Federations that stay connected: the queue of training runs, the sites, their live pages and their reports."""

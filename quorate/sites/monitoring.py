@@ -1,7 +1,7 @@
-"""For programs that watch others: metrics in the format of Prometheus, and whether all is well, over HTTP.
+"""HTTP endpoints for monitoring: Prometheus metrics, and a health check.
 
-`/metrics` is for Prometheus, `/health` answers 200 or 503 and a reason. Both say numbers, and names of sites and
-trainings; they need no password, and so listen on this machine only, unless a host is given.
+`/metrics` is for Prometheus; `/health` answers 200, or 503 with a reason. Both expose numbers and the names of sites
+and training runs. They need no password, so they listen on this machine only, unless a host is given.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ _SECONDS = 10.0  # for a request
 
 @dataclass(frozen=True)
 class Metric:
-    """A metric.
+    """A Prometheus gauge, with at most one label.
 
     Args:
-        name: after `quorate_`.
-        about: what it is.
+        name: the metric's name, without the prefix `quorate_`.
+        about: the metric's help text.
         label: the name of its label; "": it has none.
-        values: by the label's value.
+        values: the metric's value for each value of the label.
     """
 
     name: str
@@ -58,11 +58,12 @@ class Metric:
 
 @dataclass(frozen=True)
 class Watched:
-    """What is watched.
+    """The callbacks that supply the metrics and the health of a server or site.
 
     Args:
-        metrics: returns them as they are now.
-        problem: returns why all is not well; "" if it is. `/health` adds the failures of background tasks.
+        metrics: function that yields the current metrics.
+        problem: function that returns the reason for being unhealthy, or "". `/health` adds the failures of background
+            tasks.
     """
 
     metrics: Callable[[], Iterator[Metric]]
@@ -70,7 +71,7 @@ class Watched:
 
 
 class _Sum:
-    """Adds up what the lines of a growing file say; each is read once."""
+    """A running total over the lines of a growing JSON lines file; each line is read once."""
 
     def __init__(self, path: Path, value: Callable[[dict[str, Any]], int]) -> None:
         self._total, self._value = 0, value
@@ -85,49 +86,54 @@ class _Sum:
 
 
 def _problems(folder: Path) -> _Sum:
+    """Return a running count of the events in a folder's `events.jsonl` that needed attention."""
     return _Sum(folder / "events.jsonl", lambda line: int(bool(line.get("problem"))))
 
 
 def of_queue(queue: Queue) -> Watched:
-    """Watch a server with a queue."""
+    """Return the monitoring metrics of a server that runs a queue."""
     problems = _problems(queue.folder)
 
     def metrics() -> Iterator[Metric]:
         entries, sites = queue.entries(), queue.sites()
         states = Counter[str](each.state for each in entries)
-        yield Metric("trainings", "Trainings of the queue, by their state.", "state", states)
+        yield Metric("trainings", "Training runs in the queue, by state.", "state", states)
         connected = {str(each["name"]): float(each["state"] == "connected") for each in sites}
         yield Metric("site_connected", "Whether a site is connected.", "site", connected)
         ends = {str(each["name"]): datetime.fromisoformat(each["expires"]).timestamp() for each in sites}
-        yield Metric("certificate_ends_seconds", "When a site's certificate ends, as Unix time.", "site", ends)
+        yield Metric("certificate_ends_seconds", "When a site's certificate expires, as Unix time.", "site", ends)
         running = [each.name for each in entries if each.state == "running"]
         rounds = {name: len(read_rounds(queue.run(name))) for name in running}
-        yield Metric("rounds", "Rounds that a running training has done.", "training", rounds)
+        yield Metric("rounds", "Rounds that a running training run has completed.", "training", rounds)
         yield Metric("problems", "Events that needed attention, since the beginning.", "", {"": problems()})
 
     return Watched(metrics)
 
 
 def of_site(site: Site, identity: ClientIdentity, is_connected: Callable[[], bool]) -> Watched:
-    """Watch a site that stays connected."""
+    """Return the monitoring metrics and health check of a site that stays connected."""
     problems, sent = _problems(site.home), _Sum(site.home / "sent.jsonl", lambda line: int(line.get("bytes", 0)))
 
     def metrics() -> Iterator[Metric]:
         states, spent = Counter[str](each.state for each in site.trainings()), site.spent()
-        yield Metric("connected", "Whether the server has answered last.", "", {"": float(is_connected())})
-        yield Metric("trainings", "Trainings at this site, by their state.", "state", states)
+        yield Metric(
+            "connected", "Whether the last attempt to reach the server succeeded.", "", {"": float(is_connected())}
+        )
+        yield Metric("trainings", "Training runs at this site, by state.", "state", states)
         yield Metric("sent_bytes", "Bytes of all replies that have left this site.", "", {"": sent()})
         epsilons = {"all": spent.total, "365 days": spent.year}
-        yield Metric("epsilon", "The epsilon of what this site has sent, by its own account.", "period", epsilons)
+        yield Metric(
+            "epsilon", "The epsilon that this site has spent, according to its own privacy account.", "period", epsilons
+        )
         ends = x509.expires(identity.cert).timestamp()
-        yield Metric("certificate_ends_seconds", "When this site's certificate ends, as Unix time.", "", {"": ends})
+        yield Metric("certificate_ends_seconds", "When this site's certificate expires, as Unix time.", "", {"": ends})
         yield Metric("problems", "Events that needed attention, since the beginning.", "", {"": problems()})
 
     return Watched(metrics, lambda: "" if is_connected() else "the server can't be reached")
 
 
 class _Collector:
-    """Gives Prometheus' own library the metrics."""
+    """Adapts the metrics to the collector interface of `prometheus_client`."""
 
     def __init__(self, watched: Watched) -> None:
         self._watched = watched
@@ -167,7 +173,7 @@ class _Handler(RequestHandler):
             status = HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK
             self.send(status, "application/json", json.dumps({"ok": not problem, "problem": problem}).encode())
         else:
-            raise Refused(HTTPStatus.NOT_FOUND, "there are /metrics and /health")
+            raise Refused(HTTPStatus.NOT_FOUND, "the available paths are /metrics and /health")
 
     def refuse(self, refused: Refused) -> None:
         hint = "" if refused.hint is None else f"; {refused.hint}"
@@ -176,14 +182,14 @@ class _Handler(RequestHandler):
 
 @contextmanager
 def watched_at(address: str, watched: Watched, log: Log, allowed_hosts: Sequence[str] = ()) -> Iterator[str]:
-    """Answer programs that watch while the context lasts, and yield the address.
+    """Serve `/metrics` and `/health` at `address` while the context is open, and yield the base URL.
 
     Args:
         address: PORT, for this machine only, or HOST:PORT; port 0 takes a free one.
-        allowed_hosts: Further names under which it is reached, as NAME or NAME:PORT.
+        allowed_hosts: Additional host names under which the server is reached, as NAME or NAME:PORT.
 
     Raises:
-        QuorateError: if it is no address, or can't be listened at.
+        QuorateError: if the address is invalid, or can't be listened on.
     """
     host, port = parse_address(f"{_LOCAL}:{address}" if address.isdigit() else address, min_port=0)
     named = parse_names(allowed_hosts)

@@ -1,7 +1,7 @@
-"""Clients that stay connected learn of the trainings in a server's queue, and say in which ones they take part.
+"""The protocol by which connected clients receive a queue's training offers, and report which ones they accept.
 
-A client asks for what is new, and the server answers when there is something, or after `WAIT` seconds. So a client
-needs no open port, and a server knows who is there.
+It uses long polling: a client asks for news, and the server answers when there is any, or after `WAIT` seconds. A
+client therefore needs no open port, and the server knows who is connected.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from quorate.network.proxy import explained
 
 METHOD = "Attend"
 WAIT = 15.0
-"""Seconds after which a server answers, at most."""
+"""Maximum number of seconds before the server answers a poll."""
 MOST_OFFERED = 200
-"""Trainings that clients are told of at a time."""
+"""Maximum number of training runs offered to clients at a time."""
 LONGEST_NAME = 200
-"""Characters of a training's name."""
+"""Maximum length of a training run's name, in characters."""
 LONGEST_DEPOSIT = 1 << 19
-"""Characters of the encrypted copy of a site's privacy account."""
+"""Maximum length of the encrypted copy of a site's privacy account, in characters."""
 _LARGEST = 1 << 20  # bytes of a report
 _WHY = 2000  # characters of a reason; a longer one is cut
 _MORE = 10.0  # seconds for the way of an answer
@@ -42,7 +42,7 @@ class _Message(BaseModel):
 
 
 class Decision(_Message):
-    """What a client has decided about a training, and how far it is there.
+    """A client's decision on a training run, and the run's progress at that client.
 
     Args:
         state: "accepted"; "refused"; "asked": a person at the client's site has not decided yet; "training"; "ended":
@@ -60,15 +60,15 @@ class Decision(_Message):
 
 
 class Report(_Message):
-    """What a client says.
+    """The message that a client sends with each poll.
 
     Args:
         seen: the last answer's `revision`; -1: none yet.
-        known: the trainings whose recipe it has.
-        decisions: by training.
-        quorate: its version.
-        deposit: its privacy account, encrypted, for the server to keep; "": the server has it.
-        seen_deposit: the digest of the server's copy as the client knows it; None: it is of version 0.3.
+        known: ids of the training runs whose recipe the client has.
+        decisions: the client's decisions, by training id.
+        quorate: the client's version of Quorate.
+        deposit: the client's encrypted privacy account, for the server to keep; "": the server already has it.
+        seen_deposit: the digest of the server's copy as the client knows it; None: the client is of version 0.3.
     """
 
     seen: int = -1
@@ -80,13 +80,13 @@ class Report(_Message):
 
 
 class Offer(_Message):
-    """A training.
+    """A training run that the server offers to its clients.
 
     Args:
-        id: changes with the recipe.
-        name: in the queue.
-        running: clients that take part connect now.
-        recipe: as TOML; "" if the client knows it.
+        id: the training run's id, which changes with the recipe.
+        name: the training run's name in the queue.
+        running: whether the run has started, so that clients that take part should connect now.
+        recipe: the recipe as TOML; "" if the client already has it.
     """
 
     id: Id
@@ -96,10 +96,10 @@ class Offer(_Message):
 
 
 class Notice(_Message):
-    """What a server answers: all trainings that wait or run; others are over.
+    """The server's answer to a poll: all waiting or running training runs; any others have ended.
 
     Args:
-        revision: grows with each change.
+        revision: counter that increases with each change.
         over: why trainings have ended early, by their ids.
         deposit: the server's copy of the client's privacy account; None: the client knows it.
     """
@@ -116,10 +116,10 @@ def digest_deposit(deposit: str) -> str:
 
 
 def handler(identity: ServerIdentity, answer: Callable[[int, Report], Awaitable[Notice]]) -> Mapping[str, Any]:
-    """Return gRPC's method by which clients of a federation attend.
+    """Return the gRPC handler of the `Attend` method, which authenticates a client and answers its report.
 
     Args:
-        answer: is called with the client's number.
+        answer: coroutine function that is called with the client's number and its report.
     """
 
     async def attend(data: bytes, context: Any) -> bytes:
@@ -150,14 +150,14 @@ class Connection:
     """A client's connection to a server with a queue.
 
     Args:
-        identity: the client's.
+        identity: the client's certificate, key and server addresses.
     """
 
     def __init__(self, identity: ClientIdentity, settings: FederationSettings) -> None:
         self._identity, self._settings, self._first = identity, settings, 0
 
     async def report(self, report: Report) -> Notice:
-        """Say what is decided, and wait for something new.
+        """Send the client's decisions to the server, and wait for its next notice (long polling).
 
         Raises:
             Rejected: if the server does not accept the client.
@@ -179,10 +179,10 @@ class Connection:
 
 
 def _explained(error: Any, identity: ClientIdentity) -> str:
-    """Return why a server has not answered.
+    """Return a plain description of the gRPC error of a failed poll.
 
     Raises:
-        Rejected: if no later attempt can succeed without a person.
+        Rejected: if the server rejects this client, so that retrying is pointless.
     """
     code, details = error.code(), str(error.details())
     if code == grpc.StatusCode.PERMISSION_DENIED:

@@ -1,1 +1,1 @@
-"""Pages for a site's data protection officer: on a training, on a year, and on a withdrawn consent."""
+"""Report pages for a site's data protection officer: on a training run, a year, or a withdrawn consent."""

@@ -1,4 +1,4 @@
-"""Parts of pages for a data protection officer, who prints them: texts, tables and terms. All that is given is text."""
+"""HTML building blocks of the printable pages for a data protection officer. Text arguments are escaped."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quorate.runs.report.page import render_page
 from quorate.sites.officer.processing import moment
 
 Cell = str | None
-"""A text, whose lines stay apart; None: it is missing, and only the site can say it."""
+"""The text of a table cell, with line breaks preserved; None: missing, to be filled in by the site."""
 
 _LONG = 20  # characters of a word that may be broken, as it would take the room of other columns
 _PARTS = "sites/officer/templates/parts.html"
@@ -45,65 +45,67 @@ TERMS = {
 
 
 def escaped(text: object) -> str:
-    """Return a text as HTML, with its line breaks."""
+    """Escape a text for HTML, turning its line breaks into `<br>`."""
     return str(_lines(text))
 
 
 def _lines(text: object) -> Markup:
+    """Return a text as escaped `Markup`, with its line breaks as `<br>`."""
     return Markup("<br>").join(str(text).split("\n"))
 
 
 def require_html(to: Path) -> None:
-    """Refuse to write a page over a file of another kind.
+    """Reject an output path that does not end in `.html` or `.htm`.
 
     Raises:
-        QuorateError: with a name that is possible.
+        QuorateError: if it does not; the hint suggests a valid name.
     """
     if to.suffix not in (".html", ".htm"):
-        raise QuorateError(f"the report is an HTML file, and `{to}` is named otherwise", f"--out {to.stem}.html")
+        raise QuorateError(f"the report is an HTML file, but `{to}` does not end in .html", f"--out {to.stem}.html")
 
 
 def plain(text: str) -> str:
-    """Return a message without what only whoever writes recipes has to know: settings in brackets, and backticks."""
+    """Remove backticks, and parentheses that name recipe settings, from a message for non-technical readers."""
     return re.sub(r" \([^()]*`[^()]*\)", "", text).replace("`", "")
 
 
 def paragraph(text: str) -> str:
-    """Return a paragraph."""
+    """Render a text as an HTML paragraph; "" if it is empty."""
     return str(macros().paragraph(_lines(text))) if text else ""
 
 
 def commands(lines: Sequence[str]) -> str:
-    """Return commands to type."""
+    """Render shell commands as HTML."""
     return str(macros().commands(lines))
 
 
 def warning(text: str) -> str:
-    """Return a text that nobody should miss."""
+    """Render a text as a highlighted HTML warning; "" if it is empty."""
     return str(macros(_PARTS).warning(_lines(text))) if text else ""
 
 
 def section(title: str, *parts: str) -> str:
-    """Return a section; its parts are HTML."""
+    """Render an HTML section with a title; `parts` are already HTML."""
     return str(macros().section(_lines(title), Markup("".join(parts))))
 
 
 def listed(items: Sequence[str]) -> str:
-    """Return a numbered list of steps; each is HTML."""
+    """Render steps, which are already HTML, as a numbered list."""
     return str(macros(_PARTS).steps(map(Markup, items)))
 
 
 def table(heads: Sequence[str], rows: Sequence[Sequence[Cell]], kind: str = "") -> str:
-    """Return a table of texts.
+    """Render rows of texts as an HTML table.
 
     Args:
-        kind: "facts": the first column names what stands in the others; "small": many columns.
+        kind: the table's style. "facts": the first column labels the others; "small": many columns.
     """
     cells = [[_cell(text) for text in row] for row in rows]
     return str(macros().table([_lines(head) for head in heads], cells, f"text {kind}"))
 
 
 def _cell(text: Cell) -> str | Styled:
+    """Render a table cell, marking missing values and words that are long enough to be broken."""
     if text is None:
         return Styled(MISSING, "missing")
     long = any(len(word) > _LONG for word in re.split(r"[\s-]", text))
@@ -111,49 +113,49 @@ def _cell(text: Cell) -> str | Styled:
 
 
 def bars(values: Mapping[str, float]) -> str:
-    """Return a bar for each value, by its name."""
+    """Render named values as an HTML bar chart."""
     most = max([*values.values(), 1e-9])
     rows = [(_lines(name), 100 * value / most, units.plain(value)) for name, value in values.items()]
     return str(macros(_PARTS).bars(rows))
 
 
 def terms(body: str) -> str:
-    """Return a section with the terms that a page uses."""
+    """Render a glossary section with the technical terms that occur in `body`."""
     text = body.lower()
     used = [(name.capitalize(), meaning) for name, meaning in TERMS.items() if name in text]
     return section("Terms", table((), used, "facts"))
 
 
 def page(title: str, lead: str, parts: Sequence[str], annex: str = "") -> str:
-    """Return a whole page.
+    """Render a whole HTML page, with a glossary and a footer.
 
     Args:
-        title, lead: texts.
+        title, lead: plain text.
         parts, annex: HTML.
     """
     now = datetime.now(UTC)
     body = "\n".join(each for each in parts if each)
     foot = f"Written by Quorate {VERSION} on {day(now.isoformat())} at {now:%H:%M}, from what this site has recorded."
-    foot += " All times are in UTC (coordinated universal time). This page is no legal advice."
+    foot += " All times are in UTC (coordinated universal time). This page is not legal advice."
     lead += ". Technical terms are explained at the end."
     values = {"heading": _lines(title), "lead": _lines(lead), "content": Markup(body + terms(body)), "foot": foot}
     return render_page(title, "sites/officer/templates/page.html", charts=False, annex=Markup(annex), **values)
 
 
 def day(time: str) -> str:
-    """Return the day of a time as it is stored; "" if there is none."""
+    """Format a stored ISO timestamp as a date, such as "1 May 2026"; "" if it is empty or invalid."""
     found = moment(time)
     return "" if found is None else f"{found.day} {found:%B %Y}"
 
 
 def day_and_time(time: str) -> str:
-    """Return a time as it is stored, in words; "" if there is none."""
+    """Format a stored ISO timestamp as a date and time; "" if it is empty or invalid."""
     found = moment(time)
     return "" if found is None else f"{day(time)}, {found:%H:%M}"
 
 
 def period(start: str, end: str) -> str:
-    """Return from when until when something lasted."""
+    """Format the time span between two stored timestamps; "since ..." if `end` is empty."""
     if not end:
         return f"since {day_and_time(start)}"
     if day_and_time(start) == day_and_time(end):
@@ -165,6 +167,6 @@ def period(start: str, end: str) -> str:
 
 
 def number(amount: int, what: str) -> str:
-    """Return a number of things, such as "1 row" or "1,200 rows"."""
+    """Format a count with its noun, such as "1 row" or "1,200 rows"."""
     plural = "people" if what == "person" else f"{what}s"
     return f"{units.count(amount)} {what if amount == 1 else plural}"

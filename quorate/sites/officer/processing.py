@@ -1,4 +1,4 @@
-"""What is known about the processing of a site's data in a training: what it used, what left the site, and measures."""
+"""The record of how a training run processed a site's data: what it used, what left the site, and safeguards."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quorate.sites.site.exit_gate import SECURE_AGGREGATION
 from quorate.sites.site.site import MASKS, STATISTICS, Site, Training
 
 AUDIT = "audit"
-"""Folder in that of a run, in which `quorate audit` leaves what it has measured for the report."""
+"""Subfolder of a run folder in which `quorate audit` stores its results for the report."""
 _PARTS = "parts.jsonl"  # of an audit; see `quorate.studies.privacy_audit.audit`
 _GOING_ON = ("offered", "asked", "accepted", "training")  # states of a training that has begun, and may go on
 _WITHOUT_DATA = ("keys", "shares", "survivors", "members", MASKS)  # kinds of messages that don't depend on the data
@@ -26,10 +26,10 @@ _NOT_ATTACKS = ("facts", "bounds")  # parts of an audit
 
 @dataclass(frozen=True)
 class Sent:
-    """The messages of a kind that have left a site.
+    """A summary of the messages of one kind that have left a site.
 
     Args:
-        first, last: when.
+        first, last: timestamps of the first and the last message.
     """
 
     kind: str
@@ -41,11 +41,11 @@ class Sent:
 
 @dataclass(frozen=True)
 class Measured:
-    """What an audit has measured.
+    """The results of a leakage audit.
 
     Args:
-        bounds: how often attacks on membership are right: `name`, `kind`, `value`, `low` and `high`.
-        leaks: who learns what better than by guessing.
+        bounds: success rates of membership inference attacks: `name`, `kind`, `value`, `low` and `high`.
+        leaks: (party, target) pairs for which an attack did better than guessing.
     """
 
     bounds: Sequence[Mapping[str, Any]]
@@ -54,11 +54,11 @@ class Measured:
 
 @dataclass(frozen=True)
 class Processing:
-    """A training's processing of a site's data.
+    """The processing of a site's data by one training run.
 
     Args:
-        home: the site's.
-        messages: that have left the site for it; see `quorate.sites.site.site`.
+        home: the site's home folder.
+        messages: the messages that the site has sent for this training run; see `quorate.sites.site.site`.
     """
 
     home: Path
@@ -67,19 +67,19 @@ class Processing:
 
     @property
     def took_part(self) -> bool:
-        """Whether the training may have learnt from this site's data."""
+        """Whether the training run has started at this site, and so may have used its data."""
         return bool(self.training.started)
 
     @property
     def end(self) -> str:
-        """When the training has ended here; "" if it goes on, or has never begun."""
+        """When the training run ended at this site; "" if it is still running, or never started."""
         if not self.took_part or self.training.ended or self.training.state in _GOING_ON:
             return self.training.ended
         return max([self.training.started, *(str(each.get("time", "")) for each in self.messages)])
 
     @cached_property
     def privacy(self) -> PrivacySettings | None:
-        """The settings of the recipe's protection; None if it can't be read."""
+        """The recipe's [privacy] settings; None if the recipe can't be read."""
         try:
             whole = parsed_toml(Site(self.home).recipe(self.training.id).read_text(encoding="utf-8"))
             settings: PrivacySettings = checked("privacy", PrivacySettings, whole.get("privacy", {}))
@@ -89,7 +89,7 @@ class Processing:
 
     @cached_property
     def sent(self) -> list[Sent]:
-        """What has left the site, by kind."""
+        """Summaries of the messages that have left the site, by kind."""
         kinds = dict[str, list[Mapping[str, Any]]]()
         for each in self.messages:
             kinds.setdefault(str(each.get("kind", "")), []).append(each)
@@ -100,7 +100,7 @@ class Processing:
 
     @property
     def has_sent_updates(self) -> bool:
-        """Whether something has left the site that the training has learnt from its data."""
+        """Whether any message that depends on the site's data has left the site."""
         return any(each.get("kind") not in _WITHOUT_DATA for each in self.messages)
 
     @property
@@ -144,7 +144,7 @@ class Processing:
 
     @cached_property
     def measured(self) -> Measured | None:
-        """What `quorate audit` has measured, if it left that in the run's folder."""
+        """The results of `quorate audit`, if they are stored in the run folder."""
         lines = [] if self.folder is None else read_lines(self.folder / AUDIT / _PARTS)
         parts = {each["part"]: each["found"] for each in lines if each.get("key") == lines[-1].get("key")}
         if "bounds" not in parts:
@@ -154,7 +154,7 @@ class Processing:
         return Measured(parts["bounds"], list(leaks))
 
     def is_in(self, year: int) -> bool:
-        """Return whether the training was decided about, or went on, in a year."""
+        """Return whether the training run was decided on, or was active, in the given year."""
         training = self.training
         begin = moment(training.started or training.decided or training.offered)
         if begin is None:
@@ -163,13 +163,13 @@ class Processing:
         return begin.year <= year <= end.year
 
     def is_after(self, day: date) -> bool:
-        """Return whether the training still went on, or began, after a day."""
+        """Return whether the training run has not ended, or ended after the given day."""
         end = moment(self.end)
         return end is None or end.date() > day
 
 
 def processings(site: Site) -> list[Processing]:
-    """Return what a site's trainings have processed, in the order in which they were offered."""
+    """Return the `Processing` record of each of a site's training runs, in the order in which they were offered."""
     messages = dict[str, list[Mapping[str, Any]]]()
     for each in site.sent():
         messages.setdefault(str(each.get("training", "")), []).append(each)
@@ -177,7 +177,7 @@ def processings(site: Site) -> list[Processing]:
 
 
 def unrecorded_runs(site: Site) -> Iterator[Path]:
-    """Yield folders of runs that no training names, such as those of `quorate federation join`."""
+    """Yield the site's run folders that no training record refers to, such as those of `quorate federation join`."""
     known = {each.run for each in site.trainings()}
     for each in sorted(site.home.glob("[0-9a-f]" * 32)):
         if each.is_dir() and each.name not in known:
@@ -185,7 +185,7 @@ def unrecorded_runs(site: Site) -> Iterator[Path]:
 
 
 def bytes_of(messages: Sequence[Mapping[str, Any]]) -> int:
-    """Return the size of all messages."""
+    """Return the total size of the messages, in bytes."""
     return sum(int(each.get("bytes", 0)) for each in messages)
 
 
@@ -196,7 +196,7 @@ def is_of(message: Mapping[str, Any], year: int) -> bool:
 
 
 def moment(text: str) -> datetime | None:
-    """Return a time as it is stored; None if it has not happened, or can't be read."""
+    """Parse a stored ISO timestamp, as UTC if it has no time zone; None if it is empty or invalid."""
     try:
         found = datetime.fromisoformat(text)
     except ValueError:

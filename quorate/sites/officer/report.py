@@ -1,6 +1,6 @@
-"""Writes the report to a site's data protection officer: on one training, or the register of a year.
+"""Write the report for a site's data protection officer: on one training run, or the register of a year.
 
-It holds what Articles 30(1) and 35(7) of the GDPR ask for, as far as it is recorded, or the site has said it.
+It contains what Articles 30(1) and 35(7) of the GDPR ask for, as far as it was recorded or stated by the site.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from quorate.sites.officer.year import year_page
 
 
 def write(home: Path, training: str = "", year: int | None = None, to: Path | None = None) -> tuple[Path, Path]:
-    """Write the report, and the list of all messages that have left the site beside it; return both paths.
+    """Write the HTML report and, next to it, a CSV list of all messages that have left the site; return both paths.
 
     Args:
-        home: the site's.
-        training: name of one; "": the register of a year.
-        year: None: this year.
+        home: the site's home folder.
+        training: name of the training run to report on; "": the register of a year.
+        year: the year of the register; None: this year.
         to: the HTML file; None: one in the current folder.
 
     Raises:
@@ -58,7 +58,7 @@ def write(home: Path, training: str = "", year: int | None = None, to: Path | No
 
 
 def _list_of(chosen: Sequence[Processing], year: int | None) -> str:
-    """Return all messages that have left the site as CSV."""
+    """Return the messages that the chosen training runs have sent as CSV, only those of `year` if it is given."""
     text = io.StringIO()
     file = csv.writer(text, lineterminator="\n")
     recorded = any("protection" in each for found in chosen for each in found.messages)  # not by version 0.3

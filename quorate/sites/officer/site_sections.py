@@ -1,4 +1,4 @@
-"""Sections that the pages for a data protection officer share: what the site says, sends, and has left to spend."""
+"""Sections shared by the data protection officer's pages: the site's statements, sent messages and privacy budget."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ _SAID = {
     "data": "Kinds of data",
     "recipients": "Organisations that receive something",
     "countries": "Countries outside the EU, and safeguards",
-    "keep": "How long what is kept",
+    "keep": "What is kept, and for how long",
     "necessity": "Why the trainings are necessary and proportionate",
 }
-"""What only the site can say, by its key in `Statements`."""
+"""Titles of the statements that only the site can provide, by their keys in `Statements`."""
 _KEYS = "Keys: random numbers for secure aggregation"
 _KINDS = {
     "train": "Update: what the model has learnt from this site's data",
@@ -53,7 +53,7 @@ _NUMBERS = {
     "rises": "",
     "withheld": "a note that the result stays here",
 }
-"""What the numbers beside a message mean; "": nothing about the data."""
+"""Plain descriptions of the numbers that accompany a message; "": it reveals nothing about the data."""
 _TOTAL = "Total"
 
 
@@ -62,8 +62,8 @@ class Subject:
     """The site that a page is about.
 
     Args:
-        rules: as they are now; None if they can't be read.
-        problem: why not.
+        rules: the site's current rules; None if they can't be read.
+        problem: the reason why the rules can't be read.
     """
 
     site: Site
@@ -76,7 +76,7 @@ class Subject:
         return self.said("organisation") or f"the site “{self.site.setup.client or self.site.home.name}”"
 
     def said(self, key: str) -> Cell:
-        """Return what the site has said, by a key of `Statements`; None if nothing."""
+        """Return the site's statement for a key of `Statements`; None if it has not provided one."""
         if self.rules is None:
             return None
         return getattr(self.rules.report, key) or (self.rules.contact if key == "contact" else "") or None
@@ -102,10 +102,10 @@ class Subject:
         return page.warning(" ".join(texts)) if texts else ""
 
     def responsibility(self, purpose: str = "") -> str:
-        """Return who is responsible for what.
+        """Render the HTML section "Responsibility and purpose" from the site's statements.
 
         Args:
-            purpose: of the training; "": the page is about several.
+            purpose: the purpose of the training run; "": the page covers several runs.
         """
         rows = [(title, self.said(key)) for key, title in _SAID.items() if key != "necessity"]
         first = [("Purpose of the training", purpose)] if purpose else []
@@ -113,11 +113,11 @@ class Subject:
 
     @cached_property
     def _entries(self) -> list[Entry]:
-        """The entries of the site's account, which a register needs for each training."""
+        """The entries of the site's privacy account, cached because a register needs them for each training run."""
         return list(self.site.account().values())
 
     def limits(self) -> str:
-        """Return how much of the site's limits is spent, by its own account."""
+        """Render an HTML table of the epsilon that the site has spent, by its own account, and of its limits."""
         try:
             entries, rules = self._entries, self.rules
         except QuorateError as error:
@@ -134,11 +134,13 @@ class Subject:
         uncharged = {each.get("training") for each in self.site.sent()} - charged
         without = dict.fromkeys(each.name for each in self.site.trainings() if each.id in uncharged)
         notes = [f"This site has counted these figures itself, at a delta of {delta:g}."] if charged else []
-        notes += [f"Not contained, since nothing limits their epsilon: {', '.join(without)}."] if without else []
+        notes += [f"Not included, because nothing limits their epsilon: {', '.join(without)}."] if without else []
         return page.table(("", "Epsilon, at most", "Limit"), rows) + page.paragraph(" ".join(notes))
 
     def compute_epsilon(self, training: str) -> float | None:
-        """Return the epsilon of one training alone, by the site's account; None if that holds nothing of it."""
+        """Return the epsilon of a single training run, by the site's account; None if the account has no entry for
+        it.
+        """
         try:
             entries = [each for each in self._entries if each.training == training]
         except QuorateError:
@@ -147,22 +149,24 @@ class Subject:
         return compute_spent(entries, delta).total if entries else None
 
     def unrecorded(self, note: str) -> str:
-        """Return the folders of trainings of which nothing else is known; "" if there are none."""
+        """Render `note` and the run folders that have no training record as HTML; "" if there are none."""
         folders = [str(each.absolute()) for each in unrecorded_runs(self.site)]
         return page.paragraph(note) + page.commands(folders) if folders else ""
 
 
 def subject_of(home: Path) -> Subject:
-    """Return the site with a home folder.
+    """Load a site and its rules from the site's home folder.
 
     Raises:
-        QuorateError: if the folder is none of a site.
+        QuorateError: if the folder is not a site's home folder.
     """
     if not (home / "trainings").is_dir():
         raise QuorateError(f"`{home}` is not the home folder of a site that attends", "name one such as `north-home`")
     site = Site(home)
     if not site.setup.rules:
-        return Subject(site, None, "This site's rules are not known here: it has to attend once with this version.")
+        return Subject(
+            site, None, "This site's rules are not known here: run `quorate federation attend` once with this version."
+        )
     try:
         return Subject(site, rule_files.load(Path(site.setup.rules)))
     except QuorateError as error:
@@ -170,13 +174,13 @@ def subject_of(home: Path) -> Subject:
 
 
 def who_refused(found: Processing) -> str:
-    """Return who has refused a training, as the beginning of a sentence."""
+    """Return the beginning of a sentence that says who refused a training run."""
     by = found.training.decided_by
     return "The site's rules do not allow it" if by in ("", "rules") else f"Refused by {by}"
 
 
 def kinds(messages: Sequence[Mapping[str, Any]]) -> str:
-    """Return what messages contain, how many there are, and when they were sent."""
+    """Render an HTML table of messages by kind, with their count, size and time span."""
     if not messages:
         return page.paragraph("No message was sent.")
     found = dict[str, list[Mapping[str, Any]]]()
@@ -188,7 +192,7 @@ def kinds(messages: Sequence[Mapping[str, Any]]) -> str:
 
 
 def kind_of(message: Mapping[str, Any]) -> str:
-    """Return what a message contains: a name, a colon, and its meaning."""
+    """Describe a message's content as "name: explanation"."""
     kind = str(message.get("kind", ""))
     if kind == STATISTICS:
         return f"Statistics: {message.get('content', 'not recorded')}"
@@ -196,6 +200,7 @@ def kind_of(message: Mapping[str, Any]) -> str:
 
 
 def _amounts(what: str, messages: Sequence[Mapping[str, Any]]) -> tuple[Cell, ...]:
+    """Return a table row with the description, count, total size and time span of some messages."""
     times = sorted(str(each.get("time", "")) for each in messages)
     names = (name for each in messages for name, value in each.get("numbers", {}).items() if value)
     named = dict.fromkeys(filter(None, (_NUMBERS.get(name, name) for name in names)))

@@ -1,4 +1,4 @@
-"""The page on one training, for a site's data protection officer."""
+"""The report page on one training run, for a site's data protection officer."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ _GUESSING = 0.5  # share of right answers about membership
 
 
 def training_page(subject: Subject, found: Processing, reference: str) -> str:
-    """Return the page on a training.
+    """Render the HTML report page on one training run.
 
     Args:
-        reference: where all messages are listed.
+        reference: sentence that says where all messages are listed.
     """
     training = found.training
     parts = [page.section("In short", page.paragraph(_outcome(found)), page.paragraph(_summary(found)))]
@@ -45,7 +45,7 @@ def training_page(subject: Subject, found: Processing, reference: str) -> str:
 
 
 def _outcome(found: Processing) -> str:
-    """Return in a sentence whether the site took part, and how that ended."""
+    """Return sentences that say whether the site took part in the training run, and how it ended."""
     training = found.training
     if not found.took_part:
         if training.state == "refused":
@@ -72,6 +72,7 @@ def _outcome(found: Processing) -> str:
 
 
 def _summary(found: Processing) -> str:
+    """Return sentences that summarize how the site's data was used."""
     if not found.took_part:
         return "No training with the data of this site has taken place. The server was told the reason above."
     rows = found.training.rows
@@ -84,6 +85,7 @@ def _summary(found: Processing) -> str:
 
 
 def _data(found: Processing) -> str:
+    """Render the section on the rows, people, columns and files that the training run used."""
     training = found.training
     people = "not counted: the rules name no column that tells people apart (person)"
     rows = [
@@ -93,7 +95,7 @@ def _data(found: Processing) -> str:
             units.count(training.rows),
         ),
         ("People", people if training.people is None else units.count(training.people)),
-        ("Columns that the task could read", ", ".join(training.columns) or "none: the data are no table"),
+        ("Columns that the task could read", ", ".join(training.columns) or "none: the data are not a table"),
     ]
     counted = [each["people"] for each in found.messages if each.get("people")]
     if counted:
@@ -112,7 +114,7 @@ def _data(found: Processing) -> str:
 
 
 def _left(found: Processing, reference: str) -> str:
-    """Return what has left the site."""
+    """Render the section "What left this site"."""
     told = "when this site is connected, with which version; how many rows it has; why it refuses a training or fails"
     if found.training.task == "table":
         told += "; which columns it has, and which of them differ from those of others"
@@ -127,17 +129,19 @@ def _left(found: Processing, reference: str) -> str:
 
 
 def _has_features(found: Processing) -> bool:
-    """Return whether the recipe said how columns are read, so that the sites need not agree on it."""
+    """Return whether the recipe specified how columns are encoded, so that the sites sent no counts to agree on it."""
     return not any(each.get("kind") == "counts" for each in found.messages)
 
 
 def _readers(found: Processing) -> str:
+    """Render the section "Who could read what"."""
     rows = [(_PARTIES.get(who, who.capitalize()), page.plain(what)) for who, what in found.training.readers.items()]
     note = "Here, a client is a site that takes part, and a sample is a row."
     return page.section("Who could read what", page.table(("Who", "What"), rows), page.paragraph(note))
 
 
 def _protection(subject: Subject, found: Processing) -> str:
+    """Render the section "Measures that protect people"."""
     training = found.training
     decided = training.approver or "the site's rules"
     rows = [
@@ -158,7 +162,7 @@ def _protection(subject: Subject, found: Processing) -> str:
 
 
 def _of_updates(found: Processing, epsilon: float | None) -> Iterator[tuple[str, str]]:
-    """Yield what has protected the updates, as the exit gate has recorded it; of version 0.3, what the recipe says."""
+    """Yield table rows on how updates were protected, from the exit gate's records, or for version 0.3 the recipe."""
     privacy = found.privacy
     if privacy is None:
         yield "Protection of updates", "unknown: the recipe of this training can't be read"
@@ -194,7 +198,7 @@ def _of_updates(found: Processing, epsilon: float | None) -> Iterator[tuple[str,
 
 
 def _of_statistics(found: Processing) -> Iterator[tuple[str, str]]:
-    """Yield what has protected the site's statistics, if it has sent any."""
+    """Yield table rows on how the site's statistics were protected, if it has sent any."""
     if not found.statistics:
         return
     if any(DERIVABLE in each.get("content", "") for each in found.statistics):
@@ -212,7 +216,7 @@ def _of_statistics(found: Processing) -> Iterator[tuple[str, str]]:
 
 
 def _name_unit(found: Processing, of_examples: bool) -> str:
-    """Return what an epsilon is about."""
+    """Return a sentence that says whether the epsilon holds for the whole site, each person, or each row."""
     if not of_examples:
         return "It holds for this site's data as a whole, compared with leaving them out."
     if found.training.people is not None and found.training.accounted:
@@ -221,7 +225,7 @@ def _name_unit(found: Processing, of_examples: bool) -> str:
 
 
 def _measured(data: str, found: Processing) -> Iterator[str]:
-    """Yield what an audit has measured, or how to measure it with the site's data folder."""
+    """Yield HTML for a leakage audit's results, or else for the command that runs one on the data folder `data`."""
     if found.measured is None:
         yield page.paragraph(
             "Nobody has measured yet what the trained model reveals."
@@ -240,8 +244,8 @@ def _measured(data: str, found: Processing) -> Iterator[str]:
         elif each["kind"] == "upper bound":
             rows.append((f"Promised ({each['name']}): at most", _percent(each["value"])))
     yield page.paragraph(
-        "Somebody has the trained model, and wants to know whether a certain row was used for it. So often, the"
-        " answer is right:"
+        "Suppose somebody has the trained model, and wants to know whether a certain row was used to train it. This is"
+        " how often the answer is right:"
     )
     yield page.table((), rows, "facts")
     leaks = "; ".join(f"{party}: {target}" for party, target in found.measured.leaks)
@@ -253,6 +257,7 @@ def _measured(data: str, found: Processing) -> Iterator[str]:
 
 
 def _percent(share: float, interval: Mapping[str, float] | None = None) -> str:
+    """Format a fraction as a percentage, with its confidence interval if there is one."""
     text = f"{100 * share:.0f} %"
     if interval is None or interval.get("low") is None or interval.get("high") is None:
         return text
@@ -260,6 +265,7 @@ def _percent(share: float, interval: Mapping[str, float] | None = None) -> str:
 
 
 def _remains(found: Processing) -> str:
+    """Render the section "What is still stored"."""
     here = f"its folder was not recorded: look for folders with long names in {found.home.absolute()}"
     has_trained = bool(found.updates or not found.statistics)
     if found.training.run:
@@ -273,12 +279,12 @@ def _remains(found: Processing) -> str:
     rows += (
         [("Statistics", "in that folder at the server, with the figures about this site")] if found.statistics else []
     )
-    note = "Nothing deletes these by itself. The entry “how long what is kept” has to be carried out by people."
+    note = "Nothing is deleted automatically. People have to carry out the entry “What is kept, and for how long”."
     return page.section("What is still stored", page.table((), rows, "facts"), page.paragraph(note))
 
 
 def _assessment(subject: Subject) -> str:
-    """Return where an impact assessment finds what it needs."""
+    """Render the section that says where this page has what a data protection impact assessment needs."""
     rows = [
         ("Description of the processing", "all sections above"),
         ("Necessity and proportionality", subject.said("necessity")),

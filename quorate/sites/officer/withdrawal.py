@@ -1,4 +1,4 @@
-"""What a withdrawn consent means for a site's trainings: which used the data, what to delete, and what remains."""
+"""The report on a withdrawn consent: which training runs used the data, what to delete, and what remains."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ def write(home: Path, day: str, person: str = "", to: Path | None = None) -> Pat
     """Write the page on a withdrawn consent, and return its path.
 
     Args:
-        home: the site's.
-        day: on which it was withdrawn, such as "2026-05-01".
-        person: what stands for this person in a column of the site's tables; "": all data of the site.
+        home: the site's home folder.
+        day: the day on which consent was withdrawn, such as "2026-05-01".
+        person: the value that identifies this person in a column of the site's tables; "": all data of the site.
         to: the HTML file; None: one in the current folder.
 
     Raises:
-        QuorateError: if the day is none, or the file can't be written.
+        QuorateError: if `day` is not a valid date, or the file can't be written.
     """
     try:
         withdrawn = date.fromisoformat(day)
     except ValueError as error:
-        raise DataError(f"`{day}` is not a day", "--withdrawn 2026-05-01") from error
+        raise DataError(f"`{day}` is not a valid date", "--withdrawn 2026-05-01") from error
     to = to or Path(f"withdrawn-{withdrawn}.html")
     page.require_html(to)
     subject = subject_of(home)
@@ -57,20 +57,20 @@ def write(home: Path, day: str, person: str = "", to: Path | None = None) -> Pat
         page.section("2. Stop the use", *_stop(site, affected, rows, person)),
         page.section("3. Delete", *_delete(site, affected)),
         page.section("4. What remains", *_remains(learnt)),
-        page.section("5. Train anew, if the models must forget the data", *_anew(learnt)),
+        page.section("5. Retrain, if the models must forget the data", *_anew(learnt)),
     ]
     lead = f"For the data of {whose}, at {subject.name}"
     return written(page.page(f"Consent withdrawn on {shown}", lead, parts), to)
 
 
 def _rows_now(used: Sequence[Processing], person: str, column: str) -> dict[str, list[str]]:
-    """Return the places in which a person stands today, by each file that trainings have read and that is there."""
+    """Return where a person currently appears in each file that training runs have read and that still exists."""
     files = dict.fromkeys(name for each in used for name in each.training.files)
     return {name: _places(Path(name), person, column) for name in files if Path(name).is_file()}
 
 
 def _places(path: Path, person: str, column: str) -> list[str]:
-    """Return the rows of a file in which a person stands, in words."""
+    """Return "row R, column C" for each cell of a table file that equals `person`; [] if the file can't be read."""
     from quorate.tasks.columns.files import read
 
     try:
@@ -86,7 +86,7 @@ def _places(path: Path, person: str, column: str) -> list[str]:
 
 
 def _contained(found: Processing, rows: Mapping[str, Sequence[str]]) -> str:
-    """Return whether a person's rows were in a training: "yes", "no" or "unknown"."""
+    """Return whether a training run used a person's rows: "yes", "no" or "unknown"."""
     files = found.training.files
     unchanged = [name for name, digest in files.items() if name in rows and digest and sha256_of(Path(name)) == digest]
     if any(rows[name] for name in unchanged):
@@ -95,6 +95,7 @@ def _contained(found: Processing, rows: Mapping[str, Sequence[str]]) -> str:
 
 
 def _summary(learnt: Sequence[Processing], withdrawn: date) -> str:
+    """Return sentences on how many training runs may have used the data, and whether after the withdrawal."""
     if not learnt:
         return "No recorded model has learnt from these data. Only steps 1 to 3 are left to do."
     later = sum(each.is_after(withdrawn) for each in learnt)
@@ -104,6 +105,7 @@ def _summary(learnt: Sequence[Processing], withdrawn: date) -> str:
 
 
 def _trainings(found: Sequence[tuple[Processing, str]], withdrawn: date, person: str) -> list[str]:
+    """Render the HTML table that says whether and when each training run used the data."""
     said = {
         "yes": "yes",
         "no": "no: its files are unchanged, and do not contain this person",
@@ -125,11 +127,12 @@ def _trainings(found: Sequence[tuple[Processing, str]], withdrawn: date, person:
 
 
 def _stop(site: Site, affected: Sequence[Processing], rows: Mapping[str, Sequence[str]], person: str) -> list[str]:
+    """Render the HTML steps that stop further use of the data."""
     files = dict.fromkeys(name for each in affected for name in each.training.files)
     where = [(name, _where(rows.get(name), person)) for name in files]
     running = [each.training.name for each in affected if each.training.state in ("training", "accepted")]
     steps = [
-        page.escaped("Delete the rows from the site's files. The next training reads the files anew.")
+        page.escaped("Delete the rows from the site's files. The next training run reads the files again.")
         + (page.table(("File", "Rows to delete"), where) if where else ""),
         page.escaped("Delete them from copies and backups of these files, as your own rules say."),
     ]
@@ -153,21 +156,23 @@ def _stop(site: Site, affected: Sequence[Processing], rows: Mapping[str, Sequenc
 
 
 def _where(places: Sequence[str] | None, person: str) -> str:
+    """Describe which rows of a file to delete; `places` is None if the file no longer exists."""
     if not person:
         return "those of the person, or the whole file"
     if places is None:
         return "this file is not there any more"
     more = f"\nand {number(len(places) - _SHOWN, 'other')}" if len(places) > _SHOWN else ""
-    return "\n".join(places[:_SHOWN]) + more if places else f"none: “{person}” does not stand in it today"
+    return "\n".join(places[:_SHOWN]) + more if places else f"none: “{person}” does not appear in it today"
 
 
 def _delete(site: Site, affected: Sequence[Processing]) -> list[str]:
+    """Render the HTML steps that say which folders to delete, at the site and at the server."""
     folders = dict.fromkeys(str(each.folder.absolute()) for each in affected if each.folder is not None)
     names = ", ".join(dict.fromkeys(f"runs/{each.training.name}" for each in affected))
     here = (
         page.commands(list(folders))
         if folders
-        else page.paragraph("Of these trainings, no folder is recorded and still there.")
+        else page.paragraph("No recorded folder of these training runs still exists.")
     )
     steps = [
         page.escaped("At this site, delete these folders. They hold the trained model and the last update:") + here,
@@ -188,6 +193,7 @@ def _delete(site: Site, affected: Sequence[Processing]) -> list[str]:
 
 
 def _remains(learnt: Sequence[Processing]) -> list[str]:
+    """Render the HTML section on the models that have learnt from the data, and their privacy protection."""
     if not learnt:
         return [page.paragraph("No model has learnt from these data.")]
     rows = [
@@ -209,6 +215,7 @@ def _remains(learnt: Sequence[Processing]) -> list[str]:
 
 
 def _anew(learnt: Sequence[Processing]) -> list[str]:
+    """Render the HTML steps for retraining the affected models without the data."""
     if not learnt:
         return [page.paragraph("That is not necessary.")]
     names = dict.fromkeys(each.training.name for each in learnt)

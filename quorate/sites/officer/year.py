@@ -1,4 +1,4 @@
-"""The register of a site's trainings in a year, for its data protection officer."""
+"""The register of a site's training runs in one year, for its data protection officer."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _UNRECORDED = (
 
 
 def year_page(subject: Subject, chosen: Sequence[Processing], year: int, reference: str) -> str:
-    """Return the register of a year.
+    """Render the HTML register of a year's training runs.
 
     Args:
-        chosen: the trainings of this year.
-        reference: where all messages are listed.
+        chosen: the training runs of this year.
+        reference: sentence that says where all messages are listed.
     """
     took_part = [each for each in chosen if each.took_part]
     others = [each for each in chosen if not each.took_part]
@@ -48,7 +48,7 @@ def year_page(subject: Subject, chosen: Sequence[Processing], year: int, referen
 
 
 def _register(subject: Subject, took_part: Sequence[Processing]) -> list[str]:
-    """Return a row for each training, and how to see its details."""
+    """Render a table of the training runs that the site took part in, and the commands that show their details."""
     if not took_part:
         return [page.paragraph("None."), subject.unrecorded(_UNRECORDED)]
     heads = ("Training", "When", "Data", "Server can read", "Sent", "Epsilon at most", "State")
@@ -64,6 +64,7 @@ def _register(subject: Subject, took_part: Sequence[Processing]) -> list[str]:
 
 
 def _row(found: Processing, epsilon: float | None) -> tuple[Cell, ...]:
+    """Return the register's table row for one training run."""
     training = found.training
     people = "" if training.people is None else f", {number(training.people, 'person')}"
     return (
@@ -79,7 +80,7 @@ def _row(found: Processing, epsilon: float | None) -> tuple[Cell, ...]:
 
 
 def _others(others: Sequence[Processing]) -> str:
-    """Return the trainings that have not used any data, and why."""
+    """Render a table of the training runs that did not use the site's data, with the reasons."""
     rows = [
         (
             each.training.name,
@@ -100,10 +101,14 @@ def _why(found: Processing) -> str:
 
 
 def _by_month(subject: Subject, took_part: Sequence[Processing], year: int) -> str:
+    """Render a bar chart of the largest epsilon among the training runs that began in each month."""
     months = {f"{datetime(year, month, 1):%B}": 0.0 for month in range(1, 13)}
     for each in took_part:
         start = moment(each.training.started)
         if start is not None and start.year == year:
             months[f"{start:%B}"] = max(months[f"{start:%B}"], subject.compute_epsilon(each.training.id) or 0.0)
-    note = "The largest epsilon of a single training that began in a month. The table has that of all together."
+    note = (
+        "Each bar is the largest epsilon of a single training run that began in that month. The table shows the"
+        " combined epsilon of all runs."
+    )
     return (page.bars(months) if any(months.values()) else "") + page.paragraph(note)

@@ -1,1 +1,1 @@
-"""Live pages in a browser: the operator's, of a queue of trainings, and one for each site that attends."""
+"""Live web pages: the operator's page for a queue of training runs, and a page for each site that attends."""

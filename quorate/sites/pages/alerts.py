@@ -1,4 +1,4 @@
-"""What both live pages warn of."""
+"""Alerts shared by the operator's and the sites' live pages."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 
 SOON = timedelta(days=30)
-"""Before a certificate ends, it needs attention."""
-_RECENT = timedelta(days=7)  # for which a failure does
-_JUST = timedelta(minutes=10)  # for which a problem of a training that goes on does
+"""How long before a certificate expires an alert is shown."""
+_RECENT = timedelta(days=7)  # how long a failure is shown as an alert
+_JUST = timedelta(minutes=10)  # how long a problem of a running training run is shown as an alert
 
 
 def expiry(what: str, ends: datetime, renewal: str) -> Iterator[str]:
-    """Yield a sentence if a certificate ends soon, or has ended.
+    """Yield an alert if a certificate expires soon, or has expired.
 
     Args:
-        renewal: how it is renewed.
+        renewal: instructions for renewing the certificate.
     """
     now = datetime.now(UTC)
     if ends - now < SOON:
@@ -23,16 +23,16 @@ def expiry(what: str, ends: datetime, renewal: str) -> Iterator[str]:
 
 
 def named(names: Sequence[str]) -> str:
-    """Return names as a sentence has them."""
+    """Join names for a sentence, as in "a, b and c"."""
     return " and ".join(each for each in (", ".join(names[:-1]), *names[-1:]) if each)
 
 
 def just_now(problems: Sequence[Mapping[str, str]], running: Mapping[str, str]) -> Iterator[str]:
-    """Yield the problems that running trainings have had in the last minutes.
+    """Yield the problems that running training runs have had in the last minutes.
 
     Args:
-        problems: events, the newest first.
-        running: when each of them has begun, by its name in events.
+        problems: events that need attention, the newest first.
+        running: start time of each running training run, by its name in the events.
     """
     since = (datetime.now(UTC) - _JUST).isoformat()
     for each in problems:
@@ -41,5 +41,5 @@ def just_now(problems: Sequence[Mapping[str, str]], running: Mapping[str, str]) 
 
 
 def is_recent(time: str) -> bool:
-    """Return whether something, at a stored time, still needs attention."""
+    """Return whether an ISO timestamp is within the last seven days, so that a failure still needs attention."""
     return bool(time) and datetime.now(UTC) - datetime.fromisoformat(time) < _RECENT

@@ -1,4 +1,4 @@
-"""The last lines of files of JSON lines that grow: a page that is shown again and again reads each of them once."""
+"""Follow growing JSON lines files, like `tail -f`, so that a page that is refreshed reads each line only once."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ _EVENTS, _PROBLEMS = 100, 10  # that are kept
 
 
 class Followed:
-    """A file of JSON lines.
+    """Incrementally reads a growing JSON lines file, and keeps its last lines.
 
     Args:
-        last: lines that are kept.
-        each: is called with every line.
+        last: number of lines to keep.
+        each: callback that is called once with every line.
     """
 
     def __init__(self, path: Path, last: int, each: Callable[[dict[str, Any]], None] = lambda line: None) -> None:
@@ -51,6 +51,9 @@ class Events(Followed):
         self._problems: dict[tuple[str, str], dict[str, Any]] = {}
 
     def _keep(self, line: dict[str, Any]) -> None:
+        """Keep an event that needs attention, replacing an earlier equal one and dropping the oldest beyond the
+        limit.
+        """
         if line.get("problem"):
             what = line["training"], line["text"]
             self._problems.pop(what, None)
@@ -59,6 +62,6 @@ class Events(Followed):
                 del self._problems[next(iter(self._problems))]
 
     def problems(self) -> list[dict[str, Any]]:
-        """Return the last events that need attention, the newest first; of equal ones, the last."""
+        """Return the most recent distinct events that need attention, the newest first."""
         self.lines()
         return list(self._problems.values())[::-1]

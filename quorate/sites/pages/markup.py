@@ -26,7 +26,7 @@ _STYLE, _SCRIPT = (Markup((_FOLDER / name).read_text(encoding="utf-8")) for name
 
 
 def source(text: str) -> str:
-    """Return how a policy names a text; see "hash-source" in W3C's Content Security Policy Level 3."""
+    """Return the "hash-source" that allows an inline script or style in W3C's Content Security Policy Level 3."""
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
 
 
@@ -37,35 +37,35 @@ POLICY = (
 
 
 def rendered(template: str, **values: Any) -> Markup:
-    """Return a template's HTML; `Markup` alone is inserted as it is, all other text is escaped."""
+    """Render a live page's template; `Markup` values are inserted as they are, and all other text is escaped."""
     environment().filters.update(when=when, short=short, duration=duration, chart=chart, key=key)
     return Markup(render(f"sites/pages/templates/{template}", **values))
 
 
 def document(title: str, content: Markup, said: str = "") -> str:
-    """Return a whole page.
+    """Render a whole HTML page around `content`.
 
     Args:
-        said: what a form has done, or a `Problem`.
+        said: the result message of the last submitted form, or a `Problem`.
     """
     more = {"style": _STYLE, "script": _SCRIPT, "zone": time.strftime("%Z, UTC%z")}
     return rendered("frame.html", title=title, content=content, said=said, problem=isinstance(said, Problem), **more)
 
 
 def alert(text: str) -> Markup:
-    """Return a page's only sentence, on what is wrong."""
+    """Render page content that consists of one error message."""
     return Markup('<h1>Quorate</h1><p role="alert">{}</p>').format(text)
 
 
 def short(text: str) -> Markup:
-    """Return a text without its end, if it is very long, and without invisible characters; `this` becomes code."""
+    """Escape a text for HTML, truncating it, blanking unprintable characters, and turning backticks into `<code>`."""
     shown = "".join(sign if sign.isprintable() else " " for sign in str(text)[: _LONGEST + 1])
     shown = shown if len(shown) <= _LONGEST else f"{shown[:_LONGEST]} ..."
     return Markup(_CODE.sub(r"<code>\1</code>", str(escape(shown))))
 
 
 def when(text: str) -> Markup:
-    """Return a stored time as people read it, by this machine's clock."""
+    """Render an ISO timestamp as an HTML `<time>` element in this machine's time zone."""
     try:
         moment = datetime.fromisoformat(text).astimezone()
     except ValueError:
@@ -75,15 +75,15 @@ def when(text: str) -> Markup:
 
 
 def key(text: str) -> str:
-    """Return what identifies a text within a page."""
+    """Return a short hash that identifies a text within a page."""
     return hashlib.sha256(text.encode("utf-8", "replace")).hexdigest()[:12]
 
 
 def chart(points: Sequence[tuple[float, float]], name: str) -> Markup:
-    """Return a curve of a measure by round, as SVG.
+    """Render a metric over rounds as an SVG line chart.
 
     Args:
-        points: rounds with values.
+        points: (round, value) pairs.
     """
     values, last = [value for _, value in points], points[-1][0]
     low, high = min(values), max(values)

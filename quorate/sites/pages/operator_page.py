@@ -34,19 +34,19 @@ _ENDED, _EVENTS = 30, 15  # that are shown
 _STILL = 60.0  # seconds without a round that need attention, at least
 _PACE = 20  # rounds from which the time left is estimated
 _MEASURES = ("accuracy", "test_loss", "train_loss")
-"""Of them, the first one that a run records is shown."""
+"""Candidate metrics for the chart; the first one that a run records is shown."""
 
 
 @dataclass(frozen=True)
 class Progress:
-    """How far a training is.
+    """The progress of a running training run.
 
     Args:
-        rounds: of the whole training; 0: unknown.
-        left: seconds; None: unknown, or it stands still.
+        rounds: total number of rounds; 0: unknown.
+        left: estimated seconds remaining; None: unknown, or the run is stalled.
         still: seconds since the last round, if that is unusually long.
-        measure: that `curve` shows.
-        curve: its values by round.
+        measure: name of the metric that `curve` shows.
+        curve: (round, value) pairs of that metric.
     """
 
     purpose: str = ""
@@ -59,7 +59,7 @@ class Progress:
 
 
 def page(queue: Queue, identity: ServerIdentity) -> Page:
-    """Return the page of a queue."""
+    """Create the operator's live page for a queue."""
     view = _View(queue, identity, Events(queue.folder))
     return Page(view.show, view.act, view.report)
 
@@ -71,7 +71,7 @@ class _View:
     events: Events
 
     def show(self) -> tuple[str, Markup]:
-        """Return title and content."""
+        """Return the page's title and HTML content."""
         entries, sites = self.queue.entries(), self.queue.sites()
         events, problems = self.events.lines(), self.events.problems()
         running = [
@@ -100,7 +100,7 @@ class _View:
         )
 
     def act(self, form: Mapping[str, str]) -> str:
-        """Start, cancel or repeat a training, or change its priority."""
+        """Handle a submitted form: start, cancel or repeat a training run, or change its priority."""
         name, what = required(form, "training"), required(form, "do")
         if what == "cancel":
             return f"The training {self.queue.cancel(name).name} is cancelled."
@@ -118,12 +118,12 @@ class _View:
         raise RecipeError(f"this page can't do {what[:40]!r}")
 
     def report(self, name: str) -> Path | None:
-        """Return the report of a training's run."""
+        """Return the path of a training run's HTML report; None if it has none."""
         path = self.queue.run(name) / "report.html"
         return path if any(each.name == name for each in self.queue.entries()) and path.is_file() else None
 
     def _result(self, entry: Entry) -> dict[str, Any]:
-        """Return the quality of a training in words, and whether it has a report."""
+        """Return a training run's model quality as text, and whether it has a report."""
         where, quality = self.queue.run(entry.name), ""
         try:
             facts = run_folder.read(where)
@@ -134,7 +134,7 @@ class _View:
             quality = f"{accuracy:.1%} on test data"
         elif mean := (compared.get("federated") or {}).get("mean"):
             written = f"{mean:.1%}" if compared["measure"] == "accuracy" else f"{compared['measure']} {mean:.4g}"
-            quality = f"{written} on average of the sites' own test data"
+            quality = f"{written}, averaged over the sites' own test data"
         elif "regression" in facts and (study := read_study(where)) is not None:
             quality = describe_quality(study)
         return {"quality": quality, "report": (where / "report.html").is_file()}
@@ -169,7 +169,7 @@ class _View:
 
 
 def _undecided(entries: Sequence[Entry], sites: Sequence[Mapping[str, Any]]) -> set[str]:
-    """Return the names of the trainings that wait for the decision of a connected site."""
+    """Return the names of the training runs that are waiting for the decision of a connected site."""
     return {
         entry.name
         for entry in entries
@@ -180,7 +180,7 @@ def _undecided(entries: Sequence[Entry], sites: Sequence[Mapping[str, Any]]) -> 
 
 
 def _standing(running: Sequence[tuple[Entry, Progress]], events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield which trainings stand still, and what they have reported last."""
+    """Yield an alert for each stalled training run, with its most recent event."""
     for entry, far in running:
         if far.still:
             last = [each["text"] for each in events if each["training"] == entry.name][:1]
@@ -188,10 +188,10 @@ def _standing(running: Sequence[tuple[Entry, Progress]], events: Sequence[Mappin
 
 
 def progress(where: Path, started: str) -> Progress:
-    """Return how far a run is, by its folder; before, the sites agree on the columns of their tables.
+    """Read a run's progress from its folder, which is still missing while the sites agree on their tables' columns.
 
     Args:
-        started: when the training has begun.
+        started: ISO timestamp of the training run's start.
     """
     try:
         recipe = parsed_toml(read_text(where / "recipe.toml"))

@@ -48,12 +48,12 @@ _REPORT_POLICY = "sandbox allow-scripts allow-downloads; frame-ancestors 'none'"
 
 @dataclass(frozen=True)
 class Page:
-    """What a server shows.
+    """The callbacks that implement a live page.
 
     Args:
-        show: returns title and content.
-        act: carries out a form by its fields, and returns what it has done; it raises `QuorateError` to refuse.
-        report: returns the HTML file of that name; None if there is none.
+        show: function that returns the page's title and content.
+        act: function that handles a form's fields, and returns a result message; it raises `QuorateError` to refuse.
+        report: function that returns the HTML report with the given name; None if there is none.
     """
 
     show: Callable[[], tuple[str, Markup]]
@@ -63,12 +63,12 @@ class Page:
 
 @dataclass
 class _Shown:
-    """A page, and who may see it.
+    """A page that is being served, with its access control.
 
     Args:
-        hosts: under which it is shown.
-        secret: that its address holds.
-        said: what the last form has done, until it is shown.
+        hosts: the host names under which the page may be requested.
+        secret: the token in the page's address.
+        said: the result message of the last form, until it has been displayed.
     """
 
     page: Page
@@ -112,6 +112,7 @@ class _Handler(RequestHandler):
         return Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"A form has at most {_FORM_BYTES} bytes.")
 
     def _get(self, path: str, query: Mapping[str, list[str]]) -> None:
+        """Check the token or cookie, and send the live page or a report."""
         shown, more = self.shown, dict[str, str]()
         if shown.is_secret(query.get("token", [""])[0]):
             more["Set-Cookie"] = f"{shown.cookie}={shown.secret}; Path=/; HttpOnly; SameSite=Strict"
@@ -132,6 +133,7 @@ class _Handler(RequestHandler):
             raise Refused(HTTPStatus.NOT_FOUND, "There is nothing at this address.")
 
     def _post(self) -> None:
+        """Check the cookie and origin, handle the submitted form, and redirect to the page or show the error."""
         shown = self.shown
         self._require_cookie()
         shown.hosts.require_origin(self.headers, has_cookie=True)
@@ -163,14 +165,14 @@ class _Handler(RequestHandler):
 
 @contextmanager
 def shown_at(address: str, page: Page, log: Log, allowed_hosts: Sequence[str] = ()) -> Iterator[str]:
-    """Show a page while the context lasts, log its address, and yield it.
+    """Serve a live page at `address` while the context is open; log and yield its URL, which contains the token.
 
     Args:
         address: PORT, for this machine only, or HOST:PORT; port 0 takes a free one.
-        allowed_hosts: Further names under which the page is reached, as NAME or NAME:PORT.
+        allowed_hosts: Additional host names under which the page is reached, as NAME or NAME:PORT.
 
     Raises:
-        QuorateError: if it is no address, or can't be listened at.
+        QuorateError: if the address is invalid, or can't be listened on.
     """
     host, port = parse_address(f"{_LOCAL}:{address}" if address.isdigit() else address, min_port=0)
     shown = _Shown(page, AllowedHosts(host, parse_names(allowed_hosts)))

@@ -43,11 +43,11 @@ KINDS = {
 
 @dataclass
 class Sent:
-    """What has left this site for one training.
+    """Totals of the replies that this site has sent for one training run.
 
     Args:
-        round: the last one, from 1.
-        last: when.
+        round: the last round, counted from 1.
+        last: timestamp of the last reply.
     """
 
     replies: int = 0
@@ -66,16 +66,16 @@ class Budget:
 
     @property
     def left(self) -> float | None:
-        """What is left; None without a limit."""
+        """The remaining epsilon; None without a limit."""
         return None if self.limit is None else max(0.0, self.limit - self.spent)
 
 
 def page(site: Site, rules: Path, identity: ClientIdentity, connected: Callable[[], bool]) -> Page:
-    """Return the page of a site.
+    """Create the live page of a site.
 
     Args:
-        rules: their file.
-        connected: returns whether the server answers.
+        rules: path of the site's rules file.
+        connected: function that returns whether the server is reachable.
     """
     view = _View(site, rules, identity, connected)
     return Page(view.show, view.act)
@@ -94,14 +94,14 @@ class _View:
         self.sent = Followed(self.site.home / "sent.jsonl", _REPLIES, self._count)
 
     def _count(self, line: dict[str, Any]) -> None:
-        """Add a reply to the totals of its training."""
+        """Add a sent reply to the totals of its training run."""
         total = self.totals.setdefault(line["training"], Sent())
         total.replies, total.bytes, total.last = total.replies + 1, total.bytes + line["bytes"], line["time"]
         if line["kind"] in ("train", STATISTICS):
             total.round = line["round"] + 1
 
     def show(self) -> tuple[str, Markup]:
-        """Return title and content."""
+        """Return the page's title and HTML content."""
         trainings, replies, identity = self.site.trainings()[::-1], self.sent.lines(), self.identity
         names = {each.id: each.name for each in trainings}
         events, problems = (
@@ -146,7 +146,7 @@ class _View:
         )
 
     def act(self, form: Mapping[str, str]) -> str:
-        """Approve or refuse a training."""
+        """Handle a submitted form: approve or refuse a training run."""
         what, who = required(form, "do"), form.get("who", "").strip()[:80]
         if what not in ("approve", "refuse"):
             raise RecipeError(f"this page can't do {what[:40]!r}")

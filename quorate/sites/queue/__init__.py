@@ -1,1 +1,1 @@
-"""A server that runs the trainings of a queue, one after another, with clients that stay connected."""
+"""A server that executes a queue's training runs one after another, with clients that stay connected."""

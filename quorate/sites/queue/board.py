@@ -1,4 +1,4 @@
-"""What a server with a queue knows about its clients: who is there, and in which trainings they take part."""
+"""A queue server's view of its clients: who is connected, and in which training runs they take part."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ WILLING = ("accepted", "training")
 
 @dataclass
 class SiteState:
-    """A client that attends, or has attended.
+    """The server's record of a client that is, or has been, connected.
 
     Args:
         seen: when it reported last, by `time.monotonic`; None: not since the server was started.
-        reporting: whether a report of it waits for an answer.
-        since: when it has come, as ISO 8601 in UTC.
-        left: when it has reported last.
-        is_known: whether the log says that it is connected.
-        decisions: by the id of each training.
+        reporting: whether one of the client's polls is waiting for an answer.
+        since: when the client connected, as ISO 8601 in UTC.
+        left: when the client last reported, as ISO 8601 in UTC.
+        is_known: whether the log says that the client is connected.
+        decisions: the client's decisions, by training id.
     """
 
     seen: float | None = None
@@ -48,15 +48,15 @@ class SiteState:
 
 @dataclass(frozen=True)
 class Tally:
-    """What the clients of a federation think of a training, by their numbers.
+    """The numbers of a federation's clients, grouped by their decision on one training run.
 
     Args:
-        willing: they are there, and take part.
-        undecided: they are there, and have not decided yet.
-        asking: there, a person has to decide.
-        refusing: with the reason.
-        absent: the others that are not revoked.
-        ended: they have ended the training, and won't take part in it again.
+        willing: connected clients that take part.
+        undecided: connected clients that have not decided yet.
+        asking: connected clients at which a person has to decide.
+        refusing: the reason of each client that has refused or failed.
+        absent: the remaining clients that are not revoked.
+        ended: clients that have already finished this training run, and won't take part in it again.
     """
 
     willing: list[int]
@@ -73,11 +73,11 @@ class Tally:
 
 
 class Board:
-    """Answers clients that attend.
+    """Answers the polls of connected clients with the current offers, and tracks their decisions.
 
     Args:
-        registry: returns the clients of the federation.
-        log: is called with a text and the name of a training, or "".
+        registry: function that returns the clients of the federation.
+        log: callback that receives a text and the name of a training run, or "".
     """
 
     def __init__(self, registry: Callable[[], Registry], log: Callable[[str, str], None]) -> None:
@@ -86,16 +86,16 @@ class Board:
         self._revision, self._ends = 0, False
         self._sites = dict[int, SiteState]()
         self.changed = asyncio.Event()
-        """Is set when a client has come, or has decided."""
+        """Set when a client has connected, or has made a decision."""
         self._offered = asyncio.Event()
         self.over = dict[str, str]()
         """Why trainings have ended early, by their ids."""
 
     def note_departures(self, running: str) -> None:
-        """Log which clients have left.
+        """Log the clients that have disconnected since the last call.
 
         Args:
-            running: the name of the training that runs; "": there is none.
+            running: the name of the running training run; "": there is none.
         """
         ids = {id for id, offer in self._offers.items() if offer.name == running}
         for number, site in self._sites.items():
@@ -106,7 +106,9 @@ class Board:
                 self._log(Problem(text) if takes_part else text, running if takes_part else "")
 
     def offer(self, offers: Mapping[str, Offer]) -> None:
-        """Tell clients of the trainings that wait or run, by their ids."""
+        """Replace the offers of waiting and running training runs, keyed by id, and wake polling clients if they
+        changed.
+        """
         if offers != self._offers:
             self._offers, self._revision = dict(offers), self._revision + 1
             self._offered.set()
@@ -118,7 +120,7 @@ class Board:
         self._offered.set()
 
     async def answer(self, number: int, report: Report) -> Notice:
-        """Take note of a client's report, and answer when there is something new for it."""
+        """Record a client's report, and return a notice once there is news for it or the poll times out."""
         site = self._sites.setdefault(number, SiteState())
         if not site.is_known:
             site.since, site.is_known = now(), True
@@ -156,7 +158,7 @@ class Board:
         return clients[number].name if number < len(clients) else str(number)
 
     def tally(self, id: str, size: int | None = None) -> Tally:
-        """Return what the clients think of a training.
+        """Group the clients by their decision on a training run.
 
         Args:
             size: The number of clients in its recipe; those that were invited later can't take part. None: all.
@@ -180,7 +182,7 @@ class Board:
         return found
 
     def sites(self) -> list[dict[str, Any]]:
-        """Return the state of all clients, as JSON holds it."""
+        """Return the state of all clients as JSON-serializable dictionaries."""
         found = []
         for number, client in enumerate(self._registry().clients):
             site = self._sites.get(number, SiteState())

@@ -15,7 +15,7 @@ Answer = Callable[[int, Report], Awaitable[Notice]]
 
 
 def keep_deposits(answer: Answer, federation: Path, log: Callable[[str], None]) -> Answer:
-    """Return a function that answers sites, and also stores and returns their copies.
+    """Wrap the function that answers sites so that it also stores and returns their encrypted privacy accounts.
 
     A site can replace only the copy that it has seen, and so has merged into its own account.
     """

@@ -1,4 +1,4 @@
-"""The trainings of a queue: a folder with recipes, in which a server and its operators work at the same time.
+"""A queue of training runs: a folder of recipes that a server and its operators access concurrently.
 
 Files:
     NAME.toml: the recipe of the training NAME; whoever puts one here adds a training.
@@ -44,19 +44,19 @@ _EVENT = {"time", "training", "text", "problem"}
 
 
 class Entry(BaseModel):
-    """A training in a queue.
+    """A training run in a queue.
 
     Args:
-        name: of the recipe's file, and of the run's folder.
-        recipe: the file, below the queue's folder; repeated trainings share one.
-        priority: larger ones come first.
-        state: "waiting" also after an interruption.
+        name: name of the recipe's file, and of the run folder.
+        recipe: the recipe's file, relative to the queue's folder; repeated training runs share one.
+        priority: training runs with a higher priority come first.
+        state: the run's state; it is "waiting" again after an interruption.
         why: what it waits for, or why it has failed.
-        digest: SHA-256 of the recipe; another recipe is another training.
+        digest: SHA-256 of the recipe; a different recipe is a different training run.
         submitted, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
-        attempts: how often it has begun.
+        attempts: number of times that the run has been started.
         salt: random text that makes a repeated training a new one for clients, also if a backup has lost its name.
-        without_undecided: an operator has said that it need not wait for clients that have not decided.
+        without_undecided: whether an operator has said that the run need not wait for clients that have not decided.
     """
 
     model_config = ConfigDict(extra="ignore")
@@ -76,7 +76,7 @@ class Entry(BaseModel):
 
 
 def now() -> str:
-    """Return the time as it is stored."""
+    """Return the current time as an ISO 8601 timestamp in UTC."""
     return datetime.now(UTC).isoformat(timespec="milliseconds")
 
 
@@ -84,7 +84,7 @@ class Queue:
     """The folder of a queue.
 
     Args:
-        folder: created if it is missing.
+        folder: the queue's folder; it is created if it is missing.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -94,21 +94,21 @@ class Queue:
 
     @classmethod
     def open(cls, folder: Path) -> Queue:
-        """Return a queue that exists.
+        """Open an existing queue.
 
         Raises:
-            RunError: if the folder is none.
+            RunError: if the folder is not a queue.
         """
         if not (folder / "queue.json").is_file():
             raise RunError(f"`{folder}` holds no queue", "`quorate federation serve FOLDER` begins one")
         return cls(folder)
 
     def run(self, name: str) -> Path:
-        """Return the folder of a training's run."""
+        """Return the run folder of the training run called `name`."""
         return self.folder / "runs" / name
 
     def entries(self) -> list[Entry]:
-        """Return all trainings: those that run or wait in their order, then the others, the last one first."""
+        """Return all training runs: running and waiting ones in queue order, then ended ones, the most recent first."""
         with self._locked(shared=True):
             found = self._read()
         open_ones = sorted(
@@ -118,15 +118,15 @@ class Queue:
         return open_ones + sorted((each for each in found if each.state in OVER), key=lambda each: each.ended)[::-1]
 
     def has_begun(self, name: str) -> bool:
-        """Return whether a training has a run, which keeps the recipe with which it has begun."""
+        """Return whether a training run already has a run folder, which fixes the recipe that it started with."""
         return (self.run(name) / "run.json").exists()
 
     def command(self, verb: str, name: str) -> str:
-        """Return the command that does something with a training, as it is typed."""
+        """Return the command line `quorate federation VERB FOLDER NAME` for a training run of this queue."""
         return f"quorate federation {verb} {typed(self.folder)} {typed(name)}"
 
     def refresh(self) -> list[Entry]:
-        """Add recipes that are new in the folder, take note of changed ones, and return all trainings."""
+        """Scan the folder for new, changed and deleted recipes, update the queue, and return all its entries."""
 
         def changed(found: list[Entry]) -> list[Entry]:
             known = {each.recipe for each in found}
@@ -143,7 +143,7 @@ class Queue:
         return self.entries()
 
     def _read_digests(self, known: Collection[str]) -> dict[str, str]:
-        """Return the SHA-256 of the recipes by file name. Hidden files, as editors and copy tools make, are none."""
+        """Return the SHA-256 of each recipe by file name, ignoring new hidden files such as those of editors."""
         digests = {}
         for path in sorted(self.folder.iterdir()):  # unlike `glob`, this fails if the folder can't be read
             file = _valid_text(path.name)
@@ -155,7 +155,9 @@ class Queue:
         return digests
 
     def _follow(self, entry: Entry, digest: str) -> None:
-        """Let a training that has not begun follow a change of its file; "" stands for a deleted one."""
+        """Update an entry that has not started after its recipe file changed; an empty `digest` means it was
+        deleted.
+        """
         if digest == entry.digest:
             return
         if not digest:
@@ -167,7 +169,7 @@ class Queue:
             entry.without_undecided = False
 
     def change(self, change: Callable[[list[Entry]], list[Entry]]) -> None:
-        """Replace the trainings by what a function makes of them; others wait meanwhile."""
+        """Update the queue under its file lock, replacing the list of entries with the result of `change`."""
         with self._locked():
             before = self._read()
             old = [each.model_dump() for each in before]
@@ -177,11 +179,11 @@ class Queue:
                 write_atomically(self._file, (to_json(content, indent=1) + "\n").encode())
 
     def update(self, name: str, **facts: Any) -> None:
-        """Change what is known about one training."""
+        """Set fields of the entry called `name`."""
         self.change(lambda found: [each.model_copy(update=facts) if each.name == name else each for each in found])
 
     def advance(self, entry: Entry, **facts: str | int) -> bool:
-        """Change a training, and return True, unless it has ended or got another recipe since `entry` was read."""
+        """Set fields of an entry and return True, unless it has ended or its recipe has changed since it was read."""
         facts, done = {key: _valid_text(each) if isinstance(each, str) else each for key, each in facts.items()}, False
 
         def changed(found: list[Entry]) -> list[Entry]:
@@ -195,10 +197,10 @@ class Queue:
         return done
 
     def submit(self, recipe: Path, name: str = "", priority: int = 0) -> Entry:
-        """Add a training, or another recipe or priority for one that waits or whose recipe was wrong.
+        """Add a training run, or replace the recipe or priority of one that is waiting or whose recipe was invalid.
 
         Args:
-            name: "": the recipe's.
+            name: name of the training run; "": the recipe's name.
 
         Raises:
             QuorateError: if the recipe can't be read, or a training of that name is over or runs.
@@ -221,7 +223,7 @@ class Queue:
         return self.find(name)
 
     def repeat(self, name: str) -> Entry:
-        """Add a training with the recipe of another one."""
+        """Add a new training run with the recipe of an existing one."""
         entry = self.find(name)
         if not (self.folder / entry.recipe).exists():
             raise RecipeError(f"the recipe of `{name}` has been deleted", f"put `{entry.recipe}` back into the queue")
@@ -237,7 +239,7 @@ class Queue:
         return again
 
     def start(self, name: str) -> Entry:
-        """Let a training begin as soon as enough clients take part, without those that have not decided."""
+        """Let a training run start as soon as enough clients take part, without waiting for undecided ones."""
         entry = self.find(name)
         if entry.state != "waiting":
             raise RecipeError(f"only a training that waits can be started, and `{name}` is {entry.state}")
@@ -245,7 +247,7 @@ class Queue:
         return self.find(name)
 
     def cancel(self, name: str) -> Entry:
-        """End a training that waits or runs; the server stops a running one within a second."""
+        """Cancel a waiting or running training run; the server stops a running one within a second."""
         entry = self.find(name)
         if entry.state in OVER:
             raise RecipeError(f"the training `{name}` is over: it is {entry.state}")
@@ -272,12 +274,12 @@ class Queue:
         return entries[name]
 
     def note(self, text: str, training: str = "") -> None:
-        """Add a line to the events."""
+        """Append an event to `events.jsonl`."""
         line = {"time": now(), "training": training, "text": str(text), "problem": isinstance(text, Problem)}
         append_line(self.folder / "events.jsonl", json.dumps(line))
 
     def events(self) -> Sequence[dict[str, Any]]:
-        """Return what happened, the oldest first."""
+        """Return the queue's events, the oldest first."""
         return [each for each in read_lines(self.folder / "events.jsonl") if each.keys() >= _EVENT]
 
     def save_sites(self, sites: Sequence[Mapping[str, Any]]) -> None:
@@ -298,12 +300,12 @@ class Queue:
             return []
         except (OSError, *_DAMAGE):
             if warn:
-                warnings.warn(QuorateWarning(f"`{path}` is damaged: the queue's server writes it anew"), stacklevel=2)
+                warnings.warn(QuorateWarning(f"`{path}` is damaged: the queue's server will rewrite it"), stacklevel=2)
             return []
 
     @contextmanager
     def serving(self) -> Iterator[None]:
-        """Hold the queue for a server.
+        """Hold the queue's server lock while the context is open.
 
         Raises:
             RunError: if another one serves it.
@@ -318,7 +320,7 @@ class Queue:
             yield
 
     def is_served(self) -> bool:
-        """Return whether a server holds the queue now."""
+        """Return whether a server currently holds the queue's server lock."""
         try:
             with self._locked(shared=True), locks.locked(self.folder / "serving", shared=True, wait=False):
                 return False
@@ -327,6 +329,7 @@ class Queue:
 
     @contextmanager
     def _locked(self, shared: bool = False) -> Iterator[None]:
+        """Hold the lock that guards `queue.json` while the context is open."""
         with locks.locked(self.folder / "lock", shared=shared):
             yield
 
@@ -345,7 +348,7 @@ class Queue:
 
 
 def _can_be_corrected(entry: Entry) -> bool:
-    """Return whether a training has ended before its first attempt, because of a wrong or deleted recipe."""
+    """Return whether a training run ended before its first attempt, because of an invalid or deleted recipe."""
     return not entry.attempts and (entry.state == "failed" or (entry.state == "cancelled" and not entry.digest))
 
 

@@ -21,16 +21,16 @@ _SETTLING = 2.0  # seconds for which a recipe has to stay unchanged: half of a f
 
 @dataclass
 class OpenTraining:
-    """A training that waits or runs.
+    """A waiting or running training run, with its parsed recipe.
 
     Args:
-        offer: What clients are told of it.
+        offer: The offer that is sent to clients.
         needed: The number of clients that have to take part.
         clients: The size of the federation when the recipe was read.
-        enough_since: When enough clients took part, by `time.monotonic`; None: they don't.
+        enough_since: Since when enough clients have been taking part, by `time.monotonic`; None: too few do.
         not_before: When it may begin again after an interruption.
         failures: How often it has ended with an error since the recipe was read.
-        logged: What the log has said last about the decisions that it waits for.
+        logged: The last log message about the decisions that it waits for.
     """
 
     entry: Entry
@@ -45,7 +45,7 @@ class OpenTraining:
 
 
 def open_training(queue: Queue, entry: Entry, clients: int) -> OpenTraining:
-    """Read the recipe of a training; one that has begun keeps the recipe in its run's folder.
+    """Read a queue entry's recipe and build its offer; a run that has started uses the recipe in its run folder.
 
     Raises:
         Exception: of any kind, as a recipe can name code.
@@ -66,7 +66,7 @@ def open_training(queue: Queue, entry: Entry, clients: int) -> OpenTraining:
 
 
 class Offers:
-    """The trainings of a queue that wait or run.
+    """The waiting and running training runs of a queue, as they are offered to clients.
 
     Args:
         log: Is called with a text and the name of a training.
@@ -111,7 +111,7 @@ class Offers:
         )
 
     def _note_changes(self, entries: list[Entry]) -> None:
-        """Note which files have changed, and log a change that no training takes over."""
+        """Record when recipe files changed, and log a change that comes too late for every training run of the file."""
         before, self._digests = self._digests or {}, dict(self._queue.digests)
         for file, digest in self._digests.items():
             if digest == before.get(file):
@@ -125,7 +125,7 @@ class Offers:
                 )
 
     def _read(self, entry: Entry, known: OpenTraining | None, clients: int) -> OpenTraining | None:
-        """Return a training with its recipe; None if that may still be written, or can't be used."""
+        """Return an entry with its parsed recipe; None if the file may still be being written, or can't be used."""
         if known is not None and (
             entry.name == self.running or (known.entry.digest, known.clients) == (entry.digest, clients)
         ):

@@ -11,7 +11,7 @@ _REASON = 450  # characters of one client's reason
 
 
 def too_few(tally: Tally, needed: int, names: Sequence[str], repeat: str) -> str:
-    """Return how many clients take part in a training, and why the others don't.
+    """Describe how many clients take part in a training run, and why the others don't.
 
     Args:
         names: The names of all clients.
@@ -23,7 +23,7 @@ def too_few(tally: Tally, needed: int, names: Sequence[str], repeat: str) -> str
 
 
 def left_out(tally: Tally, names: Sequence[str]) -> str:
-    """Return which clients don't take part in a training, and why; "" if all do."""
+    """Describe which clients don't take part in a training run, and why; "" if all do."""
     parts = _groups(names, ("away", tally.absent)) + _deciding(tally, names)
     if tally.ended:
         parts.append(f"it has already ended at {_listed(tally.ended, names)}, as after the restoration of a backup")
@@ -34,7 +34,7 @@ def left_out(tally: Tally, names: Sequence[str]) -> str:
 
 
 def undecided(tally: Tally, names: Sequence[str], start: str) -> str:
-    """Return for whose decision a training waits, although enough clients take part.
+    """Describe whose decision a training run is waiting for, although enough clients take part.
 
     Args:
         start: The command that begins the training without them.
@@ -47,9 +47,11 @@ def _deciding(tally: Tally, names: Sequence[str]) -> list[str]:
 
 
 def _groups(names: Sequence[str], *groups: tuple[str, Sequence[int]]) -> list[str]:
+    """Format each non-empty group of client numbers as "label: names"."""
     return [f"{what}: {_listed(numbers, names)}" for what, numbers in groups if numbers]
 
 
 def _listed(numbers: Sequence[int], names: Sequence[str]) -> str:
+    """Join the names of the first few clients, followed by the number of remaining ones."""
     more = f" and {len(numbers) - _SHOWN} others" if len(numbers) > _SHOWN else ""
     return ", ".join(f"`{names[each]}`" for each in numbers[:_SHOWN]) + more

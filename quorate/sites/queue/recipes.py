@@ -1,4 +1,4 @@
-"""The recipes of a queue's trainings: they are for all clients of the federation, however many these are."""
+"""Resolve the recipes in a queue, which apply to all clients of the federation, however many there are."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ _MOST_HOLDERS = 5  # if a recipe says nothing
 
 
 def resolved(path: Path, name: str, clients: int) -> Recipe:
-    """Return a training's recipe; a round is of all clients, if it doesn't say.
+    """Load a queued recipe for the federation's size; unless it sets `cohort`, a round uses all clients.
 
     Args:
-        name: the training's.
-        clients: the number of all that are invited; the last of them are the recipe's `auditors`, if it has any.
+        name: name of the training run.
+        clients: number of invited clients; the last of them are the recipe's `auditors`, if it has any.
 
     Raises:
-        QuorateError: if clients could not train by it.
+        QuorateError: if clients could not train with the recipe.
     """
     whole = read_recipe(path)[1]
     if not isinstance(whole.get("program"), dict):
@@ -53,10 +53,10 @@ def resolved(path: Path, name: str, clients: int) -> Recipe:
 
 
 def _with_holders(recipe: Recipe, needed: int) -> dict[str, Any] | None:
-    """Return secure aggregation with so few key holders that a training begins without the others; None: it does.
+    """Return a `secure_aggregation` table limited to `needed` key holders; None if no limit is necessary.
 
     Args:
-        needed: clients with which it begins.
+        needed: number of clients with which the training run may start.
     """
     protocol = recipe.privacy.secure_aggregation
     table = dict(protocol) if isinstance(protocol, Mapping) else {"name": _USUAL if protocol is True else protocol}
@@ -66,7 +66,7 @@ def _with_holders(recipe: Recipe, needed: int) -> dict[str, Any] | None:
 
 
 def least(path: Path, recipe: Recipe) -> int:
-    """Return how many clients a training needs: the cohort that its file says, or else what a round needs."""
+    """Return how many clients a training run needs: the `cohort` in its file, and at least what a round needs."""
     return max(least_for_round(recipe), int(read_recipe(path)[1].get("program", {}).get("cohort", 0)))
 
 
@@ -77,17 +77,17 @@ def least_for_round(recipe: Recipe) -> int:
 
 
 def with_cohort(recipe: Recipe, cohort: int) -> Recipe:
-    """Return a recipe whose rounds are complete with so many replies."""
+    """Return a copy of the recipe with `cohort` replies per round."""
     whole = parsed_toml(recipe.to_toml())
     whole["program"]["cohort"] = cohort
     return recipes.resolve(whole, recipe.name, recipe.folder)
 
 
 def id_of(name: str, digest: str, workers: int) -> str:
-    """Return what identifies a training for its clients, also after a restart.
+    """Return the id by which clients identify a training run; it is stable across server restarts.
 
     Args:
-        digest: of the recipe's file.
-        workers: in the resolved recipe, of which they are a part.
+        digest: SHA-256 of the recipe's file.
+        workers: number of workers in the resolved recipe.
     """
     return hashlib.sha256(f"{name}\n{digest}\n{workers}".encode()).hexdigest()[:16]

@@ -1,7 +1,7 @@
-"""The server of a queue: it begins a training when enough clients take part, and the connected ones have decided.
+"""The queue server: it starts a training run when enough clients take part, and the connected ones have decided.
 
-No training ends the server, and no file that is damaged or can't be written while it runs: the server logs the problem,
-reports it at `/health`, and tries again.
+Neither a failing training run nor a damaged or unwritable file ends the running server: it logs the problem, reports it
+at `/health`, and tries again.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ from quorate.sites.queue.entries import OVER, Queue, State, now
 from quorate.sites.queue.offers import Offers, OpenTraining
 from quorate.sites.queue.recipes import with_cohort
 
-_LOOK = 0.5  # seconds between two looks at the queue
+_LOOK = 0.5  # polling interval in seconds
 _GATHERING = 5.0  # seconds for which a training that need not wait for all decisions still waits for automatic ones
 _RETURNING = 40.0  # seconds after the start in which clients that were connected before are expected back
 _GRACE = 3.0  # seconds for which a running training may lack clients before it is interrupted
 _RESTART = 8.0  # seconds after such an interruption, in which the other clients end their processes
 _DISK_PAUSE = 30.0  # seconds for which no training begins after the disk was full
-_ATTEMPTS = 3  # of a training that ends with an error
+_ATTEMPTS = 3  # attempts at a training run that ends with an error
 _UNWRITTEN = 1000  # events that are kept while they can't be written
 _DISK = "disk"
 
 
 class _Outcome(NamedTuple):
-    """How an attempt at a training has ended.
+    """The outcome of one attempt at a training run.
 
     Args:
         text: The line for the log.
@@ -65,12 +65,13 @@ def _failed(why: str) -> _Outcome:
 
 
 def _interrupted(why: str) -> _Outcome:
+    """Return the outcome that puts an interrupted training run back into the waiting state."""
     return _Outcome("waiting", why, Problem(f"interrupted: {why}"))
 
 
 @dataclass
 class QueueServer:
-    """Runs the trainings of a queue.
+    """Executes the training runs of a queue, one after another.
 
     Args:
         data: the folder of data sets on which models are evaluated; None: the server has none.
@@ -113,7 +114,9 @@ class QueueServer:
                     self.board.end()
 
     def _recover(self) -> None:
-        """Take over from the server before: its clients are expected, and what had not begun reads its recipe anew."""
+        """Recover after a restart: expect the previous clients back, and requeue "running" entries that had no run
+        yet.
+        """
         self._expected = {each["name"] for each in self.queue.sites() if each["state"] == "connected"}
         for entry in self.queue.entries():
             if entry.state == "running" and not self.queue.has_begun(entry.name):
@@ -132,6 +135,7 @@ class QueueServer:
             self.log(text)
 
     def _write_events(self) -> None:
+        """Append the buffered events to the queue's event log, keeping those that can't be written yet."""
         with self._writing, background.surviving("writing events", self._print):
             while self._unwritten:
                 self.queue.note(*self._unwritten[0])
@@ -140,7 +144,7 @@ class QueueServer:
     # The queue's files
 
     async def _watch(self) -> None:
-        """Follow changes of the queue, and store the state of the clients."""
+        """Poll the queue for changes, and store the state of the clients, until cancelled."""
         while True:
             with background.surviving("reading the queue", self._note):
                 self._refresh()
@@ -155,7 +159,7 @@ class QueueServer:
         self._offers.refresh(len(self.identity.registry.clients))
 
     def _explain(self, training: OpenTraining, why: str) -> bool:
-        """Store what a training waits for, and return whether that is new."""
+        """Store why a training run is waiting, and return whether the reason has changed."""
         if why == training.entry.why:
             return False
         self.queue.advance(training.entry, why=why)
@@ -163,7 +167,7 @@ class QueueServer:
         return True
 
     def _store(self, training: OpenTraining, outcome: _Outcome) -> None:
-        """Store and log how a training has ended."""
+        """Store and log the outcome of a training run."""
         facts = {"state": outcome.state, "why": outcome.why, "ended" if outcome.state in OVER else "submitted": now()}
         if outcome.state == "finished":  # also if it was cancelled in the last moment
             self.queue.update(training.entry.name, **facts)
@@ -175,7 +179,7 @@ class QueueServer:
     # Before a training
 
     async def _next(self) -> tuple[OpenTraining, list[int]]:
-        """Wait until a training can begin, mark it as running, and return it with the clients that take part."""
+        """Wait until a training run can start, mark it as running, and return it with the clients that take part."""
         while True:
             self.board.changed.clear()
             if time.monotonic() >= self._paused_until:
@@ -190,7 +194,7 @@ class QueueServer:
                     await self.board.changed.wait()
 
     def _tally(self, training: OpenTraining) -> Tally:
-        """Return what the clients think of a training; those that are about to connect again have not decided."""
+        """Group the clients by their decision; just after a restart, those expected to reconnect count as undecided."""
         tally, names = self.board.tally(training.offer.id, training.recipe.workers), self._names()
         if time.monotonic() - self._started >= _RETURNING:
             return tally
@@ -203,16 +207,19 @@ class QueueServer:
         return [each.name for each in self.identity.registry.clients]
 
     def _too_few(self, training: OpenTraining, tally: Tally) -> str:
+        """Describe how many clients take part in a training run, and why the others don't."""
         return reasons.too_few(tally, training.needed, self._names(), self.queue.command("repeat", training.entry.name))
 
     def _is_finished(self, training: OpenTraining) -> bool:
-        """Return whether a training's run has its result, so that the server only has to inform the clients."""
+        """Return whether a training run already has its result, so that the server only has to inform the clients."""
         with suppress(QuorateError):  # it has not begun, or its start will say what is damaged
             return run_folder.is_over(self.queue.run(training.entry.name))
         return False
 
     def _can_begin(self, training: OpenTraining, tally: Tally) -> bool:
-        """Return whether a training can begin now. If not, store why; it fails if its clients have ended it."""
+        """Return whether a training run can start now; if not, store why, or fail it if too many clients have ended
+        it.
+        """
         entry, moment = training.entry, time.monotonic()
         if entry.state in OVER or moment < training.not_before:
             return False
@@ -238,7 +245,7 @@ class QueueServer:
         return False
 
     def _begin(self, training: OpenTraining, tally: Tally) -> bool:
-        """Mark a training as running; False if it was cancelled or changed since the last look."""
+        """Mark a training run as running; return False if it was cancelled or changed since the last poll."""
         entry, names = training.entry, self._names()
         without = "" if self._is_finished(training) else reasons.left_out(tally, names)
         attempts = entry.attempts + 1
@@ -247,7 +254,7 @@ class QueueServer:
         training.entry = entry.model_copy(update={"state": "running", "why": "", "attempts": attempts})
         self._offers.running = entry.name
         self._offers.publish()
-        self._note("begins" if attempts == 1 else "goes on", entry.name)
+        self._note("begins" if attempts == 1 else "continues", entry.name)
         if without:
             self._note(f"without some clients: {without}", entry.name)
         return True
@@ -255,7 +262,7 @@ class QueueServer:
     # During a training
 
     async def _run(self, training: OpenTraining, members: list[int]) -> None:
-        """Run a training until it ends, is cancelled, or lacks clients, and store the outcome."""
+        """Execute a training run until it ends, is cancelled, or lacks clients, and store the outcome."""
         cohort = min(int(training.recipe.program.keywords.get("cohort", len(members))), len(members))
         serving = asyncio.create_task(self._train(training, cohort))
         stopping = asyncio.create_task(self._until_stopped(training, members, cohort))
@@ -277,7 +284,7 @@ class QueueServer:
         self._offers.publish()
 
     async def _train(self, training: OpenTraining, cohort: int) -> _Outcome:
-        """Be the server of a training's run, and return how that has ended."""
+        """Run the federated server of a training run, and return its outcome."""
         name, recipe = training.entry.name, training.recipe
         where = self.queue.run(name)
         try:
@@ -300,7 +307,7 @@ class QueueServer:
         return _Outcome("finished", "", "finished" + ("" if accuracy is None else f": test accuracy {accuracy:.4f}"))
 
     def _judge(self, training: OpenTraining, error: BaseException) -> _Outcome:
-        """Return whether a training begins again after an error."""
+        """Decide whether a training run that raised an error is retried or has failed, and return that outcome."""
         why = error.problem if isinstance(error, QuorateError) else background.describe(error)
         if _is_disk_full(error):
             self._paused_until = time.monotonic() + _DISK_PAUSE
@@ -308,11 +315,11 @@ class QueueServer:
             return _interrupted(why)
         training.failures += 1
         if isinstance(error, RunError | OSError | sqlite3.OperationalError) and training.failures < _ATTEMPTS:
-            return _Outcome("waiting", why, Problem(f"begins again: {why}"))
+            return _Outcome("waiting", why, Problem(f"restarts: {why}"))
         return _failed(why)
 
     async def _until_stopped(self, training: OpenTraining, members: list[int], cohort: int) -> _Outcome:
-        """Wait until a training is cancelled, or can't go on with the clients that are left.
+        """Wait until a training run is cancelled or can't continue with the remaining clients, and return the outcome.
 
         Args:
             members: The clients that took part at the start.
@@ -351,10 +358,10 @@ def _is_disk_full(error: BaseException | None) -> bool:
 def serve(
     folder: Path, identity: ServerIdentity, data: Path | None, ports: Ports | None = None, log: Log = log_to_stderr
 ) -> None:
-    """Serve a queue until a signal.
+    """Serve a queue until the process receives a termination signal.
 
     Args:
-        folder: of the queue; it is created if it is missing.
+        folder: the queue's folder; it is created if it is missing.
         data: the folder of data sets on which models are evaluated; None: the server has none.
     """
     run_until_signal(QueueServer(Queue(folder), identity, data, ports or Ports(), log).serve())

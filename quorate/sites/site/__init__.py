@@ -1,1 +1,1 @@
-"""A site that stays connected to a federation, and takes part in each training that its own rules allow."""
+"""A site that stays connected to a federation, and takes part in each training run that its own rules allow."""

@@ -30,11 +30,11 @@ _YEAR = timedelta(days=365)
 
 
 class Entry(BaseModel):
-    """The releases of one kind that one process has sent for a training on one day; see `Cost` and `Release`.
+    """The noisy releases of one kind that one process has sent for a training run on one day; see `Cost`, `Release`.
 
     Args:
         updates: The number of updates that they pay for, if the server adds the noise.
-        at_least: The limit of a training of version 0.3, which counted that limit as spent.
+        at_least: The epsilon limit of a training run of version 0.3, which counted that limit as spent.
     """
 
     model_config = ConfigDict(extra="ignore", frozen=True, allow_inf_nan=False)
@@ -63,7 +63,7 @@ class Entry(BaseModel):
 
     @property
     def is_recent(self) -> bool:
-        """Whether it belongs to the last 365 days."""
+        """Whether the entry's day is within the last 365 days."""
         return self.day >= today() - _YEAR
 
 
@@ -115,17 +115,18 @@ _COUNTS = {"times", "updates", "at_least"}
 
 
 def _kind(entry: Entry) -> str:
+    """Return a short hash of an entry's fields other than its counts."""
     return hashlib.sha256(entry.model_dump_json(exclude=_COUNTS).encode()).hexdigest()[:12]
 
 
 def compute_floors(entries: Sequence[Entry]) -> Spent:
-    """Return what version 0.3 counted as spent, below which the account does not go."""
+    """Return the epsilon that version 0.3 counted as spent, which is a lower bound for the account."""
     floor = max((each.at_least for each in entries), default=0.0)
     return Spent(floor, max((each.at_least for each in entries if not each.is_recent), default=0.0))
 
 
 def compute_spent(entries: Iterable[Entry], delta: float) -> Spent:
-    """Return the epsilon of entries at a delta."""
+    """Return the epsilon that the entries have spent at `delta`, in total and in the last 365 days."""
     everything = list(entries)
     floors = compute_floors(everything)
     year = max(floors.year, epsilon(compose(each.cost for each in everything if each.is_recent), delta))
@@ -134,7 +135,9 @@ def compute_spent(entries: Iterable[Entry], delta: float) -> Spent:
 
 
 def locate_copy(authority: bytes, client: str) -> Path:
-    """Return the place of the copy outside the home, for a client of the federation with a certificate authority."""
+    """Return the path of the account's copy outside the home folder, given the federation's CA and the client's
+    name.
+    """
     state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
     name = hashlib.sha256(authority + client.encode()).hexdigest()[:32]
     return Path(state, "quorate", "accounts", f"{name}.json")
@@ -171,7 +174,7 @@ class Account:
         return merge(*intact)
 
     def add(self, entries: Entries) -> bool:
-        """Merge entries into all copies, and return whether the one in the home lacked any."""
+        """Merge entries into all copies, and return whether the copy in the home folder has changed."""
         with locks.locked(self._lock):
             before = parse(self.path.read_bytes()) if self.path.exists() else {}
             after = merge(self.read(), entries)

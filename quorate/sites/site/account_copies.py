@@ -28,10 +28,10 @@ _BLOCK = 4096  # bytes to which a copy is padded: its length must not reveal the
 
 
 class AccountCopies:
-    """The copies of the account of a site that attends.
+    """Synchronizes the copies of a connected site's privacy account.
 
     The server's copy is encrypted with a key that is derived from the site's private key. The server can neither read
-    nor raise it. It can withhold it, and then the other copies still hold.
+    it nor increase it. It can withhold it, and then the other copies still apply.
 
     Args:
         log: Is called with each event, as a line of text.
@@ -48,7 +48,7 @@ class AccountCopies:
         self._modified = 0
 
     def open(self) -> None:
-        """Merge the copies on this machine, and the trainings of version 0.3."""
+        """Merge the account's copies on this machine, and import the costs of training runs of version 0.3."""
         copy = locate_copy(self._identity.ca, self._identity.name)
         try:
             copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -77,7 +77,7 @@ class AccountCopies:
         return before != self._modified
 
     def attach(self, report: Report) -> Report:
-        """Return a report with the account, if the server's copy is older."""
+        """Return the report with the encrypted account attached, if the server's copy is out of date."""
         deposit = ""
         if self._deposited is not None:
             try:
@@ -92,12 +92,17 @@ class AccountCopies:
         return report.model_copy(update={"deposit": deposit if fits else "", "seen_deposit": self._seen})
 
     def receive(self, notice: Notice) -> None:
-        """Merge the server's copy into the account; if that is damaged now, with a later notice."""
+        """Merge the server's copy into the account; if the local account is damaged, retry with a later notice."""
         if notice.deposit is not None:
             self._seen, self._deposited = digest_deposit(notice.deposit), None
             text = self._unseal(notice.deposit) if notice.deposit else ""
             if text is None:
-                self._log(Problem("the server's copy of the privacy account is damaged or of another key: replaced"))
+                self._log(
+                    Problem(
+                        "the server's copy of the privacy account is damaged or was encrypted with another key:"
+                        " replaced"
+                    )
+                )
             self._received = text or ""
         if self._deposited is not None:
             return
@@ -110,7 +115,7 @@ class AccountCopies:
             self._note_problem(error)
 
     def _note_restoration(self, how: str) -> None:
-        """Record that the home is older than the account, and that trainings have begun of which it does not know."""
+        """Record that the home folder is older than the account, and mark the charged training runs as started."""
         self._site.note_restoration()
         days = dict[str, str]()
         for entry in sorted(Account(self._site.home).read().values(), key=lambda each: each.day):
@@ -124,11 +129,13 @@ class AccountCopies:
         background.report(_NAME, background.describe(error), self._log)
 
     def _seal(self, text: str) -> str:
+        """Compress, pad and encrypt the serialized account, and return it as base64."""
         content, nonce = zlib.compress(text.encode()), os.urandom(_NONCE)
         padded = content + bytes(-len(content) % _BLOCK)
         return base64.b64encode(nonce + self._cipher.encrypt(nonce, padded, None)).decode()
 
     def _unseal(self, deposit: str) -> str | None:
+        """Decrypt and decompress the server's copy; None if it is damaged or was encrypted with another key."""
         try:
             sealed = base64.b64decode(deposit)
             return (

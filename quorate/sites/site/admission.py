@@ -1,4 +1,4 @@
-"""The checks before a site takes part in a training: of its text, its recipe, the privacy budget, and the data.
+"""The checks before a site joins a training run: the recipe's text and settings, the privacy budget, and the data.
 
 No data are read, no code is imported and no model is loaded before the rules, or a person, have approved.
 """
@@ -35,11 +35,11 @@ from quorate.tasks.data_gate import DataGate, DataRefused, DataRules, list_pretr
 from quorate.tasks.data_gate.guard import guard_data
 
 LONGEST_REASON = 2000
-"""Characters of a reason that are stored and sent."""
+"""Maximum length of a reason that is stored and sent, in characters."""
 
 
 class Attempt(ExitStack):
-    """Checks a recipe, and then holds the data gate open. A `QuorateError` ends it, and is noted in the training."""
+    """Context that checks a recipe and holds the data gate open; a `QuorateError` is recorded as refusal or failure."""
 
     def __init__(self, place: Place, rules: Rules, training: Training) -> None:
         super().__init__()
@@ -80,7 +80,7 @@ class Attempt(ExitStack):
 
 
 def _check_text(place: Place, rules: Rules, training: Training) -> dict[str, Any]:
-    """Return the tables of a training's recipe, and note its task and purpose; no code is imported.
+    """Parse a training run's recipe, check it against the rules, and record its task and purpose; no code is imported.
 
     Raises:
         RuleBroken: if it breaks rules.
@@ -99,7 +99,7 @@ def _check_text(place: Place, rules: Rules, training: Training) -> dict[str, Any
 
 
 def _check_recipe(place: Place, rules: Rules, training: Training, whole: Mapping[str, Any]) -> Recipe:
-    """Return a training's recipe with this site's own settings, and note what it is about; no data are read.
+    """Resolve a recipe with this site's own settings, check it against the rules, and record its facts; reads no data.
 
     Raises:
         RuleBroken: if it breaks rules.
@@ -124,12 +124,13 @@ def _check_recipe(place: Place, rules: Rules, training: Training, whole: Mapping
 
 
 def _refuse(broken: Sequence[str]) -> None:
+    """Raise `RuleBroken` with the given rule violations, if there are any."""
     if broken:
         raise RuleBroken("; ".join(broken))
 
 
 def _check_budget(place: Place, rules: Rules, training: Training, recipe: Recipe, usage: Usage) -> None:
-    """Refuse a training that the site's account has no room for, unless it has begun: then the exit gate ends it."""
+    """Refuse a training run that would exceed the privacy budget; once it has started, the exit gate enforces that."""
     if not rules.limits_epsilon:
         return
     entries = place.open_account().read().values()
@@ -141,7 +142,7 @@ def _check_budget(place: Place, rules: Rules, training: Training, recipe: Recipe
 
 @contextmanager
 def _guard(place: Place, rules: Rules) -> Iterator[DataGate]:
-    """Let tasks read the site's data, within its rules."""
+    """Open a data gate through which tasks can read the site's data, within the site's rules."""
     own = [place.home, place.bundle, place.code, place.account_copy, place.site.setup.rules]
     private = tuple(Path(each) for each in own if each)  # which may lie in the data folder
     allowed = DataRules(place.data, rules.files, rules.columns, rules.never, rules.person, rules.models, private)
@@ -150,7 +151,7 @@ def _guard(place: Place, rules: Rules) -> Iterator[DataGate]:
 
 
 def check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, gate: DataGate) -> None:
-    """Load the task as the training will, and note what it reads.
+    """Load the task as the training run will, check the data against the rules, and record what the task reads.
 
     Raises:
         QuorateError: if it can't be loaded, or breaks rules.
@@ -180,7 +181,7 @@ def check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, g
 
 
 def record_data(training: Training, rules: Rules, gate: DataGate, usage: Usage) -> None:
-    """Copy the data gate's record into that of a training."""
+    """Copy the rows, people, files, models and columns that the data gate has seen into the training record."""
     training.rows, training.people = usage.samples, usage.people if rules.person else None
     training.files, training.models = dict(gate.files), tuple(gate.models)
     training.columns, training.withheld = tuple(gate.columns), tuple(gate.withheld)

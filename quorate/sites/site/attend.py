@@ -1,4 +1,4 @@
-"""A client that stays connected: it hears of trainings, decides by its site's rules, and takes part, one by one."""
+"""A long-running client that receives training offers, decides by its site's rules, and joins one run at a time."""
 
 from __future__ import annotations
 
@@ -45,17 +45,17 @@ _ENDING = 5.0  # seconds for which the end of a training may be on its way, when
 
 
 class Attendant:
-    """Takes part in the trainings of a federation that the site's rules allow.
+    """Takes part in the training runs of a federation that the site's rules allow.
 
     Args:
-        bundle: the client's.
-        home: the folder of its state; it outlasts all trainings.
+        bundle: path of the client's certificate bundle.
+        home: the folder for the client's state, which persists across training runs.
         data: the site's data folder.
-        rules: the file of its rules; it is read again when it changes.
+        rules: path of the site's rules file; it is read again when it changes.
         code: the folder of the site's copies of code that may run; None: there are none.
         log: is called with each event, as a line of text.
-        device: where trainings compute, in place of the rule `device`.
-        threads: PyTorch's threads of a training, in place of the rule `threads`.
+        device: the device to train on; overrides the rule `device`.
+        threads: number of PyTorch threads for training; overrides the rule `threads`.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class Attendant:
         self._place, self._print = Place(bundle, home, data, code), log
         self._identity, self.site = ClientIdentity.load(bundle), Site(home)
         self.connected = False
-        """Whether the server has answered last."""
+        """Whether the last attempt to reach the server succeeded."""
         self._rules_path, self._rules_time = rules, 0.0
         self._rules: Rules | None = None
         self._open: dict[str, bool] = {}  # by the id of each training that waits or runs: whether it runs
@@ -95,7 +95,7 @@ class Attendant:
         self._print(text if training is None else type(text)(f"{training.name}: {text}"))
 
     async def run(self) -> None:
-        """Attend until the server rejects this client.
+        """Stay connected and take part in training runs until the server rejects this client.
 
         Raises:
             QuorateError: if the rules are not valid, or the client is rejected.
@@ -114,7 +114,7 @@ class Attendant:
                 ) from error
             if last := self.site.last_life():
                 self._log(
-                    Problem(f"started again: the process before has not ended properly; it last worked at {last}")
+                    Problem(f"started again: the previous process did not end properly; it was last active at {last}")
                 )
             self.site.show_life()
             self._note_setup()
@@ -125,7 +125,7 @@ class Attendant:
                 self.site.end_life()
 
     async def _attend(self) -> None:
-        """Take part in trainings, and report to the server, until one of these fails."""
+        """Run the work, reporting and account-watching loops concurrently, until one of them fails."""
         tasks = [asyncio.create_task(each) for each in (self._work(), self._report(), self._watch_account())]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -137,6 +137,7 @@ class Attendant:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def _note_setup(self) -> None:
+        """Save the site's identity, server addresses, and paths of data and rules in its home folder."""
         identity, data, rules = self._identity, self._place.data.absolute(), self._rules_path.absolute()
         self.site.set_up(
             Setup(
@@ -171,7 +172,7 @@ class Attendant:
             before, self._rules = self._rules, self._load_rules()
             is_first, self._rules_time = not self._rules_time, changed
             if not is_first and before != self._rules:
-                self._log("the rules have changed; they hold from now on, also for a training that runs")
+                self._log("the rules have changed; they apply from now on, also to a running training run")
                 self._note_setup()
                 self._decide_anew()
         except QuorateError as error:
@@ -195,6 +196,7 @@ class Attendant:
         return rules
 
     def _decide_anew(self) -> None:
+        """Put open training runs back into the state "offered", so that they are checked against the changed rules."""
         for id in self._open:
             training = self.site.load(id)
             if training is not None and (training.state in ("asked", "accepted") or training.can_be_checked_again):
@@ -204,7 +206,7 @@ class Attendant:
     # The connection
 
     async def _report(self) -> None:
-        """Tell the server again and again what is decided, and hear of trainings."""
+        """Repeatedly send this site's decisions to the server, and receive its training offers."""
         connection, outages = Connection(self._identity, FederationSettings()), OutageLog(self._print)
         seen, attempt, heard = -1, 0, asyncio.get_running_loop().time()
         while True:
@@ -249,7 +251,7 @@ class Attendant:
                 self._changed.set()
 
     def _current(self, seen: int) -> Report:
-        """Return what is decided about the trainings that wait or run."""
+        """Build the report of this site's decisions on the waiting and running training runs."""
         found = {id: training for id in self._open if (training := self.site.load(id)) is not None}
         decided = {
             id: Decision.model_validate({"state": each.state, "why": each.why})
@@ -259,7 +261,7 @@ class Attendant:
         return Report(seen=seen, known=tuple(found), decisions=decided, quorate=VERSION)
 
     def _hear(self, notice: Notice) -> None:
-        """Take note of the trainings that wait or run, and why others are over."""
+        """Store the offers in a server's notice, and close the training runs that are no longer offered."""
         self._reasons |= notice.over
         for offer in notice.trainings:
             training = self.site.load(offer.id)
@@ -280,7 +282,7 @@ class Attendant:
                 self._not_offered(training, training.id in before)
 
     def _recall(self, training: Training) -> Training:
-        """Return a new training with what the logs know about it, if its record was lost or damaged."""
+        """Fill in a new training record from the site's logs, in case its earlier record was lost or damaged."""
         sent = [each for each in self.site.sent() if each.get("training") == training.id]
         training.started = min((str(each.get("time", "")) for each in sent), default="")
         training.accounted = bool(sent) and all("protection" in each for each in sent)
@@ -293,7 +295,9 @@ class Attendant:
         return training
 
     def _not_offered(self, training: Training, before: bool) -> None:
-        """Take note that a training is over, or was cancelled; if it runs here, `_train` does so."""
+        """Mark a training run that is no longer offered as refused, cancelled or ended; `_train` handles a running
+        one.
+        """
         if training.state == "offered" and training.decided_by == "rules" and training.why and not training.started:
             training.state = "refused"  # and waited to be checked again
             self.site.save(training)
@@ -310,14 +314,14 @@ class Attendant:
             work.write_report(self._place, training.id)
 
     def _why_over(self, training: Training) -> str:
-        """Return why the server has ended a training, if it has said so."""
+        """Return the message that the server has ended a training run early, with its reason if it gave one."""
         why = self._reasons.get(training.id, "")
         return f"{_ENDED_EARLY}: {why}" if why else _ENDED_EARLY
 
     # The work
 
     async def _work(self) -> None:
-        """Decide about trainings, and take part in them."""
+        """Loop forever: decide on offered training runs, and take part in accepted ones."""
         said = dict[str, Decision]()
         while True:
             if (decisions := self._current(0).decisions) != said:  # also by a person
@@ -331,7 +335,9 @@ class Attendant:
             await asyncio.sleep(_POLL)
 
     def _next(self, rules: Rules) -> Training | None:
-        """Return a training that runs and waits for this site, or else one to decide about; None if there is none."""
+        """Return a running training run that waits for this site, or else one that needs a decision; None if
+        neither.
+        """
         known = [training for id in self._open if (training := self.site.load(id)) is not None]
         for each in known:
             if self._open[each.id] and each.state in ("accepted", "training"):
@@ -339,18 +345,21 @@ class Attendant:
         return next((each for each in known if self._needs_decision(each, rules)), None)
 
     def _needs_decision(self, training: Training, rules: Rules) -> bool:
-        """Return whether a training is new, or was decided under other rules or before its data could be read."""
+        """Return whether a training run is new, or was decided under other rules or before its data could be read."""
         if training.state in ("accepted", "asked"):
             known = self._allowed if training.state == "accepted" else self._asked
             return training.id not in known or not known[training.id].binds_like(rules)
         return training.state == "offered" or self._may_be_able_now(training)
 
     def _may_be_able_now(self, training: Training) -> bool:
-        """Return whether what keeps this site from taking part may be over, such as a missing file."""
+        """Return whether to check again a training run that was refused for a passing obstacle, such as a missing
+        file.
+        """
         since = asyncio.get_running_loop().time() - self._checked.get(training.id, 0.0)
         return training.state == "refused" and training.why.startswith(violations.UNABLE) and since > _AGAIN
 
     async def _decide(self, training: Training, rules: Rules) -> None:
+        """Check a training run against the rules in a separate process, and log the decision."""
         before = training.state, training.why
         self._checked[training.id] = asyncio.get_running_loop().time()
         self._allowed.pop(training.id, None)
@@ -377,11 +386,12 @@ class Attendant:
             self._log(f"accepted by {'the rules' if decided.decided_by == 'rules' else decided.decided_by}", decided)
 
     def _log_question(self, training: Training) -> None:
+        """Log that a training run is waiting for manual approval, with the command that approves it."""
         command = f"quorate federation approve {typed(self.site.home)} {typed(training.name)}"
         self._log(Problem(f"waits for you: {command}"), training)
 
     async def _train(self, training: Training, rules: Rules) -> None:
-        """Take part in a training, until it ends or the server says that it is over."""
+        """Take part in a training run in a separate process, until it ends, is withdrawn, or the rules change."""
         training.accounted = training.accounted or not training.started
         training.state, training.started = "training", training.started or now()
         self.site.save(training)
@@ -412,17 +422,17 @@ class Attendant:
             await asyncio.to_thread(work.write_report, self._place, ended.id)
 
     def _has_report(self, training: Training) -> bool:
-        """Return whether the officer's report on a training was written after the training's last change."""
+        """Return whether the officer's report on a training run is at least as new as the run's record."""
         report, record = self.site.report(training), self.site.recipe(training.id).with_suffix(".json")
         return report.exists() and report.stat().st_mtime_ns >= record.stat().st_mtime_ns
 
     def _still_hold(self, rules: Rules) -> bool:
-        """Return whether the site's rules are still those under which a training runs."""
+        """Return whether the site's current rules are as binding as the `rules` under which a training run started."""
         current = self._read_rules()
         return current is not None and current.binds_like(rules)
 
     def _unfinished(self, training: Training, status: object) -> None:
-        """Note that a process has ended without a result: the server has stopped, or the process has crashed."""
+        """Handle a training process that ended without a result, because the server stopped or the process crashed."""
         if training.id not in self._open:
             training.state, training.why, training.ended = "ended", self._why_over(training), now()
             self._log(Problem(training.why), training)

@@ -58,7 +58,7 @@ def server_adds_noise(privacy: PrivacySettings) -> bool:
 
 
 def cost_of_updates(privacy: PrivacySettings, updates: int, rounds: int, synchronous: bool) -> Cost:
-    """Return what the first updates of a training cost under the noise that hides the whole site, whoever adds it.
+    """Return the cost of a training run's first `updates` updates under site-level noise, whoever adds it.
 
     Args:
         rounds: The number of rounds of the training.
@@ -78,10 +78,11 @@ def is_synchronous(program: Mapping[str, object]) -> bool:
 
 
 def compose(costs: Iterable[Cost]) -> dict[Release, float]:
-    """Return the releases whose epsilon is that of all costs together.
+    """Combine costs into counts by `Release`, whose epsilon is that of all costs together.
 
     Noise that hides a site is calibrated to the difference between an update and none. One person can turn an update
-    into the opposite one, which is twice as far. So beside noise that hides people, it counts at half its strength.
+    into the opposite one, which is twice as far. So when it is composed with noise that hides people, it counts at half
+    its strength.
     """
     spent = [each for each in costs if each.times]
     of_people = any(each.unit == "example" for each in spent)

@@ -1,4 +1,4 @@
-"""The only way out of a site: it knows how many people are behind each message, and what protects it.
+"""The gate that every outgoing message of a site passes: it tracks the people behind each one, and its protection.
 
 It enforces the site's rules on the samples that are used and the noise that is added, not on what the recipe declares.
 """
@@ -60,11 +60,11 @@ _NO_ANSWER = "no answer, only the reason why this site withholds it"
 
 @dataclass(frozen=True)
 class Passage:
-    """What the gate knows about a message that it has let pass.
+    """The gate's record of a message that it has released.
 
     Args:
-        people: The number of people that its content rests on; None if it does not depend on the data.
-        protection: What protects it.
+        people: The number of people whose data the message depends on; None if it does not depend on the data.
+        protection: The names of the protections that apply to the message.
         content: What an answer to a query for a statistic holds, as a noun phrase; "" for other messages.
     """
 
@@ -74,11 +74,11 @@ class Passage:
 
 
 class SiteGate(ExitGate):
-    """Enforces a site's rules on all that leaves it during one training.
+    """Enforces a site's rules on everything that leaves the site during one training run.
 
     Args:
-        recipe: The training's recipe.
-        training: Its id.
+        recipe: The training run's recipe.
+        training: The training run's id.
         data: The gate through which its task reads the site's data.
         log: Is called with each line for the site's own log.
         admitted: Is called when the training's task is loaded and may connect.
@@ -163,7 +163,7 @@ class SiteGate(ExitGate):
         self._computed.append((statistic, contribution))
 
     def _withhold_measures(self, clients: Client, number: int, shard: Tensor) -> Client:
-        """Return a client function that sends no measure which the rules forbid, not even within a secure sum."""
+        """Return a client function that sends no metric which the rules forbid, not even within a secure sum."""
         rules = self._rules
         if rules.limits_epsilon:
             self._no_measures = "they have no noise, and the rules limit epsilon"
@@ -184,12 +184,12 @@ class SiteGate(ExitGate):
         return replace(clients, withholds_measures=True, withholds_loss=rules.limits_epsilon and not trusts_server)
 
     def _count_tested(self, clients: Client, number: int, shard: Tensor) -> int:
-        """Return the number of people that a measure of a model's quality rests on; 1 if they can't be told apart."""
+        """Return the number of people in the client's test data; 1 if they can't be told apart."""
         task = clients.training.task
         return self._count_measured(clients.evaluator.own(number, shard), task.train, task.test)
 
     def _count_validated(self, clients: Client, number: int, shard: Tensor) -> int:
-        """Return the number of people that a measure for early stopping rests on; 0 if there is none."""
+        """Return the number of people behind the early-stopping metric; 0 if there is no such metric."""
         task = clients.training.task
         if task.early_stopping.metric is None:
             return 0
@@ -197,6 +197,7 @@ class SiteGate(ExitGate):
         return self._count_measured(clients.find_selection_data(number, shard), task.train, others)
 
     def _count_measured(self, own: ClientTestData, train: Data, others: Data) -> int:
+        """Return the number of people in a client's evaluation data: at least 1, or 0 if it is empty."""
         samples = train if own.how == "held out" else others
         positions = torch.arange(len(samples)) if own.how == "labels" else own.positions
         return max(1, self._data.count_people(samples, positions)) if len(positions) else 0
@@ -228,6 +229,7 @@ class SiteGate(ExitGate):
         return memory, reply
 
     def _withhold(self, task: ClientTask, reason: Reason) -> tuple[Tree, InMemoryReply]:
+        """Log that a query is not answered, and return a reply that contains only the reason."""
         self.last = Passage(content=_NO_ANSWER)
         self._log_once(Problem(f"this site withholds statistics: {REASONS[reason]}"))
         return task.memory, withhold(task.client, task.request, reason)
@@ -240,7 +242,7 @@ class SiteGate(ExitGate):
     def _find_objection(
         self, task: ClientTask, reply: InMemoryReply, statistic: Statistic, contribution: Contribution
     ) -> Reason | None:
-        """Return why an answer must not leave; if it may, count its query."""
+        """Return the rule that forbids sending an answer; if there is none, count the query and return None."""
         assert self._clients is not None
         rules, request, is_clear = self._rules, task.request, CLEAR in reply.messages
         if is_clear and rules.secure_aggregation:
@@ -257,6 +259,7 @@ class SiteGate(ExitGate):
         return None if self._queries.add(statistic, hash_query(request.kind, request.tensors)) else Reason.MAX_QUERIES
 
     def _describe_answer(self, reply: InMemoryReply, statistic: Statistic, contribution: Contribution) -> Passage:
+        """Return the record of a released statistic: its people, its protection, and what the server can read."""
         is_masked, read = MASKED in reply.messages, list[str]()
         read += ["the sum of all sites"] if is_masked else []
         read += ["this site's own sums"] if CLEAR in reply.messages else []
@@ -267,6 +270,7 @@ class SiteGate(ExitGate):
         return Passage(people or None, (SECURE_AGGREGATION,) if is_masked else (), content)
 
     def _release_update(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
+        """Compute a training reply, enforce the rules on it, and charge its privacy cost."""
         assert self._clients is not None
         people = self._usage.people
         if self._counts_are_paid is None:
@@ -299,12 +303,15 @@ class SiteGate(ExitGate):
         return clients.protected is not None and clients.protected.has_proofs and len(reply.messages[PROTECTED][-1]) > 0
 
     def _count_planned(self, clients: Client, task: ClientTask) -> Iterator[int]:
-        """Yield the people behind each local training that a request causes; a server may ask for a single step."""
+        """Yield the number of people in each piece of local work that a request causes; a server may ask for one
+        step.
+        """
         for work in clients.plan_work(task):
             if batches := [each.indices for each in work.batches]:
                 yield self._data.count_people(clients.training.task.train, torch.cat(batches).unique())
 
     def _release_measure(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
+        """Compute an evaluation reply; if the rules forbid sending its metric, log the metric here and withhold it."""
         assert self._clients is not None
         memory, reply = compute(task)
         self.last = Passage()
@@ -319,13 +326,14 @@ class SiteGate(ExitGate):
         return memory, replace(reply, numbers=numbers | {WITHHELD: 1.0})
 
     def _require_people(self, people: int, subject: str, error: type[QuorateError] = RuleBroken) -> None:
+        """Raise `error` if `people` is below the rule `min_people`; only the site's own log gets the number."""
         rules = self._rules
         if people < rules.min_people:
             self._log(Problem(f"{subject} {people} {rules.counted}"))  # the server does not learn the number
             raise error(f"`min_people = {rules.min_people}`, and {subject} fewer {rules.counted}")
 
     def _pay(self, is_update: bool = False, steps: float = 1.0) -> tuple[str, ...]:
-        """Charge the account for the message in preparation, and return which noise protects it.
+        """Charge the privacy account for the message in preparation, and return the kinds of noise that protect it.
 
         Args:
             steps: The number of local steps behind an update; without any, it holds nothing of the data.

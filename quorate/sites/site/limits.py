@@ -33,13 +33,13 @@ def _is_within(entries: Sequence[Entry], delta: float, limit: float | None) -> b
 
 
 class Forecast:
-    """What a training would add to a site's account.
+    """Predicts the privacy cost that a training run would add to a site's account.
 
     Args:
-        training: Its id.
+        training: The training run's id.
         entries: The account, which may hold earlier rounds of this training.
         samples: The number of samples that the site trains on; 0 if its data have not been read.
-        samples_per_person: The largest number of them that belong to one person.
+        samples_per_person: The largest number of samples that belong to one person.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class Forecast:
         self.rounds = int(recipe.program.keywords["rounds"])
 
     def judge(self, rules: Rules) -> tuple[str, str]:
-        """Return why the site can't afford the training, and a warning if it may have to leave early; "" for none."""
+        """Return (why the site can't afford the training run, a warning if it may have to leave early); "" for none."""
         privacy, cohort = self._recipe.privacy, self._recipe.tables["program"].get("cohort")
         affordable = self._count_updates(lambda entries: not describe_excess(entries, rules))
         if affordable == self.rounds:
@@ -65,7 +65,7 @@ class Forecast:
         return (text, "") if affordable < max(1, expected) else ("", f"{text}; this site leaves after them")
 
     def extend(self, updates: int) -> list[Entry]:
-        """Return the account after so many updates of this training."""
+        """Return the account's entries plus the predicted cost of `updates` updates of this training run."""
         added = [Entry.from_cost(self._training, today(), each) for each in self._list_costs(updates)]
         return self._entries + added
 
@@ -80,7 +80,9 @@ class Forecast:
                 yield costs.cost_of_charge(charge, self._per_person)
 
     def _count_updates(self, fits: Callable[[Sequence[Entry]], bool]) -> int:
-        """Return the largest number of updates, up to one in each round, after which the account still fits."""
+        """Return the largest number of updates, at most one per round, after which the account still satisfies
+        `fits`.
+        """
         low, high = 0, 1
         while fits(self.extend(high)):  # upwards, since an epsilon far beyond the limit is slow to compute
             if high == self.rounds:

@@ -25,7 +25,7 @@ _Message = Mapping[str, Any]
 def rebuild_entries(
     trainings: Sequence[Training], sent: Sequence[_Message], recipe: Callable[[str], Path]
 ) -> dict[str, Entry]:
-    """Return the entries for trainings that began without an account; their keys are the same each time.
+    """Reconstruct account entries for training runs that began without an account; their keys are deterministic.
 
     Args:
         sent: All messages that have left the site.
@@ -40,6 +40,7 @@ def rebuild_entries(
 
 
 def _rebuild(recipe: Path, training: Training, messages: Sequence[_Message]) -> list[Entry]:
+    """Reconstruct one training run's account entries from its recipe and messages, or else from its epsilon limit."""
     began = _parse_day(training.started)
     last = max([began, *(_parse_day(str(each.get("time"))) for each in messages)])
     floor = [Entry(training=training.id, day=began, at_least=training.epsilon)] if training.epsilon else []

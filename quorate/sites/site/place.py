@@ -1,4 +1,4 @@
-"""Where a site has its identity, home, data and code."""
+"""The paths of a site's identity, home folder, data and code."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from quorate.sites.site.site import Site
 
 @dataclass(frozen=True)
 class Place:
-    """Where a site has what a training needs.
+    """The paths of everything that a site needs for a training run.
 
     Args:
-        bundle: the client's identity.
+        bundle: path of the client's certificate bundle.
         home: the site's home folder.
         data: the site's data folder.
-        code: the folder of its copies of code that may run; None: there are none.
+        code: the folder of the site's copies of code that may run; None: there are none.
         account_copy: the copy of its privacy account outside the home; None: there is none.
     """
 
@@ -29,11 +29,11 @@ class Place:
 
     @property
     def site(self) -> Site:
-        """What the site keeps."""
+        """The records in the site's home folder."""
         return Site(self.home)
 
     def open_account(self) -> Account:
-        """Return the site's privacy account, after its copies and the trainings of version 0.3 are merged.
+        """Return the site's privacy account, after merging its copies and the training runs of version 0.3.
 
         Raises:
             DataError: if it is damaged.

@@ -1,4 +1,4 @@
-"""Processes that compute for a site: they begin quickly, take a share of the processor, and end with their parent.
+"""A site's worker processes: they start quickly, can be limited to a fraction of the CPU, and end with their parent.
 
 Each is forked from a process that has imported torch, and runs nothing else. So memory is given back after each
 training, and a crash ends one training only. On macOS, each starts a new interpreter.
@@ -24,7 +24,7 @@ class Processes:
     """Runs functions in processes of their own.
 
     Args:
-        preload: modules that a new process has imported already; those that are missing are left out.
+        preload: modules that are already imported in each new process; missing ones are skipped.
     """
 
     def __init__(self, *preload: str) -> None:
@@ -32,10 +32,10 @@ class Processes:
         self._context.set_forkserver_preload(list(preload))
 
     async def run(self, function: Callable[..., None], *arguments: Any, share: float = 1.0) -> int:
-        """Run a function to its end, and return the exit status; cancelled, the process ends, too.
+        """Run a function in a new process, and return its exit status; cancelling the call terminates the process.
 
         Args:
-            share: of the time in which the process runs, at most.
+            share: maximum fraction of the time during which the process runs.
         """
         process = self._context.Process(target=_run, args=(function, arguments), daemon=True)
         await _in_thread(process.start, lambda: process.kill())
@@ -62,10 +62,10 @@ class Processes:
 
 
 def _in_thread(function: Callable[[], None], undo: Callable[[], None] = lambda: None) -> asyncio.Future[None]:
-    """Call a function in a thread that a process which ends does not wait for, unlike `asyncio.to_thread`.
+    """Call a function in a daemon thread, which, unlike with `asyncio.to_thread`, does not delay the process's exit.
 
     Args:
-        undo: is called afterwards if nobody waits for the result any more.
+        undo: callback that is called afterwards if the returned future has been cancelled.
     """
     loop = asyncio.get_running_loop()
     result: asyncio.Future[None] = loop.create_future()
@@ -92,6 +92,7 @@ def _signal(pid: int, number: int) -> None:
 
 
 def _run(function: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+    """Entry point of a child process: ignore Ctrl-C, die with the parent, lower the priority, and call `function`."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of a terminal; the parent ends them
     end_with_parent()
     os.nice(10)

@@ -1,4 +1,4 @@
-"""What a site knows about a training, and about the epsilon that it has spent."""
+"""A site's records of a training run, and of the epsilon that the site has spent."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ State = Literal["offered", "asked", "refused", "accepted", "cancelled", "trainin
 
 
 class Training(BaseModel):
-    """A training, as a site knows it.
+    """A site's record of one training run.
 
     Args:
         id: the id that the server has given its recipe.
@@ -25,18 +25,19 @@ class Training(BaseModel):
         approved_by: who has approved it, even if the rules have refused it afterwards.
         offered, decided, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
         task: the kind of task.
-        named: the files, columns and pretrained models that the recipe names, by these words.
+        named: the files, columns and pretrained models that the recipe names, under the keys "files", "columns" and
+            "models".
         columns: the columns of tables that the task has received.
         withheld: the columns of these tables that it has not received.
         models: the pretrained models that it has loaded.
         rows: the number of samples that it trains on; None before the data are read.
-        people: behind these samples; None if no column tells them apart.
-        files: that the task has read, with the SHA-256 of each when the training began here.
-        accounted: the site's account has been kept since it began; version 0.3 kept none.
-        quorate: the version that has trained.
+        people: the number of people behind these samples; None if no column tells them apart.
+        files: the files that the task has read, with the SHA-256 of each when the training run began here.
+        accounted: whether the site has kept its privacy account since the run began; version 0.3 kept none.
+        quorate: the version of Quorate that was used for training.
         epsilon: the limit at which the training ends; None: it has no differential privacy.
         warning: names in the rules that the training's files don't have.
-        readers: who can read what.
+        readers: what each party can read, by party.
         run: the folder below the home that holds its state and the model; "" before it has one.
         measures: the metrics of the trained model.
     """
@@ -73,13 +74,15 @@ class Training(BaseModel):
 
     @property
     def approver(self) -> str:
-        """The person who has approved it; "" if nobody has."""
+        """The person who has approved the training run; "" if nobody has."""
         by_person = self.decided_by not in ("", "rules") and self.state != "refused"  # as version 0.3 recorded it
         return self.approved_by or (self.decided_by if by_person else "")
 
     @property
     def can_be_checked_again(self) -> bool:
-        """Whether it may begin after all: a person's refusal holds until a person approves."""
+        """Whether a cancelled, failed or refused run may be checked again; a person's refusal holds until a person
+        approves.
+        """
         return self.state in ("cancelled", "failed") or (self.state == "refused" and self.decided_by in ("", "rules"))
 
 
@@ -89,7 +92,7 @@ class Spent:
 
     Args:
         total: The epsilon of all messages together.
-        before: By how much it exceeds the epsilon of the last 365 days alone.
+        before: The amount by which `total` exceeds the epsilon of the last 365 days alone.
     """
 
     total: float = 0.0

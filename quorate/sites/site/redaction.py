@@ -1,4 +1,4 @@
-"""What the server learns about an error at a site. An error may quote a cell, so only the site's log has all of it."""
+"""Redact a site's errors for the server. An error may quote a table cell, so only the site's log has its full text."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ _KINDS = (
 
 
 def redact(error: QuorateError, recipe: Recipe | None) -> str:
-    """Return the kind of an error, and which of the recipe's own settings, files and columns it mentions."""
+    """Return an error text without site data: its kind, and the recipe's settings, files and columns that it
+    mentions.
+    """
     if isinstance(error, _WITHOUT_DATA):
         return error.problem
     task = {} if recipe is None else recipe.tables["task"]
@@ -39,4 +41,5 @@ def redact(error: QuorateError, recipe: Recipe | None) -> str:
 
 
 def _find(names: Iterable[str], pattern: str, text: str) -> list[str]:
+    """Return the `names` that occur in `text` when inserted into the regular expression `pattern`."""
     return [each for each in names if re.search(pattern.format(re.escape(each)), text)]

@@ -1,4 +1,4 @@
-"""The rules of a site: in which trainings its data may take part. What is not allowed does not start."""
+"""A site's rules: in which training runs its data may be used. Anything that they don't allow does not start."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quorate.core.limits import THREADS
 from quorate.core.quantities import bytes_per_second
 
 LEAST_PEOPLE = 10
-"""Rules can't allow trainings on fewer people, or rows: their update would show single ones."""
+"""The lowest allowed `min_people`: an update based on fewer people, or rows, would reveal individuals."""
 DELTA = 1e-5
 """The delta of a site whose rules name none."""
 _LARGEST_DELTA = 1e-3  # a mechanism may publish this share of all rows, and still have an epsilon of 0
@@ -32,19 +32,19 @@ class RuleBroken(Forbidden):
 
 
 class Statements(BaseModel):
-    """What only a site can say about its trainings, for the report to its data protection officer; "": not said yet.
+    """A site's own statements for the report to its data protection officer; "": not provided yet.
 
     Args:
-        organisation: that is responsible for the data (the controller): name and address.
-        jointly: others that are responsible with it, and their contacts, or "none".
+        organisation: name and address of the organisation that is responsible for the data (the controller).
+        jointly: other jointly responsible organisations and their contacts, or "none".
         officer: the data protection officer, and how to reach this person.
         contact: who is in charge of the trainings, and how to reach this person.
-        legal_basis: why the data may be used.
+        legal_basis: the legal basis for using the data.
         people: whose data they are, such as "patients since 2019".
         data: what kinds of data they are, such as "health data".
         recipients: organisations that run the server, take part, or get the model.
-        countries: outside the EU to which something is sent, and the safeguards there, or "none".
-        keep: how long what is kept.
+        countries: countries outside the EU to which anything is sent, and the safeguards there, or "none".
+        keep: what is kept, and for how long.
         necessity: why the trainings are necessary and proportionate.
     """
 
@@ -64,20 +64,20 @@ class Statements(BaseModel):
 
 
 class Rules(BaseModel):
-    """The rules of a site, from `rules.toml`; all of them hold for each training.
+    """A site's rules, from `rules.toml`; all of them apply to every training run.
 
     Args:
-        tasks: that may be trained, such as "table"; no other one is.
-        files: of the data folder, that may be read, or patterns such as "*.csv"; (): all.
-        columns: that may be used; (): all but those of `never`.
+        tasks: tasks that may be trained, such as "table"; all others are refused.
+        files: files in the data folder that may be read, or patterns such as "*.csv"; (): all.
+        columns: columns that may be used; (): all except those in `never`.
         never: columns that must not be used.
-        purposes: that may be the recipe's `purpose`; (): all.
+        purposes: allowed values of the recipe's `purpose`; (): all.
         code: the SHA-256 of files with code of your own that may run; (): none.
         models: pretrained models that may be loaded, or patterns such as "google/*"; None: any.
-        min_people: people that each message rests on, at least; without `person`, rows.
+        min_people: minimum number of people behind each message; without `person`, of rows.
         person: the column that tells people apart.
-        min_sites: sites whose updates are added up before anybody can read the sum, at least; without secure
-            aggregation, of a round.
+        min_sites: minimum number of sites whose updates are added up before anybody can read the sum; without secure
+            aggregation, of sites in a round.
         min_cell: the smallest count, other than 0, that statistics about this site alone may show.
         site_sums: whether the server may read or derive this site's own sums of statistics, whatever `min_cell` is, as
             it can with `site_effects`, with `leave_one_site_out`, and without secure aggregation.
@@ -89,18 +89,19 @@ class Rules(BaseModel):
         epsilon_total: limit of the epsilon of all that this site has sent, by its own account; None: trainings need no
             differential privacy.
         epsilon_year: limit of the epsilon of what it has sent in the last 365 days.
-        delta: at which these limits hold, whatever a recipe's `delta` is.
-        trust_server_noise: whether noise counts that the server says it adds, which this site can't verify.
-        approve: "ask": a person approves each training; "rules": those that keep the rules begin by themselves.
+        delta: the delta at which these limits hold, regardless of a recipe's `delta`.
+        trust_server_noise: whether to count noise that the server claims to add, which this site can't verify.
+        approve: "ask": a person approves each training run; "rules": runs that satisfy the rules start automatically.
         until: the day after which no training begins.
-        hours: in which this site takes part, such as "20:00-06:00"; None: always.
-        cpu: share of this machine's processors, at most.
-        device: where trainings compute: "cpu", "cuda", "cuda:N", "mps", or "auto" for a CUDA device if there is one;
-            None: on the CPU. `--device` takes its place.
-        threads: PyTorch's threads of a training; their number may change the last bits. `--threads` takes its place.
-        line: bytes per second that are sent or received, at most, such as "2 Mbit/s"; None: no limit.
+        hours: times of day during which this site takes part, such as "20:00-06:00"; None: always.
+        cpu: maximum fraction of this machine's processors to use.
+        device: the device to train on: "cpu", "cuda", "cuda:N", "mps", or "auto" for a CUDA device if there is one;
+            None: the CPU. `--device` overrides it.
+        threads: number of PyTorch threads for training, which may change the last bits of results. `--threads`
+            overrides it.
+        line: maximum bytes per second sent or received, such as "2 Mbit/s"; None: no limit.
         contact: the person responsible at this site, for its reports.
-        report: what only this site can say, for its data protection officer.
+        report: the site's own statements for its data protection officer.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
@@ -166,16 +167,16 @@ class Rules(BaseModel):
 
     @property
     def counted(self) -> str:
-        """What `min_people` counts."""
+        """The unit that `min_people` counts: "people" or "rows"."""
         return "people" if self.person else "rows"
 
     def binds_like(self, other: Rules) -> bool:
-        """Return whether other rules differ at most in what they say for reports."""
+        """Return whether other rules impose the same restrictions, ignoring `contact` and `report`."""
         statements = {"contact", "report"}
         return self.model_dump(exclude=statements) == other.model_dump(exclude=statements)
 
     def allows_file(self, name: str) -> bool:
-        """Return whether a file of the data folder, or all that a pattern stands for, is allowed by its name."""
+        """Return whether the rule `files` allows a file name, or a whole pattern, in the data folder."""
         path = PurePosixPath(name)
         names = (name, str(path), *(str(each) for each in path.parents if each.name))
         patterns = [str(PurePosixPath(each)) for each in self.files]
@@ -209,11 +210,12 @@ def _frozen(value: Any) -> Any:
 
 
 def _ordered(error: ValidationError) -> Iterator[Any]:
-    """Yield unknown keys first: they explain why others are missing."""
+    """Yield validation errors, those for unknown keys first, since they explain why other keys are missing."""
     yield from sorted(error.errors(), key=lambda each: each["type"] != "extra_forbidden")
 
 
 def _explained(path: Path, first: Any, table: dict[str, Any]) -> RecipeError:
+    """Convert one pydantic validation error of a rules file into a `RecipeError` with a plain message."""
     names = [each for each in first["loc"] if isinstance(each, str)]
     key = ".".join(names)
     if first["type"] == "extra_forbidden":

@@ -9,10 +9,10 @@ from quorate.sites.site.rules import Rules
 
 
 def sentences(rules: Rules) -> Iterator[str]:
-    """Yield what the rules allow and forbid, a sentence for each."""
+    """Yield plain sentences that describe what the rules allow and forbid."""
     yield {
         "ask": "A person at this site approves each training before it begins.",
-        "rules": "A training that keeps all rules begins by itself; nobody is asked.",
+        "rules": "A training run that satisfies all rules starts automatically; nobody is asked.",
     }[rules.approve]
     yield f"Only these kinds of training are possible: {_listed(rules.tasks)}."
     if rules.purposes:
@@ -34,7 +34,10 @@ def sentences(rules: Rules) -> Iterator[str]:
         yield "They may use no pretrained model."
     counted = f"people (told apart by the column {rules.person})" if rules.person else "rows"
     yield f"Each message has to rest on at least {rules.min_people} {counted}."
-    yield f"Its updates are added to those of others: of at least {rules.min_sites} sites, with this one."
+    yield (
+        f"Its updates are added to those of other sites: a sum covers at least {rules.min_sites} sites, including this"
+        " one."
+    )
     if rules.secure_aggregation:
         yield "The server must not be able to read this site's own updates (secure aggregation)."
     else:
@@ -55,7 +58,10 @@ def sentences(rules: Rules) -> Iterator[str]:
             "This site's rows may be sent to the server, encrypted (encrypted proofs). The server can read them, and"
             " this site's updates, if the one site that holds the keys helps it."
         )
-    for limit, during in ((rules.epsilon_total, "All trainings together"), (rules.epsilon_year, "Those of 365 days")):
+    for limit, during in (
+        (rules.epsilon_total, "All trainings together"),
+        (rules.epsilon_year, "The trainings of the last 365 days"),
+    ):
         if limit is not None:
             yield f"{during} may reveal an epsilon of {limit:g} at most (differential privacy, delta {rules.delta:g})."
     if not rules.limits_epsilon:
@@ -86,4 +92,5 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _named(names: Sequence[str]) -> str:
+    """Return ": a, b" for a list of names; "" if it is empty."""
     return f": {_listed(names)}" if names else ""

@@ -1,4 +1,4 @@
-"""What a site keeps about the trainings in which it was asked to take part, in its home folder; it outlasts them.
+"""A site's persistent records, in its home folder, of the training runs in which it was asked to take part.
 
 Files:
     trainings/ID.toml, ID.json: each training's recipe, and a `Training`.
@@ -39,20 +39,20 @@ if TYPE_CHECKING:  # the account needs torch, which a command that only reads th
 
 HINT = "correct the rules or the data; this site looks at them again each minute"
 HAS_SENT = ("training", "ended", "failed")
-"""States of trainings that may have learnt from this site's data."""
+"""States of training runs that may have used this site's data."""
 STATISTICS, MASKS = "statistics", "masks"
 """Kinds in the list of sent messages: answers to queries for statistics, and the keys and shares for their sums."""
 
 
 class Setup(BaseModel):
-    """As whom a site attends, and where it has what it needs.
+    """The site's identity, server addresses, and paths of data and rules.
 
     Args:
-        client: its name in the federation.
-        federation: its name.
+        client: the site's name in the federation.
+        federation: the federation's name.
         server: the addresses of the federation's server.
         data: the folder of the site's data.
-        rules: the file of its rules.
+        rules: path of the site's rules file.
         delta: the delta of these rules.
     """
 
@@ -67,7 +67,7 @@ class Setup(BaseModel):
 
 
 def now() -> str:
-    """Return the time as it is stored."""
+    """Return the current time as an ISO 8601 timestamp in UTC."""
     return datetime.now(UTC).isoformat(timespec="seconds")
 
 
@@ -75,23 +75,23 @@ class Site:
     """The home folder of a site.
 
     Args:
-        home: created by whoever attends.
+        home: the site's home folder, which `quorate federation attend` creates.
     """
 
     def __init__(self, home: Path) -> None:
         self.home, self._trainings = home, home / "trainings"
 
     def create(self) -> None:
-        """Create what is missing."""
+        """Create the home folder and its `trainings` subfolder, if they are missing."""
         self._trainings.mkdir(parents=True, exist_ok=True)
 
     def set_up(self, setup: Setup) -> None:
-        """Store as whom the site attends, and where it has what it needs."""
+        """Save the site's identity, server addresses and paths to `site.json`."""
         write_atomically(self.home / "site.json", f"{setup.model_dump_json(indent=1)}\n".encode())
 
     @property
     def setup(self) -> Setup:
-        """As whom the site has attended last."""
+        """The setup with which the site last connected; empty if it is missing or damaged."""
         try:
             return Setup.model_validate_json((self.home / "site.json").read_bytes())
         except (FileNotFoundError, ValidationError):
@@ -106,18 +106,18 @@ class Site:
         return self._trainings / f"{id}.queries"
 
     def save(self, training: Training) -> None:
-        """Store what is known about a training."""
+        """Write the record of a training run."""
         write_atomically(self._trainings / f"{training.id}.json", f"{training.model_dump_json(indent=1)}\n".encode())
 
     def load(self, id: str) -> Training | None:
-        """Return what is known about a training; None if it is nothing."""
+        """Read the record of a training run; None if it is missing or damaged."""
         try:
             return Training.model_validate_json((self._trainings / f"{id}.json").read_bytes())
         except (FileNotFoundError, ValidationError):
             return None
 
     def trainings(self) -> list[Training]:
-        """Return all trainings, in the order in which they were offered."""
+        """Return the records of all training runs, in the order in which they were offered."""
         found = [self.load(path.stem) for path in self._trainings.glob("*.json")]
         return sorted((each for each in found if each is not None), key=lambda each: (each.offered, each.id))
 
@@ -126,7 +126,7 @@ class Site:
         return [path for path in sorted(self._trainings.glob("*.json")) if self.load(path.stem) is None]
 
     def named(self, name: str) -> Training:
-        """Return the last training with a name, or with an id.
+        """Return the training run with this id, or else the most recent one with this name.
 
         Raises:
             RecipeError: if there is none.
@@ -139,18 +139,18 @@ class Site:
         return found[-1]
 
     def decide(self, name: str, refuse: bool, why: str = "", who: str = "") -> Training:
-        """Store that a person has approved or refused a training.
+        """Record that a person has approved or refused a training run.
 
         Args:
-            name: of the training, or its id.
-            who: the person; "": the user of this process.
+            name: name or id of the training run.
+            who: name of the person who decides; "": the user of this process.
 
         Raises:
-            RecipeError: if nobody has to decide about it.
+            RecipeError: if the training run is not open to a person's decision.
         """
         training = self.named(name)
         if training.state not in ("asked", "accepted") and not (training.state == "refused" and training.decided_by):
-            raise RecipeError(f"the training `{training.name}` waits for nobody: it is {training.state}")
+            raise RecipeError(f"the training `{training.name}` is not waiting for a decision: it is {training.state}")
         if training.state == "refused" and training.decided_by == "rules":
             raise RecipeError(f"`{training.name}` can't begin here: {training.details or training.why}", HINT)
         training.decided_by, training.decided = who or getpass.getuser(), now()
@@ -162,7 +162,7 @@ class Site:
         return training
 
     def note(self, text: str, training: str = "") -> None:
-        """Add a line to the events."""
+        """Append an event to `events.jsonl`."""
         line = {"time": now(), "training": training, "text": str(text), "problem": isinstance(text, Problem)}
         append_line(self.home / "events.jsonl", json.dumps(line))
 
@@ -179,33 +179,33 @@ class Site:
         return [str(each.get("time", "")) for each in read_lines(self.home / "restorations.jsonl")]
 
     def events(self) -> Sequence[dict[str, Any]]:
-        """Return what happened, the oldest first."""
+        """Return the site's events, the oldest first."""
         return read_lines(self.home / "events.jsonl")
 
     def sent(self) -> Sequence[dict[str, Any]]:
-        """Return what has left this site, the oldest first."""
+        """Return the records of all messages that have left this site, the oldest first."""
         return read_lines(self.home / "sent.jsonl")
 
     def sent_in(self, id: str) -> bool:
-        """Return whether something of a training has left this site."""
+        """Return whether this site has sent any message for the training run `id`."""
         return any(each["training"] == id for each in self.sent())
 
     def report(self, training: Training) -> Path:
-        """Return the file of a training's report for the data protection officer; its folder exists."""
+        """Return the path of a training run's report for the data protection officer, creating its folder."""
         folder = self.home / "reports"
         folder.mkdir(exist_ok=True)
         return folder / f"{re.sub(r'[^A-Za-z0-9_-]+', '-', training.name)[:80]}-{training.id[:4]}.html"
 
     def show_life(self) -> None:
-        """Note that the process that attends works."""
+        """Write the current time to the heartbeat file, to show that the site's process is alive."""
         (self.home / "alive").write_text(now())
 
     def end_life(self) -> None:
-        """Note that it ends as it should."""
+        """Delete the heartbeat file, to mark a clean shutdown."""
         (self.home / "alive").unlink(missing_ok=True)
 
     def last_life(self) -> str:
-        """Return when a process has worked last that has not ended as it should; "" if there is none."""
+        """Return the last heartbeat of a process that did not shut down cleanly; "" if there is none."""
         path = self.home / "alive"
         return path.read_text() if path.exists() else ""
 

@@ -24,7 +24,7 @@ ROWS_PER_TERM = 3
 
 @dataclass(frozen=True)
 class PeopleBound:
-    """How many people a part of a site's records has at least, whichever part it is.
+    """A lower bound on the number of people in any subset of a site's records, given its number of groups.
 
     Statistics count the recipe's groups, or else rows. Several of these may be one person by the site's `person`.
 
@@ -35,16 +35,16 @@ class PeopleBound:
     groups: tuple[int, ...]
 
     def count_people(self, groups: int) -> int:
-        """Return the fewest people that so many groups can have."""
+        """Return the smallest number of people that `groups` groups can belong to."""
         return min(bisect_left(self.groups, groups), len(self.groups) - 1)
 
     def count_groups(self, people: int) -> int:
-        """Return the number of groups from which on a part surely has so many people."""
+        """Return the number of groups that guarantees a subset to contain at least `people` people."""
         return max(people, self.groups[min(people, len(self.groups)) - 1] + 1)
 
 
 def bound_people(clients: Client, number: int, shard: Tensor) -> PeopleBound:
-    """Compare a site's records with the people that the data gate has found behind them."""
+    """Build a site's `PeopleBound` by matching its records to the people that the data gate has found behind them."""
     training, site = clients.training, clients.build_site(number, shard, {})
     tested, _ = find_test_rows(training, number, shard, clients.evaluator.own(number, shard))
     people = list[int]()
@@ -73,10 +73,10 @@ def has_few_rows(clients: Client, number: int, shard: Tensor) -> bool:
 
 
 def require_allowed(clients: Client, number: int, shard: Tensor, rules: Rules) -> None:
-    """Refuse a program of statistics in which the site would withhold an answer, since it can't do without one.
+    """Reject a study whose required answers the site's rules would withhold, or whose folds have too few people.
 
     Raises:
-        RuleBroken: With the rule.
+        RuleBroken: If so; the message names the rule.
     """
     if clients.trains:
         _require_large_folds(clients, number, shard, rules)
@@ -95,7 +95,7 @@ def require_allowed(clients: Client, number: int, shard: Tensor, rules: Rules) -
 
 
 def _require_large_folds(clients: Client, number: int, shard: Tensor, rules: Rules) -> None:
-    """Refuse a fold of few people: the updates of the trainings with and without it differ by theirs."""
+    """Reject a fold with few people, since the runs with and without the fold differ by these people's updates."""
     if not clients.study.folds or clients.schema is None:
         return
     rows = clients.build_site(number, shard, {}).train
@@ -109,10 +109,11 @@ def _require_large_folds(clients: Client, number: int, shard: Tensor, rules: Rul
 
 
 class AnsweredQueries:
-    """The different queries that a site has answered in a training.
+    """The distinct queries that a site has answered in a training run.
 
     Args:
-        path: A file with a line for each, which outlasts the process and the server's run; None: they are not stored.
+        path: A file with one line per query, which outlasts the process and the server's run; None: they are not
+            stored.
     """
 
     def __init__(self, path: Path | None) -> None:

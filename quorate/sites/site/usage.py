@@ -19,12 +19,12 @@ from quorate.tasks.data_gate import DataGate
 
 @dataclass(frozen=True)
 class Usage:
-    """The data that messages rest on.
+    """The amount of data behind a site's messages.
 
     Args:
         samples: The number of training samples, or of counted rows.
         people: A lower bound of the people behind them.
-        samples_per_person: An upper bound of those of one person.
+        samples_per_person: An upper bound on the number of samples of one person.
     """
 
     samples: int
@@ -44,7 +44,7 @@ def measure_usage(data: DataGate, clients: Client, number: int, shard: Tensor) -
 
 
 def measure_rows(data: DataGate, columns: ByName[Column], target: str) -> Usage:
-    """Count the rows and people that the counts before a training rest on: those that have a target."""
+    """Count the rows that have a target and the people behind them; the counts before a training run use these rows."""
     known = columns[target].values.is_not_null()
     return Usage(int(known.sum()), _count_people(data, columns[target], known), data.count_most_rows(columns))
 

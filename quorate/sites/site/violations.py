@@ -1,4 +1,4 @@
-"""What in a recipe breaks a site's rules: a sentence for each, which names the rule.
+"""Find the ways in which a recipe violates a site's rules, each as a sentence that names the rule.
 
 This is the early answer. The rules are enforced when data are read (`quorate.tasks.data_gate`) and when messages leave
 (`quorate.sites.site.exit_gate`).
@@ -33,7 +33,7 @@ ROWS_LEAVE = "`encrypted_rows = false`, and encrypted proofs send this site's ro
 
 
 def of_text(whole: Mapping[str, Any], rules: Rules, code: Path | None) -> Iterator[str]:
-    """Yield what breaks the rules in a recipe that is not resolved yet, as this would import its code.
+    """Yield the rule violations in a recipe's raw tables, without resolving it, which would import its code.
 
     Args:
         whole: the recipe's tables.
@@ -62,7 +62,7 @@ def runs_code(whole: Mapping[str, Any]) -> bool:
 
 
 def _code(place: str, value: str, rules: Rules, code: Path | None) -> Iterator[str]:
-    """Yield why code of its own, `file.py:part`, must not run."""
+    """Yield the reasons why custom code, named as `file.py:part`, must not run."""
     named = f"{place} = {value[:100]!r}"
     if not rules.code:
         yield f"`code` allows none, and the recipe runs code of its own: {named}"
@@ -76,7 +76,7 @@ def _code(place: str, value: str, rules: Rules, code: Path | None) -> Iterator[s
 
 
 def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
-    """Yield what breaks the rules in a resolved recipe."""
+    """Yield the rule violations in a resolved recipe."""
     task, privacy, program = recipe.tables["task"], recipe.privacy, recipe.program.keywords
     if not recipe.plan(recipe.workers).federated:
         yield f"only programs with rounds are possible here, and `{recipe.tables['program']['name']}` has none"
@@ -115,7 +115,7 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
 
 
 def of_study(recipe: Recipe, rules: Rules) -> Iterator[str]:
-    """Yield which settings of a recipe let the server find a site's own sums, unless its rules allow that."""
+    """Yield a violation for each setting that lets the server derive a site's own sums, unless the rules allow that."""
     if rules.site_sums:
         return
     program, is_masked = recipe.program.keywords, bool(recipe.privacy.secure_aggregation)
@@ -128,17 +128,17 @@ def of_study(recipe: Recipe, rules: Rules) -> Iterator[str]:
 
 
 def describe_site_sums(cause: str) -> str:
-    """Return why a site refuses something with which the server could find its own sums."""
+    """Return the refusal message for a `cause` that would let the server derive this site's own sums."""
     return f"with {cause}, the server could find this site's own sums: that needs the rule `site_sums = true`"
 
 
 def describe_auditor(key: str) -> str:
-    """Return why a site opens no update to the auditor with a public key."""
+    """Return the refusal message for an auditor whose public key the site's rules don't list."""
     return f"`auditors` does not list the key {key}, whose owner could read this site's updates"
 
 
 def of_protocol(protocol: Any, clients: int, rules: Rules) -> Iterator[str]:
-    """Yield why a protocol of secure aggregation would let fewer sites help the server to an update than a sum does.
+    """Yield violations if a secure-aggregation protocol lets the server read an update with too few colluding sites.
 
     A protocol's default settings are always accepted, and so is one of the user's own code. Encrypted proofs need a
     rule of their own.
@@ -152,13 +152,14 @@ def of_protocol(protocol: Any, clients: int, rules: Rules) -> Iterator[str]:
 
 
 def epsilon_of(recipe: Recipe) -> float | None:
-    """Return the epsilon at which a training ends; None if it may be any."""
+    """Return the epsilon at which a recipe's training run ends; None if it has no noise or no limit."""
     privacy = recipe.privacy
     has_noise = privacy.noise_multiplier > 0 or privacy.example_noise_multiplier > 0
     return privacy.max_epsilon if has_noise else None
 
 
 def _epsilon(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
+    """Yield the ways in which a recipe's noise and `max_epsilon` violate the site's limits on epsilon."""
     own, privacy = epsilon_of(recipe), recipe.privacy
     relies_on_server = server_adds_noise(privacy) and not privacy.example_noise_multiplier
     if rules.limits_epsilon and relies_on_server and not rules.trust_server_noise:
@@ -177,15 +178,15 @@ def _epsilon(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
 
 
 def describe_expiry(rules: Rules) -> str:
-    """Return why nothing is allowed after the day of `until`."""
+    """Return the refusal message for any training run after the day of the rule `until`."""
     return f"`until`: this site takes part in no training after {rules.until}"
 
 
 def of_data(rows: int, people: int | None, rules: Rules) -> Iterator[str]:
-    """Yield what breaks the rules in this site's data.
+    """Yield a violation if the site's data has fewer people, or rows, than the rule `min_people` requires.
 
     Args:
-        people: None if no column tells them apart.
+        people: number of people in the data; None if no column tells them apart.
     """
     counted, what = (rows, "rows") if people is None else (people, "people")
     if counted < rules.min_people:
@@ -210,19 +211,20 @@ def columns_of(task: Mapping[str, Any]) -> list[str]:
 
 
 def _strings(task: Mapping[str, Any], keys: Sequence[str]) -> list[str]:
-    """Return the texts, alone or in lists, that some settings hold."""
+    """Return the non-empty values of the task's settings `keys`, flattening lists."""
     values = [task.get(key) for key in keys]
     return [each for value in values for each in (value if isinstance(value, list | tuple) else [value]) if each]
 
 
 def _is_in(name: str, names: Sequence[str]) -> bool:
+    """Return whether a column name is among `names`, after normalising their spelling."""
     return normal(name) in map(normal, names)
 
 
 UNABLE = "this site can't take part: "
-"""What a refusal begins with that no rule demands: it may be over soon."""
+"""Prefix of a refusal that is not caused by a rule, so that the obstacle may pass soon."""
 
 
 def why_not(error: QuorateError) -> str:
-    """Return why a site can't take part, though its rules would allow it."""
+    """Return the refusal message for an error that keeps a site from taking part although its rules would allow it."""
     return f"{UNABLE}{error.problem}"

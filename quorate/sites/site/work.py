@@ -1,6 +1,6 @@
-"""What a site computes for a training: whether it may take part, and its part. Both run in processes of their own.
+"""A site's two jobs for a training run: deciding whether it may take part, and training.
 
-They leave their results in the site's home folder.
+Both run in their own processes, and leave their results in the site's home folder.
 """
 
 from __future__ import annotations
@@ -41,7 +41,9 @@ COLUMNS = "columns"
 
 
 def decide(place: Place, id: str, rules: Rules) -> None:
-    """Decide whether a site takes part in a training, or has to ask a person, and store it."""
+    """Check a training run against the site's rules and data, and save it as accepted, refused, or awaiting
+    approval.
+    """
     training = place.site.load(id)
     assert training is not None
     training.approved_by, training.why, training.details, training.warning = training.approver, "", "", ""
@@ -62,12 +64,12 @@ def decide(place: Place, id: str, rules: Rules) -> None:
 
 
 def train(place: Place, id: str, rules: Rules) -> None:
-    """Take part in a training until its end, or a signal; see `take_part`."""
+    """Take part in a training run until it ends or a signal arrives; see `take_part`."""
     run_until_signal(take_part(place, id, rules))
 
 
 async def take_part(place: Place, id: str, rules: Rules) -> None:
-    """Take part in a training until its end, and store how it has ended. The rules are checked again first."""
+    """Check the rules again, take part in a training run until it ends, and save its outcome."""
     training = place.site.load(id)
     assert training is not None
     record = _Recorder(place, rules, training)
@@ -101,7 +103,7 @@ async def take_part(place: Place, id: str, rules: Rules) -> None:
 
 
 def write_report(place: Place, id: str) -> None:
-    """Write the report to the data protection officer on a training, if something of it has left the site."""
+    """Write the data protection officer's report on a training run, if the site has sent any message for it."""
     training = place.site.load(id)
     if training is None or not place.site.sent_in(id):
         return
@@ -119,7 +121,7 @@ def _log(site: Site, training: Training, text: str) -> None:
 
 
 class _Recorder:
-    """Stores what the two gates have let pass in a training, before it is sent."""
+    """Records what the data gate and the exit gate let pass during a training run, before it is sent."""
 
     def __init__(self, place: Place, rules: Rules, training: Training) -> None:
         self._site, self._rules, self._training = place.site, rules, training
@@ -154,6 +156,7 @@ class _Recorder:
             self._site.save(self._training)
 
     def _note(self, **facts: object) -> None:
+        """Append a message to the list of sent messages, with the people and protection that the exit gate found."""
         assert self._gate is not None
         passage = self._gate.last
         facts |= {"content": passage.content} if passage.content else {}
@@ -161,6 +164,6 @@ class _Recorder:
 
 
 def _newest_run(home: Path, since: float) -> str:
-    """Return the folder of the run that has changed last, and not before a time; "" if there is none."""
+    """Return the name of the most recently modified run folder, if it changed at or after `since`; otherwise ""."""
     changed = {path.stat().st_mtime: path.name for path in home.glob("[0-9a-f]" * 32)}
     return changed[max(changed)] if changed and max(changed) >= since else ""

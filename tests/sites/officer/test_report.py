@@ -69,7 +69,7 @@ def test_a_recipe_without_protection_is_called_that(tmp_path):
     text, _ = report(site, tmp_path, training="readmission")
     assert "No. The server could read this site's updates" in text
     assert "No. Nothing limits what the model may reveal" in text
-    assert "Not contained, since nothing limits their epsilon: readmission" in text
+    assert "Not included, because nothing limits their epsilon: readmission" in text
 
 
 def test_a_refused_training_has_used_no_data(tmp_path):

@@ -69,5 +69,5 @@ def test_the_page_replaces_no_rules(tmp_path):
 
 
 def test_another_day_is_refused(tmp_path):
-    with pytest.raises(DataError, match="`yesterday` is not a day"):
+    with pytest.raises(DataError, match="`yesterday` is not a valid date"):
         withdrawal.write(site_in(tmp_path).home, "yesterday")

@@ -116,7 +116,7 @@ def test_each_wrong_recipe_fails_alone_with_its_reason_and_waits_again_when_it_i
     (folder / "link.toml").symlink_to("nowhere")
     (folder / "._good.toml").write_bytes(bytes(100))
     reasons = {name: why for name, (_, why) in wrong.items()}
-    reasons |= {"folder": "directory", "pipe": "no regular file", "link": "there is no file"}
+    reasons |= {"folder": "directory", "pipe": "not a regular file", "link": "there is no file"}
 
     async def script():
         stage.add("good")

@@ -253,7 +253,7 @@ def test_a_process_that_was_killed_is_named_when_the_site_starts_again(lab):
     it.sites[0].site.home.mkdir()
     it.sites[0].site.show_life()
     it.until(lambda: it.sites[0].connected)
-    assert any("the process before has not ended properly" in line for line in it.log)
+    assert any("the previous process did not end properly" in line for line in it.log)
     assert it.sites[0].site.last_life() == ""
 
 

@@ -127,4 +127,4 @@ def test_the_servers_copy_completes_the_account_of_a_replaced_machine(tmp_path, 
     assert attend("second") == gaussian(2.0, 3)
     assert "its copy" in log[1]
     assert len(site.list_restorations()) == 1
-    assert "damaged or of another key" in log[2]
+    assert "damaged or was encrypted with another key" in log[2]

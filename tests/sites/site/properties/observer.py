@@ -53,7 +53,7 @@ class Observer:
         before_each_call(patch, Gradient, "descend", self._gradient)
         before_each_call(patch, Training, "outputs", self._outputs)
         before_each_call(patch, Data, "take", self._take)
-        before_each_call(patch, counting, "counts", self._counts)
+        before_each_call(patch, counting, "count_rows", self._counts)
         before_each_call(patch, ProtectedUpdates, "protect", self._protect)
         local = Client.local
 
