@@ -60,10 +60,11 @@ _PUBLIC = {
     "split_batches": "engines.own_loop.split_batches",
     "sweep": "api",
 }
-"""What users need, and where it is; it is imported when it is first used, as torch takes seconds."""
+"""The module that defines each public name. Names are imported on first use, because importing torch takes seconds."""
 
 
 def _import_public(name: str) -> Any:
+    """Import and return a public attribute of `quorate` on first use; serves as the module's `__getattr__`."""
     if name in _PUBLIC:
         module = f"quorate.{_PUBLIC[name]}"
         return import_module(f"{module}.run") if name == "run" else getattr(import_module(module), name)

@@ -38,11 +38,11 @@ if TYPE_CHECKING:
 
 
 def simulate(what: Described, *given: AnyData | int | None, workers: int | None = None, **options: Any) -> Run:
-    """Simulate a training on virtual workers: `simulate("first_run", 4)`, or `simulate(model, train_data, workers=4)`.
+    """Simulate training on virtual workers: `simulate("first_run", 4)`, or `simulate(model, train_data, workers=4)`.
 
     Args:
         what: A model, a task or a recipe.
-        given: The training data of a model, and perhaps its test data; then perhaps the number of workers.
+        given: A model's training data and optional test data, optionally followed by the number of workers.
         workers: The number of virtual workers; None for the recipe's, or 8.
         options: The other arguments of `run`.
     """
@@ -66,21 +66,22 @@ def compare(
     track: Track = None,
     **options: Any,
 ) -> Table | Results:
-    """Simulate recipes, and compare them and finished runs: accuracy, time, bytes, waiting.
+    """Simulate recipes, and compare them with each other and with finished runs by accuracy, time, bytes and waiting.
 
     Args:
-        target: e.g. "accuracy=0.95": what each run took to reach it.
-        out: the file of the report.
-        seeds: run each recipe with so many seeds, and test the differences.
-        tune: values of settings, {"optimizer.lr": [0.01, 0.1]}, from which each recipe gets its best by runs on
-            validation data.
+        target: a metric value such as "accuracy=0.95"; shows what it cost each run to reach it.
+        out: path of the HTML report.
+        seeds: number of seeds with which to run each recipe and test the differences.
+        tune: candidate values of settings, e.g. {"optimizer.lr": [0.01, 0.1]}; each recipe gets the values that do best
+            on validation data.
         mode: "min" or "max", whether lower or higher values of the metric are better; None: as the metric declares.
         track: trackers, as in `run`, which receive the simulated runs as one group.
-        options: of `run`, for all recipes, such as `train_data` for models; with seeds or tuning, those of `sweep`.
+        options: arguments of `run` for all recipes, such as `train_data` for models; with seeds or tuning, those of
+            `sweep`.
 
     Returns:
-        A table, which a notebook draws, and `print` of `rich`; its caption names the report. With seeds or tuning,
-        results as `sweep` returns them.
+        A `rich` table, which a notebook displays and `rich.print` prints; its caption names the report. With seeds or
+        tuning, results as `sweep` returns them.
     """
     if seeds is not None or tune:
         from quorate.studies.experiments import commands
@@ -114,7 +115,7 @@ def compare(
 
 
 def _require_direction(target: Target, what: Sequence[Described], options: Mapping[str, Any]) -> None:
-    """Ask for the direction of a target's metric, if it is unknown, before anything is trained."""
+    """Check, before any training, that it is known whether higher or lower values of the target's metric are better."""
     from quorate.runs.recipe.recipe import resolve
     from quorate.studies.experiments.measure import Until, require_direction
 
@@ -137,17 +138,18 @@ def sweep(
     """Run a model, a task or a recipe with each combination of some settings' values, and several seeds.
 
     Args:
-        values: by a setting's key: {"optimizer.lr": [0.01, 0.1], "algorithm": ["fed_avg", FedProx(mu=0.1)]}.
-            The short forms of `run`, such as "lr" and "period", are keys, too.
-        misplaced: none; data are given as `train_data=`.
-        seeds: runs of each combination.
-        target: compare the time until it is reached, e.g. "accuracy=0.95"; or, with `metric`, the "steps" or "bytes".
-        out: the file of the report.
+        values: the values to try, by setting key: {"optimizer.lr": [0.01, 0.1], "algorithm": ["fed_avg",
+            FedProx(mu=0.1)]}. The short forms of `run`, such as "lr" and "period", are keys, too.
+        misplaced: extra positional arguments, which are rejected; pass data as `train_data=`.
+        seeds: number of runs of each combination.
+        target: a metric value such as "accuracy=0.95"; compares the time to reach it or, with `metric`, the "steps" or
+            "bytes".
+        out: path of the HTML report.
         mode: "min" or "max", whether lower or higher values of the metric are better; None: as the metric declares.
         track: trackers, as in `run`, which receive the runs as one group.
-        options: `metric`, the measure to compare; `train_data`, `test_data`, `loss`, `metrics`, `simulate`, `cluster`,
-            `data` and `seed` as in `run`; `processes`, the number of runs at once; `fresh`, whether to repeat stored
-            runs; and tables of the recipe, in place of its own.
+        options: `metric`, the metric to compare; `train_data`, `test_data`, `loss`, `metrics`, `simulate`, `cluster`,
+            `data` and `seed` as in `run`; `processes`, the number of parallel runs; `fresh`, whether to repeat stored
+            runs; and tables that override those of the recipe.
 
     Returns:
         The results: `frame()` is a data frame with a row for each run, and `write("table.tex")` a table for a paper.
@@ -158,7 +160,7 @@ def sweep(
 
     if misplaced or not isinstance(values, Mapping):
         raise RecipeError(
-            "`sweep` takes what is run, then the values of settings, and everything else as keywords",
+            "`sweep` takes a model, task or recipe, then the values of settings, and everything else as keywords",
             'quorate.sweep(model, {"optimizer.lr": [0.01, 0.1]}, train_data=train_data)',
         )
     chosen, tables, metric = _experiment(seeds, options)
@@ -170,7 +172,7 @@ def sweep(
 
 @contextmanager
 def _show_runs(options: Options) -> Iterator[Options]:
-    """Show in a notebook which share of an experiment's runs is done."""
+    """Yield the options, with a progress bar for the experiment's runs if this is a notebook."""
     if not in_notebook():
         yield options
         return
@@ -179,7 +181,7 @@ def _show_runs(options: Options) -> Iterator[Options]:
 
 
 def _experiment(seeds: int, given: Mapping[str, Any]) -> tuple[Options, dict[str, Any], str | None]:
-    """Return the options of an experiment, the tables among them, and the measure."""
+    """Split keyword arguments into the experiment's `Options`, the recipe overrides, and the metric's name."""
     from quorate.studies.experiments.experiment import Options
 
     if "on_evaluation" in given:
@@ -196,7 +198,7 @@ def _experiment(seeds: int, given: Mapping[str, Any]) -> tuple[Options, dict[str
 
 
 def load(folder: Path | str) -> Run:
-    """Return a run from its folder.
+    """Load a run from its run folder.
 
     Raises:
         RunError: if the folder holds no run.
@@ -217,8 +219,9 @@ def resume(
 
     Args:
         data: the folder of data sets, if it has moved.
-        track: trackers, as in `run`. They continue their runs; of a finished run, they receive what they lack.
-        device: where the model computes from now on, as in `run`; None for the same device as before.
+        track: trackers, as in `run`. They continue their existing runs; for a finished run, they receive any missing
+            records.
+        device: the device to continue on, as in `run`; None for the same device as before.
         threads: the number of PyTorch's threads from now on; None for as many as before.
     """
     recipe = run_folder.recipe_of(Path(folder))

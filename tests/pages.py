@@ -98,7 +98,7 @@ def _experiment(name):
 
 
 def sweep(name, folder):
-    with patch.object(experiment_page, "curves", lambda found: Picture("none", None, "")):
+    with patch.object(experiment_page, "plot_curves", lambda found: Picture("none", None, "")):
         return experiment_page.write(_experiment(name), name, folder / "page.html").read_text()
 
 

@@ -24,7 +24,7 @@ Shapes: TypeAlias = Mapping[str, tuple[int, ...]]
 
 @dataclass(frozen=True)
 class Disclosure:
-    """What a site allows to leave it: the stricter of the recipe's settings and its own rules.
+    """The limits on what may leave a site: the stricter of the recipe's settings and the site's own rules.
 
     Args:
         min_cell: The smallest count, other than 0, that may be read or derived for this site alone.
@@ -85,7 +85,7 @@ class Statistic(Protocol):
 
     @property
     def description(self) -> str:
-        """What it reveals, as a noun phrase for a site's log and its data protection officer."""
+        """What the statistic reveals, as a noun phrase for a site's log and its data protection officer."""
 
     @property
     def argument_shapes(self) -> Shapes:
@@ -112,7 +112,7 @@ class Statistic(Protocol):
 
 
 class Query(NamedTuple):
-    """What the server asks all sites of a study."""
+    """A request to all sites of a study to compute a statistic with the given arguments."""
 
     statistic: str
     arguments: Arrays
@@ -122,7 +122,7 @@ class Answers(NamedTuple):
     """What the server learns from a query.
 
     Args:
-        total: The sum of `Contribution.summed` over the sites. They are the same for all queries of a procedure.
+        total: The sum of `Contribution.summed` over the sites. The sites are the same for all queries of a procedure.
         by_site: `Contribution.own` by the number of each site in the sum.
     """
 

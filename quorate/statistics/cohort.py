@@ -100,7 +100,7 @@ class _Pooled:
 
 @dataclass(frozen=True)
 class _Plan:
-    """The arguments of the second query, and what the column of all rows withholds for the sites' sake."""
+    """The arguments of the second query, and the pooled cells and means that are withheld to protect single sites."""
 
     arguments: Arrays
     cells: Mask
@@ -109,6 +109,7 @@ class _Plan:
 
 
 def _read_sums(layout: Layout, rule: CellRule, total: Arrays) -> _Pooled:
+    """Convert the first query's total into pooled counts, means and standard deviations."""
     rows = total["rows"].round()
     means = np.full((len(rows), len(layout.parts), 2), np.nan)
     flags = np.zeros(means.shape[:2])
@@ -128,7 +129,7 @@ def _read_sums(layout: Layout, rule: CellRule, total: Arrays) -> _Pooled:
 
 
 def _plan_sites(layout: Layout, rule: CellRule, pooled: _Pooled, sums: Answers, sites: int) -> _Plan:
-    """Decide what each site withholds besides its own small counts, so that no difference reveals another's."""
+    """Decide which cells each site withholds besides its small counts, so that no difference reveals another site's."""
     numbers = sorted(sums.by_site)
     flags = np.stack([sums.by_site[each]["flags"] for each in numbers])
     closed, has_rows = np.isnan(flags[:, -1]), (flags[:, layout.parts[0]] != 0).any(axis=1)
@@ -153,7 +154,7 @@ def _plan_sites(layout: Layout, rule: CellRule, pooled: _Pooled, sums: Answers, 
 
 
 def _withhold_pooled(layout: Layout, rule: CellRule, pooled: _Pooled, plan: _Plan, by_site: _Columns) -> _Columns:
-    """Return the columns of all rows and of each outcome."""
+    """Return the table's columns for all rows and for each outcome, with NaN in cells that must be withheld."""
     classes = len(layout.outcomes)
     closed = np.append(False, plan.cells[:classes]) | plan.is_closed
     totals = np.where(closed[:, None], np.nan, pooled.totals)
@@ -225,7 +226,7 @@ def _list_rows(layout: Layout, columns: _Columns, occurs: Mask) -> Iterator[Coho
 
 def _list_notes(layout: Layout, min_cell: int, columns: _Columns, occurs: Mask) -> Iterator[str]:
     variables = slice(layout.parts[len(layout.variables) - 1].stop)
-    yield "The table describes all rows, including incomplete and held-out ones. Shares are of a column's rows."
+    yield "The table describes all rows, including incomplete and held-out ones. Percentages are of a column's rows."
     if np.isnan(columns.rows[:, variables]).any():
         yield (
             f"Counts of fewer than {min_cell} people, other than 0, are withheld, and so are cells from which they"
@@ -238,7 +239,7 @@ def _list_notes(layout: Layout, min_cell: int, columns: _Columns, occurs: Mask) 
     if (np.isnan(means) & (counts != 0)).any():
         yield "A mean is withheld if it would reveal the values of few people, alone or as a difference of columns."
     if any(occurs[part.start] for part in layout.parts[-len(LEFT_OUT) :]):
-        yield "Rows that were left out are no part of the other counts, and are not divided by outcome."
+        yield "Rows that were left out are not part of the other counts, and are not divided by outcome."
     for variable, part in zip(layout.variables, layout.parts, strict=False):
         if variable.is_date:
             yield f"`{variable.name}` is in days since 1970."

@@ -21,7 +21,7 @@ _BUCKETS = 13  # among which the values of a numeric column are divided, to see 
 
 @dataclass(frozen=True)
 class Layout:
-    """The cells of the table, in one vector.
+    """The layout of the cohort table's cells in one flat vector.
 
     The first variable is the target. A variable with categories has a cell for each, one for other categories and one
     for missing values. A numeric one has a cell for present and one for missing values. Each count of `LEFT_OUT` is
@@ -38,7 +38,7 @@ class Layout:
 
     @cached_property
     def parts(self) -> list[slice]:
-        """The cells of each variable, and then of each count of `LEFT_OUT`."""
+        """The slice of cells of each variable, followed by that of each count of `LEFT_OUT`."""
         sizes = [len(each.categories) + 2 for each in self.variables] + [2] * len(LEFT_OUT)
         return [slice(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
 
@@ -87,13 +87,13 @@ def join_records(site: Site, schema: Schema) -> Records:
 
 
 def weigh_people(person: Integers) -> Floats:
-    """Return weights (n,) that add up to 1 for each person, so that some rows weigh no more than their people."""
+    """Return row weights (n,) that add up to 1 for each person, so that rows weigh no more than their people."""
     return np.asarray(1 / np.bincount(person)[person])
 
 
 @dataclass(frozen=True)
 class _OwnColumn:
-    """A site's column, and what the site withholds whatever the server asks for."""
+    """A site's column of the cohort table, and the cells that it withholds regardless of the server's request."""
 
     records: Records
     rows: Floats
@@ -104,6 +104,7 @@ class _OwnColumn:
 
 
 def _build_own_column(layout: Layout, site: Site, min_cell: int) -> _OwnColumn:
+    """Count a site's cells of the cohort table, and mark those that its disclosure limits withhold."""
     records = join_records(site, layout.schema)
     rule = CellRule(max(min_cell, site.disclosure.min_cell), layout.schema.has_groups)
     least = max(rule.min_cell, site.disclosure.min_people)
@@ -154,7 +155,7 @@ class CohortSums:
         return {"flags": (self.layout.size + len(self.layout.numeric) + 1,)}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Return the sums and the flags of a site."""
+        """Return a site's sums for the pooled columns, and flags for its empty or withheld cells."""
         layout, own = self.layout, _build_own_column(self.layout, site, self.min_cell)
         records = own.records
         columns = [np.ones(len(records), dtype=bool), *(records.target == each for each in range(len(layout.outcomes)))]
@@ -187,7 +188,7 @@ class CohortCells:
     """The second query: a site's column. The arguments can only add to what the site withholds.
 
     Args:
-        sites: An upper bound of the sites' numbers, exclusive.
+        sites: An exclusive upper bound on the sites' numbers.
     """
 
     layout: Layout
@@ -219,7 +220,7 @@ class CohortCells:
         return {"totals": (2,), "rows": (self.layout.size,), "means": (len(self.layout.parts), 2)}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Return the column of a site."""
+        """Return a site's own column of the cohort table, with NaN for withheld cells."""
         layout, own = self.layout, _build_own_column(self.layout, site, self.min_cell)
         found = {name: np.full(shape, np.nan) for name, shape in self.own_shapes.items()}
         people = own.records.count_people()

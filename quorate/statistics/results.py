@@ -1,4 +1,4 @@
-"""The results of a study, as `study.json` in the run's folder holds them. None stands for a withheld value."""
+"""The results of a study, as stored in `study.json` in the run folder. None means a withheld value."""
 
 from __future__ import annotations
 
@@ -96,10 +96,10 @@ class Performance(_Result):
     """The quality of predictions on a set of rows.
 
     Args:
-        measures: By name: `auc`, `brier`, `calibration_slope`, `observed_over_expected`, `sensitivity`, `specificity`,
-            `accuracy`, `r2`, `rmse`, `concordance` and others.
+        measures: The metrics by name: `auc`, `brier`, `calibration_slope`, `observed_over_expected`, `sensitivity`,
+            `specificity`, `accuracy`, `r2`, `rmse`, `concordance` and others.
         roc: Points (1 - specificity, sensitivity) of the ROC curve.
-        note: Why measures are missing.
+        note: The reason why metrics are missing.
     """
 
     rows: int | None = None
@@ -133,7 +133,7 @@ class Validation(_Result):
 
 
 class Cell(_Result):
-    """A cell of the cohort's table: a count with its share, or a mean with its standard deviation."""
+    """A cell of the cohort's table: a count with its fraction, or a mean with its standard deviation."""
 
     count: int | None = None
     share: float | None = None
@@ -201,11 +201,11 @@ class Study(_Result):
 
 
 def write_study(run: Path, study: Study) -> None:
-    """Store the results in a run's folder."""
+    """Write a study's results to `study.json` in the run folder."""
     write_json(run / FILE, study.model_dump(mode="json"))
 
 
 def read_study(run: Path) -> Study | None:
-    """Return the results in a run's folder; None if it has none."""
+    """Read a study's results from a run folder; None if it has none."""
     path = run / FILE
     return Study.model_validate_json(path.read_bytes()) if path.exists() else None

@@ -22,7 +22,7 @@ from quorate.tasks.records import Floats
 Mask: TypeAlias = NDArray[np.bool_]
 
 MANY_VALUES = 4
-"""The number of different values from which a size, a mean and a standard deviation don't determine their counts."""
+"""The number of distinct values at which a size, a mean and a standard deviation no longer determine their counts."""
 _TOLERANCE = 1e-4  # in people, who are counted in fractions if they have several rows
 
 
@@ -39,7 +39,7 @@ class CellRule:
     has_groups: bool = False
 
     def is_small(self, people: Floats | float) -> Mask:
-        """Return where there are some people, but too few."""
+        """Return a mask of the counts that are above 0 but below `min_cell`."""
         return np.asarray((people > _TOLERANCE) & (people < self.min_cell - _TOLERANCE))
 
     def withhold(self, people: Floats, candidates: Mask | None = None) -> Mask:
@@ -95,10 +95,11 @@ class CellRule:
         return sites, cells, self.withhold(pooled, cells)
 
     def flag_mean(self, people: Floats) -> float:
-        """Return the number of different values, up to `MANY_VALUES`; NaN if mean and deviation reveal few people.
+        """Return the number of distinct values, capped at `MANY_VALUES`; NaN if the mean and deviation must be
+        withheld.
 
-        They do if few people have a value at all, if few differ from the most frequent value, or if there are so few
-        different values that their counts can be computed, and one of these is small.
+        They would reveal few people if few have a value at all, if few differ from the most frequent value, or if there
+        are so few distinct values that their counts can be computed, and one of these is small.
 
         Args:
             people: The number of people (v,) with each value.
@@ -115,7 +116,7 @@ def withhold_means(flags: Floats, pooled_flag: float, closed: Mask) -> Mask:
 
     Args:
         flags: The results (k,) of `CellRule.flag_mean` for columns that divide the rows.
-        pooled_flag: Its result for all rows.
+        pooled_flag: The result of `CellRule.flag_mean` for all rows.
         closed: The columns (k,) that are withheld as a whole.
     """
     hidden: Mask = np.isnan(flags) | closed
@@ -129,7 +130,7 @@ def withhold_means(flags: Floats, pooled_flag: float, closed: Mask) -> Mask:
 
 
 def round_coarsely(mean: float, std: float, least_step: float) -> tuple[float, float]:
-    """Round a mean and a standard deviation, because their exact values would reveal how many numbers there are."""
+    """Round a mean and a standard deviation to a step of at least `least_step`, so that they don't reveal the count."""
     if not least_step > 0:
         return mean, std
     power = 10.0 ** np.floor(np.log10(least_step))

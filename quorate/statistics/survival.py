@@ -40,10 +40,11 @@ class ShownCounts(NamedTuple):
     """Which counts the cohort's table shows. Curves must not reveal the others.
 
     Args:
-        total: Whether it shows the number of rows.
-        events: Whether it shows the number of events.
-        group_totals: For each category (g,) of `curves_by`, other ones and missing ones, whether it shows its rows.
-        group_events: Whether it shows their events (g,).
+        total: Whether the table shows the number of rows.
+        events: Whether the table shows the number of events.
+        group_totals: Whether the table shows the rows (g,) of each category of `curves_by`, including other and missing
+            values.
+        group_events: Whether the table shows the events (g,) of each of these categories.
     """
 
     total: bool
@@ -111,7 +112,7 @@ def build_statistics(schema: Schema, settings: StudySettings) -> list[Statistic]
 
 
 def _build_grid(times: Sequence[float], choice: float) -> Floats:
-    """Return the recipe's grid; without one, the multiples of the step that `choice` is the index of."""
+    """Return the recipe's time grid; without one, evenly spaced times with the step `_STEPS[choice]`."""
     if times:
         return np.array([each for each in times if each > 0])
     step = _STEPS[int(np.clip(np.nan_to_num(choice), 0, len(_STEPS) - 1))]
@@ -320,6 +321,7 @@ def _add_cuts(cuts: Mask, people: Floats, allowed: Mask, rule: CellRule) -> Mask
 
 
 def _split(slots: Integers, cuts: Mask) -> list[Integers]:
+    """Split `slots` into non-empty pieces after each position that `cuts` marks."""
     return [each for each in np.split(slots, np.flatnonzero(cuts) + 1) if len(each)]
 
 
@@ -368,6 +370,7 @@ def _describe_method(min_cell: int, is_off_grid: bool, has_groups: bool) -> str:
 
 
 def _list_limits(parts: Sequence[_Released]) -> Iterator[str]:
+    """Yield notes on withheld events, and on rows without a valid time."""
     if any(each.is_open for each in parts):
         yield (
             "The number of events is withheld, so the curve ends before the last events, and ignores the last"

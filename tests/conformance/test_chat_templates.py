@@ -196,7 +196,7 @@ def test_what_the_prompt_of_generation_holds_is_not_learnt(tmp_path, kind):
 def test_a_record_cannot_replace_the_template(tmp_path, kind):
     _, learnt, notes = read(tmp_path, kind, "qwen3", CHAT[:2], chat_template_kwargs={"chat_template": "x"})
     assert not learnt
-    assert "no variable of the template" in notes
+    assert "not a variable of the template" in notes
 
 
 def test_the_marks_of_a_template_are_those_of_transformers(kind):

@@ -284,7 +284,9 @@ def test_sites_with_every_kind_of_column_train_as_the_simulation_of_their_pooled
 @pytest.mark.integration
 def test_sites_without_a_common_input_are_refused(tmp_path, identities):
     write_tables(tmp_path, {"x": draw_sites(OTHERS["constant"]), "y": draw_sites(one_of(["a", "b"]))})
-    with pytest.raises(DataError, match="no column besides `y` holds numbers or categories that differ"):
+    with pytest.raises(
+        DataError, match="apart from `y`, no column that all sites have contains varying numbers or categories"
+    ):
         federate(tmp_path, identities, build_recipe(tmp_path, TABLE))
 
 

@@ -142,7 +142,7 @@ def test_a_run_predicts_with_the_scale_of_its_training_and_a_federation_needs_on
     assert np.abs(shares(later) - (values // 2 + 50 - values.min()) / np.ptp(values)).max() < 1e-6
     require_common_scale(later, stored)
     recipe = resolve(whole, "new", tmp_path)
-    with pytest.raises(RecipeError, match="must scale them alike"):
+    with pytest.raises(RecipeError, match="must scale them in the same way"):
         require_common_scale(recipe.task(tmp_path / "later"), recipe)
 
 

@@ -96,7 +96,7 @@ def test_a_forged_proof_and_one_that_mixes_rules_are_rejected(proof, name, rules
     write_proof(name, rules, shift)
     status, output = proof(f"verify made {name}.toml --nonce c0ffee --all")
     assert status == 1
-    assert output.count("give other bits") == 1
+    assert output.count("give different bits") == 1
 
 
 def test_an_old_proof_is_rejected_if_the_recipe_changes_a_setting_that_it_lacks(proof):

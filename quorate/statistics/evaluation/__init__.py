@@ -63,13 +63,13 @@ def evaluate(
     threshold: float = 0.5,
     folds: int | None = None,
 ) -> Procedure[Validation]:
-    """Measure the predictions at all sites. Two classes usually take three or four queries, other outcomes two.
+    """Evaluate the predictions at all sites. Two classes usually take three or four queries, other outcomes two.
 
     Args:
         name: The name that `build_statistics` was given, as were `schema` and `outcome`.
         arguments: The predictor's arguments. Their names must not begin with `evaluation_`.
         design: How the evaluated rows relate to those from which the model was fitted.
-        threshold: The probability from which on the event is predicted.
+        threshold: The probability at or above which the event is predicted.
         folds: The number of folds of a cross-validation.
     """
     outcome = outcome or infer_outcome(schema)
@@ -86,7 +86,9 @@ def evaluate(
 
 
 def _allow_missing_sums(procedure: Procedure[Findings]) -> Procedure[Findings]:
-    """Go on for the sake of the measures by site if totals are NaN, as they are with too few sites for a secure sum."""
+    """Run a procedure even if its totals are NaN (too few sites for a secure sum), keeping only the per-site
+    metrics.
+    """
     has_sums, query = True, next(procedure)
     try:
         while True:

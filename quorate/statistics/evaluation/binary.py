@@ -60,7 +60,7 @@ class Ranks(EvaluationStatistic):
     queries = 10
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Answer a query."""
+        """Return a site's prediction histogram, its calibration derivatives, and its disclosure screening."""
         rows, settings = self.source.read(site, arguments), self.read_settings(arguments)
         line, logits = Line(*settings["line"]), compute_logits(rows.predicted)
         counts = disclosure.count_people(rows, "binary", float(settings["threshold"]))
@@ -73,7 +73,7 @@ class Ranks(EvaluationStatistic):
 
 
 class BinaryMeasures(EvaluationStatistic):
-    """The sums from which pooled measures and their intervals follow, and a site's own measures."""
+    """The sums for the pooled binary metrics and their intervals, and a site's own metrics."""
 
     subject = (
         "sums of predictions and errors over the sites, and this site's AUC, Brier score, calibration, sensitivity,"
@@ -96,7 +96,7 @@ class BinaryMeasures(EvaluationStatistic):
     }
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Answer a query."""
+        """Return a site's sums for the pooled binary metrics and curves, and its own report."""
         rows, settings = self.source.read(site, arguments), self.read_settings(arguments)
         is_event, is_positive = rows.target == 1, rows.predicted >= settings["threshold"]
         cells = [is_event & is_positive, is_event & ~is_positive, ~is_event & is_positive, ~is_event & ~is_positive]
@@ -118,7 +118,7 @@ class BinaryMeasures(EvaluationStatistic):
 
 
 def _estimate_means(moments: Moments) -> dict[str, Estimate | None]:
-    """Return the measures that are ratios of sums."""
+    """Return the binary metrics that are ratios of sums, such as the Brier score and accuracy, with intervals."""
     return {
         "brier": moments.combine([_ROWS], [_SQUARED_ERROR]).estimate(lambda rows, errors: errors / rows, "logit"),
         "observed_over_expected": moments.combine([_ROWS], _EVENT, [_PREDICTED]).estimate(
@@ -153,7 +153,9 @@ def _estimate_exactly(rows: Rows, moments: Moments) -> dict[str, Estimate | None
 
 
 def _scan(name: str, arguments: Arrays, threshold: float) -> Procedure[tuple[Histogram, Line | None, Answers]]:
-    """Return the pooled histogram, a calibration line that lacks one small Newton step, and the last answers."""
+    """Query `Ranks` repeatedly; return the pooled histogram, a nearly converged calibration line, and the last
+    answers.
+    """
     edges, histogram, line = Histogram.make_first_edges(threshold), None, None
     for _ in range(Ranks.queries):
         answers = yield Ranks.make_query(
@@ -175,11 +177,12 @@ def _scan(name: str, arguments: Arrays, threshold: float) -> Procedure[tuple[His
 
 
 def _select_edges(histogram: Histogram, cuts: list[int], bins: int) -> Floats:
+    """Return the histogram's edges at the inner `cuts`, padded to `bins - 1` values."""
     return pad(histogram.edges[np.array(cuts[1:-1], dtype=np.int64) - 1], bins - 1, _UNUSED_EDGE)
 
 
 def evaluate_binary(name: str, arguments: Arrays, threshold: float) -> Procedure[Findings]:
-    """Measure probabilities of an event; see `quorate.statistics.evaluation.evaluate`."""
+    """Evaluate predicted probabilities of an event; see `quorate.statistics.evaluation.evaluate`."""
     histogram, line, answers = yield from _scan(name, arguments, threshold)
     counts, rows = histogram.counts, float(histogram.counts.sum())
     rows_per_person = rows / max(round(float(answers.total["people"])), 1)

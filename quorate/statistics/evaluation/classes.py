@@ -25,7 +25,7 @@ def compute_brier_scores(rows: Rows) -> Floats:
 
 
 class ClassMeasures(EvaluationStatistic):
-    """The sums from which the pooled accuracy and Brier score follow, and a site's own."""
+    """The sums for the pooled accuracy and Brier score, and a site's own values of both."""
 
     subject = (
         "sums of errors over the sites, and this site's accuracy, Brier score and number of rows, unless it is small"
@@ -34,7 +34,7 @@ class ClassMeasures(EvaluationStatistic):
     summed: ClassVar[Shapes] = {**disclosure.REPORT_SUMMED, "moments": (4, 4)}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Answer a query."""
+        """Return a site's sums for the pooled accuracy and Brier score, and its own report."""
         rows, settings = self.source.read(site, arguments), self.read_settings(arguments)
         is_correct = rows.predicted.argmax(axis=1) == rows.target
         moments = Moments.from_rows([np.ones_like(rows.target), is_correct, compute_brier_scores(rows)], rows.person)
@@ -44,12 +44,13 @@ class ClassMeasures(EvaluationStatistic):
 
 
 def _estimate(moments: Moments) -> dict[str, Estimate | None]:
+    """Return the accuracy and the Brier score, with intervals."""
     half = moments.estimate(lambda rows, _, errors: errors / (2 * rows), "logit")
     return {"accuracy": moments.estimate_share([0], [1]), "brier": transform(half, 2)}
 
 
 def evaluate_classes(name: str, arguments: Arrays) -> Procedure[Findings]:
-    """Measure probabilities of classes; see `quorate.statistics.evaluation.evaluate`."""
+    """Evaluate predicted class probabilities; see `quorate.statistics.evaluation.evaluate`."""
     covers = disclosure.choose_covers((yield Screening.make_query(name, arguments)))
     answers = yield ClassMeasures.make_query(name, arguments, covers=covers)
     return publish(answers, covers, _estimate(Moments(answers.total["moments"])))

@@ -57,7 +57,7 @@ def count_pairs(rows: Rows) -> tuple[Floats, Floats]:
 
 
 class Concordance(EvaluationStatistic):
-    """The sums from which the pooled concordance follows, and a site's own."""
+    """The sums for the pooled concordance, and a site's own concordance."""
 
     subject = (
         "sums of concordant and comparable pairs over the sites, and this site's concordance with its numbers of rows"
@@ -67,7 +67,7 @@ class Concordance(EvaluationStatistic):
     summed: ClassVar[Shapes] = {**disclosure.REPORT_SUMMED, "moments": (4, 4)}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Answer a query."""
+        """Return a site's sums of concordant and comparable pairs, and its own report."""
         rows, settings = self.source.read(site, arguments), self.read_settings(arguments)
         moments = Moments.from_rows([rows.target, *count_pairs(rows)], rows.person)
         counts = disclosure.count_people(rows, self.source.outcome)
@@ -82,7 +82,7 @@ def _estimate(moments: Moments) -> dict[str, Estimate | None]:
 
 
 def evaluate_concordance(name: str, arguments: Arrays) -> Procedure[Findings]:
-    """Measure risk scores; see `quorate.statistics.evaluation.evaluate`."""
+    """Evaluate predicted risk scores by their concordance; see `quorate.statistics.evaluation.evaluate`."""
     covers = disclosure.choose_covers((yield Screening.make_query(name, arguments)))
     answers = yield Concordance.make_query(name, arguments, covers=covers)
     return publish(answers, covers, _estimate(Moments(answers.total["moments"])), has_events=True)

@@ -22,12 +22,12 @@ _ROWS_PER_BIN = 25  # in small studies, fewer than ten bins are less noisy
 
 
 def count_groups(rows: float) -> int:
-    """Return the number of groups of equal size with which a calibration curve begins."""
+    """Return the initial number of equally sized bins of a calibration curve for `rows` rows."""
     return int(np.clip(rows // _ROWS_PER_BIN, 2, CALIBRATION_BINS - 1))
 
 
 def merge_bins(cuts: Sequence[int], is_safe: Callable[[int, int], bool]) -> list[int]:
-    """Return the first and the last of some ascending positions, and those between them that leave only safe ranges."""
+    """Drop inner positions from ascending `cuts` until each remaining range satisfies `is_safe`; the ends are kept."""
     kept = [cuts[0]]
     for cut in cuts[1:-1]:
         if is_safe(kept[-1], cut):
@@ -50,6 +50,7 @@ def choose_cuts(
     (negatives, positives), rows = below.tolist(), float(rows_below[-1])
 
     def is_safe(first: int, last: int, share: float = 0.0) -> bool:
+        """Return whether a range of bins has enough rows, and no small count of either class, to be published."""
         counts = negatives[last] - negatives[first], positives[last] - positives[first]
         has_rows = sum(counts) >= max(limits.min_people * rows_per_person, share * rows, 1)
         return has_rows and not any(is_small(each, limits.min_cell * rows_per_person) for each in counts)
@@ -92,7 +93,7 @@ def trace_calibration(
     Args:
         cuts: The positions at which the published bins begin and end.
         center: The value that was subtracted from targets and predictions.
-        scale: The value by which they were then divided.
+        scale: The value by which targets and predictions were then divided.
     """
     bins = []
     for first, last in pairwise(cuts):

@@ -1,4 +1,4 @@
-"""Which measures a site releases.
+"""Disclosure control: which metrics and counts a site releases.
 
 A site removes from its report what would reveal a small count. That count would still follow from the pooled report
 minus the other sites' reports. So in a first query, sites say which counts they withhold, and the server names further
@@ -46,24 +46,26 @@ TIERS = (PEOPLE, EVENTS, ERRORS, CELLS)
 SCREENING_SUMMED: Shapes = {"withheld_large": (len(COUNTS),), "people": ()}
 SCREENING_OWN: Shapes = {"is_positive": (len(COUNTS),), "people": (), "limits": (2,)}
 COVERS_SHAPE = (len(TIERS), len(_CONFUSION))
-"""The shape of the numbers of the sites that withhold each tier for the sake of others; -1 stands for none."""
+"""The shape of the array of site numbers that withhold each tier to protect other sites; -1 means none."""
 REPORT_SUMMED: Shapes = {"counts": (len(COUNTS),), "incomplete": ()}
 REPORT_OWN: Shapes = {"counts": (len(COUNTS),), "measures": (len(MEASURES), 3), "limits": (2,)}
 
 
 class Report(NamedTuple):
-    """The counts and measures of some rows; those that are withheld or undefined are missing."""
+    """The counts and metrics of some rows; withheld or undefined ones are missing."""
 
     counts: Mapping[str, float]
     measures: Mapping[str, Estimate]
 
     def without(self, names: tuple[str, ...]) -> Report:
-        """Return the report without these counts and measures."""
+        """Return a copy of the report without the named counts and metrics."""
         counts = {name: each for name, each in self.counts.items() if name not in names}
         return Report(counts, {name: each for name, each in self.measures.items() if name not in names})
 
     def cover(self, tier: Tier) -> Report:
-        """Withhold a tier. Without the number of events, the AUC is rounded: its exact fraction would reveal it."""
+        """Withhold a tier's entries. If that hides the number of events, round the AUC, whose exact value would reveal
+        it.
+        """
         report, auc = self.without(tier.revealing), self.measures.get("auc")
         if tier is not EVENTS or auc is None:
             return report
@@ -72,7 +74,7 @@ class Report(NamedTuple):
 
 
 def count_people(rows: Rows, outcome: Outcome, threshold: float = 0.5) -> dict[str, float]:
-    """Return those of `COUNTS` that apply to an outcome. A person counts wherever they have a row."""
+    """Return the `COUNTS` that apply to an outcome. A person is counted in every cell in which they have a row."""
     counts, masks, is_event = {"rows": float(len(rows.target)), "people": float(rows.people)}, {}, rows.target > 0
     if outcome == "count":
         masks["events"] = is_event
@@ -89,7 +91,7 @@ def count_people(rows: Rows, outcome: Outcome, threshold: float = 0.5) -> dict[s
 
 
 def is_small(count: float, limit: float) -> bool:
-    """Return whether a count may not be revealed."""
+    """Return whether a count is above 0 but below `limit`, and so must not be revealed."""
     return 0 < count < limit
 
 
@@ -103,12 +105,12 @@ def _is_unsafe(tier: Tier, counts: Mapping[str, float], limits: Disclosure) -> b
 
 
 def allows_measures(counts: Mapping[str, float], limits: Disclosure) -> bool:
-    """Return whether there are enough people, events and non-events for any measure."""
+    """Return whether there are enough people, events and non-events to release any metric."""
     return counts.get("people", 0) > 0 and not any(_is_unsafe(tier, counts, limits) for tier in (PEOPLE, EVENTS))
 
 
 def withhold(counts: Mapping[str, float], measures: Mapping[str, Estimate | None], limits: Disclosure) -> Report:
-    """Return the report of some rows without what would reveal a small count of them."""
+    """Build a report from counts and metrics, leaving out every entry that would reveal a small count."""
     report = Report(counts, {name: each for name, each in measures.items() if each is not None})
     for tier in TIERS:
         if _is_unsafe(tier, counts, limits):
@@ -134,7 +136,7 @@ def screen(counts: Mapping[str, float], limits: Disclosure) -> tuple[dict[str, F
 
 
 def choose_covers(answers: Answers) -> Floats:
-    """Return the smallest sites that suffice to withhold a tier for the sake of others; see `COVERS_SHAPE`.
+    """Choose the smallest sites that must also withhold each tier to protect other sites; see `COVERS_SHAPE`.
 
     Among the sites that withhold a count, one must have a large one, so that their total is not small.
     """
@@ -203,6 +205,6 @@ def _encode_limits(limits: Disclosure) -> Floats:
 
 
 def find_strictest_limits(*sent: Arrays) -> Disclosure:
-    """Return the highest limits among the own numbers of sites, which the server applies to pooled figures."""
+    """Return the highest disclosure limits that the sites have sent, which the server applies to pooled figures."""
     min_cell, min_people = np.nan_to_num([each["limits"] for each in sent]).clip(1, 1e9).max(axis=0)
     return Disclosure(int(min_cell), int(min_people))

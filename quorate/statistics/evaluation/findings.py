@@ -21,7 +21,7 @@ SUBJECTS = {
 
 
 class Findings(NamedTuple):
-    """What may be published of an evaluation."""
+    """The publishable results of an evaluation: pooled, by site, and warnings."""
 
     pooled: Performance
     by_site: dict[int, Performance]
@@ -29,7 +29,7 @@ class Findings(NamedTuple):
 
 
 def _explain(report: Report, total: Mapping[str, float], limits: Disclosure, covered: Sequence[Tier] = ()) -> str:
-    """Return why entries are missing. Tiers whose counts are 0 in `total` don't apply to the outcome."""
+    """Return a note on why a report's entries are missing. Tiers whose counts are 0 in `total` don't apply."""
     if report.counts.get("rows") == 0:
         return "no rows to evaluate"
     notes = [f"{SUBJECTS[tier]}, so that another site's small count does not follow by subtraction" for tier in covered]
@@ -69,7 +69,7 @@ def publish(
     calibration: tuple[CalibrationBin, ...] = (),
     warnings: tuple[str, ...] = (),
 ) -> Findings:
-    """Return what may be published of the pooled measures and curves, and the sites' reports in the answers."""
+    """Build the `Findings` from the pooled metrics and curves and the sites' reports, withholding small counts."""
     limits = disclosure.find_strictest_limits(*answers.by_site.values())
     total = disclosure.decode_counts(answers.total["counts"])
     pooled, by_site = disclosure.withhold(total, measures, limits), {}

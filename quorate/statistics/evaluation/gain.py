@@ -29,12 +29,12 @@ MEASURES: dict[Outcome, str] = {
     "count": "rmse",
     "survival": "concordance",
 }
-"""The measure by which two models are compared."""
+"""The metric by which two models are compared, for each kind of outcome."""
 _HIGHER_IS_BETTER = ("auc", "concordance")
 
 
 def estimate_difference(federated: Rows, own: Rows, outcome: Outcome) -> Estimate | None:
-    """Return the federated model's measure minus that of the site's own model, on the same rows."""
+    """Return the federated model's metric minus that of the site's own model, on the same rows."""
     models, person, ones = (federated, own), own.person, np.ones_like(own.target)
     if outcome == "binary":
         (first, first_influences), (second, second_influences) = (rank_rows(own.target, m.predicted) for m in models)
@@ -55,7 +55,7 @@ def estimate_difference(federated: Rows, own: Rows, outcome: Outcome) -> Estimat
 
 @dataclass(frozen=True)
 class PairedDifference(EvaluationStatistic):
-    """A site's difference between two models.
+    """The statistic of a site's difference in a metric between the federated model and its own model.
 
     Args:
         baseline: The predictions of the site's own model.
@@ -74,7 +74,7 @@ class PairedDifference(EvaluationStatistic):
         return {**self.source.predictor.argument_shapes, **self.baseline.argument_shapes}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Answer a query."""
+        """Return a site's difference between the two models with its interval; NaN if it has too few people."""
         outcome = self.source.outcome
         records, predicted = self.source.predictor.predict(site, arguments)
         federated, own = self.source.align(records, predicted, self.baseline.predict(site, arguments)[1])

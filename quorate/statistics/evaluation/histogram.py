@@ -132,7 +132,7 @@ class Histogram(NamedTuple):
         return np.stack([ends[:-1], ends[1:]])
 
     def refine(self) -> Floats:
-        """Return the edges of the next query; none if the AUC is within `TOLERANCE`, or no bin can be divided."""
+        """Return the edges for the next query; empty if the AUC is within `TOLERANCE`, or no bin can be divided."""
         errors = self.bound_errors()
         if errors.sum() < TOLERANCE:
             return np.empty(0)

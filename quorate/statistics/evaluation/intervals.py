@@ -63,7 +63,7 @@ def make_wilson_interval(share: float, trials: float) -> Estimate:
 
 
 def transform(estimate: Estimate | None, factor: float, offset: float = 0.0) -> Estimate | None:
-    """Return the estimate of `factor * measure + offset`."""
+    """Return an estimate and its interval under the map `factor * value + offset`."""
     if estimate is None:
         return None
     if estimate.lower is None or estimate.upper is None:
@@ -108,7 +108,7 @@ class Moments(NamedTuple):
         return Moments(weights @ self.gram @ weights.T)
 
     def linearize(self, measure: Callable[..., Any]) -> tuple[float, float]:
-        """Return a measure and its standard error; NaN where they are undefined.
+        """Return the value of a function of the totals and its standard error (delta method); NaN where undefined.
 
         Args:
             measure: An analytic function of the k totals that does not change if all are multiplied by one number.
@@ -123,7 +123,7 @@ class Moments(NamedTuple):
         return value, math.sqrt(max(variance, 0.0) * people / (people - 1))
 
     def estimate(self, measure: Callable[..., Any], scale: Scale = "identity") -> Estimate | None:
-        """Return a measure with its interval; see `linearize`."""
+        """Return a function of the totals with its confidence interval; see `linearize`."""
         return make_interval(*self.linearize(measure), self.effective_people, scale)
 
     def estimate_share(self, trials: Sequence[int], successes: Sequence[int]) -> Estimate | None:

@@ -64,7 +64,7 @@ _CHANCE = {"auc": 0.5, "concordance": 0.5, "calibration_slope": 0.0}
 
 
 def _widen(name: str, estimate: Estimate, variance_factor: float) -> Estimate:
-    """Return the interval with a multiple of the variance if that includes chance, and the given one otherwise."""
+    """Return the interval with its variance scaled by `variance_factor` if it then includes chance; else unchanged."""
     if name not in _CHANCE or estimate.lower is None or estimate.upper is None:
         return estimate
     is_rank = name != "calibration_slope"
@@ -80,13 +80,13 @@ def _widen(name: str, estimate: Estimate, variance_factor: float) -> Estimate:
 
 
 def _allow_for_overlap(performance: Performance, share: float) -> Performance:
-    """Allow for rows that are both evaluated and used to fit the models that predict other evaluated rows.
+    """Widen intervals to account for evaluated rows that were also used to fit the models for other evaluated rows.
 
     Without signal, a measure of association is a sum over pairs of a fitted and an evaluated row. A pair of two
     evaluated rows occurs in both roles, while the usual variance counts the two terms as independent.
 
     Args:
-        share: The share of the fitted rows that are evaluated, too.
+        share: The fraction of the fitted rows that are also evaluated.
     """
     measures = {name: _widen(name, each, 1 + share) for name, each in performance.measures.items()}
     return performance.model_copy(update={"measures": measures})
@@ -95,7 +95,7 @@ def _allow_for_overlap(performance: Performance, share: float) -> Performance:
 def summarize(
     found: Findings, outcome: Outcome, design: Design, has_groups: bool, threshold: float, folds: int | None
 ) -> Validation:
-    """Return the findings as the result of a validation."""
+    """Build the `Validation` result from the findings, adjusting intervals for the design and describing the method."""
     pooled, by_site = found.pooled, found.by_site
     if design in ("cross_validation", "leave_one_site_out"):
         pooled = _allow_for_overlap(pooled, 1.0)

@@ -26,7 +26,7 @@ _CONSTANT = 1e-10  # a variance below this share of the mean square is rounding 
 
 
 def _standardize(rows: Rows, unit: Floats) -> tuple[Floats, Floats]:
-    """Return the targets and predictions, less the center and divided by the scale of a unit (2,)."""
+    """Return the targets and predictions, standardized by `unit` (2,), which holds the center and the scale."""
     center, scale = unit[0], unit[1] if unit[1] > 0 else 1.0
     return (rows.target - center) / scale, (rows.predicted - center) / scale
 
@@ -43,7 +43,9 @@ class Spread(EvaluationStatistic):
     own: ClassVar[Shapes] = disclosure.SCREENING_OWN
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Answer a query."""
+        """Return a site's counts, sums and sums of squares of standardized targets and predictions, and its
+        screening.
+        """
         rows = self.source.read(site, arguments)
         values = np.stack(_standardize(rows, self.read_settings(arguments)["unit"]))
         summed, own = disclosure.screen(disclosure.count_people(rows, self.source.outcome), site.disclosure)
@@ -51,7 +53,7 @@ class Spread(EvaluationStatistic):
 
 
 class NumberMeasures(EvaluationStatistic):
-    """The sums from which pooled measures and their intervals follow, and a site's own measures."""
+    """The sums for the pooled regression metrics and their intervals, and a site's own metrics."""
 
     subject = (
         "sums of outcomes, predictions and errors over the sites, and this site's R2, RMSE, MAE, calibration and number"
@@ -65,7 +67,7 @@ class NumberMeasures(EvaluationStatistic):
     summed: ClassVar[Shapes] = {**disclosure.REPORT_SUMMED, "moments": (9, 9), "curve": curves.CURVE_SHAPE}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Answer a query."""
+        """Return a site's sums for the pooled regression metrics and calibration curve, and its own report."""
         rows, settings = self.source.read(site, arguments), self.read_settings(arguments)
         outcome, has_rows = self.source.outcome, len(rows.target) > 0
         counts = disclosure.count_people(rows, outcome)
@@ -85,13 +87,17 @@ def _sum_moments(rows: Rows, unit: Floats) -> Moments:
 
 
 def _estimate(moments: Moments, unit: Floats, outcome: Outcome) -> dict[str, Estimate | None]:
-    """Return the measures of `_sum_moments` in the target's unit."""
+    """Return the regression metrics with intervals, in the target's unit, from the result of `_sum_moments`."""
     center, scale = map(float, unit)
 
     def select(*features: int) -> Moments:
+        """Return the moments of the row count and the features with these indices."""
         return moments.combine([0], *([each] for each in features))
 
     def varies(first: int, second: int) -> bool:
+        """Return whether a variable varies beyond rounding error, given the feature indices of its sum and its
+        squares.
+        """
         n, total, squares = select(first, second).totals
         return bool(n * squares - total**2 > _CONSTANT * n * max(squares, 1e-6 * n))
 
@@ -126,7 +132,7 @@ def _choose_edges(mean: float, std: float, rows: float, outcome: Outcome) -> Flo
 
 
 def evaluate_numbers(name: str, arguments: Arrays, target: Variable, outcome: Outcome) -> Procedure[Findings]:
-    """Measure predicted means; see `quorate.statistics.evaluation.evaluate`."""
+    """Evaluate predicted means of numbers or counts; see `quorate.statistics.evaluation.evaluate`."""
     first_scale = target.scale if target.scale > 0 else 1.0
     answers = yield Spread.make_query(name, arguments, unit=[target.center, first_scale])
     covers = disclosure.choose_covers(answers)
@@ -150,6 +156,7 @@ def evaluate_numbers(name: str, arguments: Arrays, target: Variable, outcome: Ou
     curve, rows_per_person = Moments(answers.total["curve"]), counts["rows"] / max(counts["people"], 1)
 
     def is_safe(first: int, last: int) -> bool:
+        """Return whether a range of calibration bins has enough rows, and no small count, to be published."""
         rows, total, _ = curve.totals.reshape(-1, 3)[first:last].sum(axis=0)
         is_rare = outcome == "count" and disclosure.is_small(round(rows * center + scale * total), limits.min_cell)
         return round(rows) >= max(limits.min_people, limits.min_cell) * rows_per_person and not is_rare

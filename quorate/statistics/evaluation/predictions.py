@@ -44,7 +44,7 @@ class Rows(NamedTuple):
         predicted: The predictions (n,) or (n, classes).
         person: The number (n,) of each row's person, from 0 and without gaps.
         time: The times (n,) until the event or censoring.
-        is_complete: Whether no row was left out for want of a finite prediction.
+        is_complete: Whether every row had a finite prediction, so that none was left out.
     """
 
     target: Floats
@@ -61,7 +61,7 @@ class Rows(NamedTuple):
 
 @dataclass(frozen=True)
 class Source:
-    """What the statistics of one evaluation have in common."""
+    """The name, schema, kind of outcome and predictor that all statistics of one evaluation share."""
 
     name: str
     schema: Schema

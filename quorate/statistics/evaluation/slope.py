@@ -68,6 +68,7 @@ def fit_line(logits: Floats, counts: Floats) -> Line | None:
     design = np.stack([np.ones_like(logits), (logits - center) / scale])
 
     def compute_loss(coefficients: Floats) -> float:
+        """Return the negative log-likelihood of an intercept and slope."""
         linear = coefficients @ design
         return float(rows @ np.logaddexp(0, linear) - counts[1] @ linear)
 

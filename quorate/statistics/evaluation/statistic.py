@@ -1,4 +1,4 @@
-"""What the statistics of an evaluation have in common."""
+"""The base class of an evaluation's statistics, and the screening query."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ class EvaluationStatistic:
 
     @property
     def name(self) -> str:
-        """The name by which queries refer to it."""
+        """The name by which queries refer to this statistic."""
         return f"{self.source.name}.{self.suffix}"
 
     @property
     def description(self) -> str:
-        """What it reveals."""
+        """What the statistic reveals, as a noun phrase for a site's log."""
         return self.subject
 
     @property
@@ -47,12 +47,12 @@ class EvaluationStatistic:
 
     @property
     def summed_shapes(self) -> Shapes:
-        """The shapes of what is added up over the sites."""
+        """The shapes of the arrays that are summed over the sites."""
         return self.summed
 
     @property
     def own_shapes(self) -> Shapes:
-        """The shapes of what the server reads of each site."""
+        """The shapes of the arrays that the server reads from each site separately."""
         return self.own
 
     @property
@@ -77,7 +77,7 @@ class EvaluationStatistic:
 
 
 class Screening(EvaluationStatistic):
-    """Which of its counts a site will withhold; outcomes with another first query ask for this there."""
+    """The query for which counts a site will withhold; outcomes with another first query include it there."""
 
     suffix = "screening"
     subject = "which of this site's counts of events and of errors are too small to be shown, and its number of people"
@@ -85,12 +85,12 @@ class Screening(EvaluationStatistic):
     own: ClassVar[Shapes] = disclosure.SCREENING_OWN
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Answer a query."""
+        """Return a site's number of people, and flags for the counts that it will withhold."""
         rows = self.source.read(site, arguments)
         summed, own = disclosure.screen(disclosure.count_people(rows, self.source.outcome), site.disclosure)
         return Contribution(summed, own, rows.people)
 
 
 def pad(values: Floats, length: int, fill: float) -> Floats:
-    """Extend the last axis to the fixed length of an argument."""
+    """Pad the last axis of `values` with `fill` to `length`, the fixed size of a query's argument."""
     return np.concatenate([values, np.full((*values.shape[:-1], length - values.shape[-1]), fill)], axis=-1)

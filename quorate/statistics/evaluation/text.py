@@ -43,10 +43,12 @@ def format_estimate(estimate: Estimate, sign: str = "") -> str:
 
 
 def _list_measures(performance: Performance, names: list[str]) -> str:
+    """Format the named metrics with their intervals as a comma-separated list."""
     return ", ".join(f"{LABELS.get(name, name)} {format_estimate(performance.measures[name])}" for name in names)
 
 
 def _count_rows(performance: Performance) -> list[str]:
+    """Return texts such as "1,200 rows" and "80 events" for the counts that are not withheld."""
     counts = ((performance.rows, "rows"), (performance.events, "events"))
     return [f"{count:,} {unit}" for count, unit in counts if count is not None]
 
@@ -58,7 +60,7 @@ def _describe_gain(gain: Gain) -> str:
 
 
 def describe(validation: Validation, sites: Mapping[int, str] | None = None) -> list[str]:
-    """Return the pooled measures of a validation, each site's main measure, and whether federating is worth it.
+    """Return console lines with a validation's pooled metrics, each site's main metric, and the gain from federating.
 
     Args:
         sites: The names of the sites by their numbers; None: no line for each site.
@@ -78,7 +80,7 @@ def describe(validation: Validation, sites: Mapping[int, str] | None = None) -> 
     if sites is not None and len(validation.by_site) <= MAX_SITES:
         for site, performance in validation.by_site.items():
             shown = [name for name in main[:1] if name in performance.measures]
-            parts = [_list_measures(performance, shown) or performance.note or "no measure"]
+            parts = [_list_measures(performance, shown) or performance.note or "no metric"]
             if site in validation.gains:
                 parts.append(f"against its own model: {_describe_gain(validation.gains[site])}")
             lines.append(f"  {sites.get(site, f'site {site}')}: {'; '.join(parts)}")

@@ -81,7 +81,7 @@ class Design:
     """The terms of a regression, which are the same at the server and all sites.
 
     Args:
-        family: The family, also if the settings leave it open.
+        family: The resolved family, also if the settings say "auto".
         sites: The number of sites.
         terms: The intercept first; Cox regression does not estimate it.
     """
@@ -165,6 +165,7 @@ def build_design(schema: Schema, settings: RegressionSettings, sites: int) -> De
     terms, factors = [Term("intercept")], list[Factor]()
 
     def add_factor(predictor: int, levels: int, reference: int) -> None:
+        """Append an indicator term for each level of a factor except the reference."""
         others = [level for level in range(levels) if level != reference]
         factors.append(Factor(predictor, reference, {level: len(terms) + place for place, level in enumerate(others)}))
         terms.extend(Term("site" if predictor < 0 else "category", predictor, level) for level in others)
@@ -217,7 +218,7 @@ def choose_family(schema: Schema, wanted: Family | Literal["auto"]) -> Family:
 
 
 def read_numbers(target: Variable) -> Floats | None:
-    """Return the classes of a target as numbers; None if one is no number."""
+    """Parse a target's class names as numbers; None if any of them is not a finite number."""
     try:
         numbers = [float(each) for each in target.categories]
     except ValueError:
@@ -238,7 +239,7 @@ def _find_references(schema: Schema, wanted: Mapping[str, str | int]) -> dict[in
                 f"leave `{name}` out of `reference`",
             )
         if index is None:
-            raise RecipeError(f"`reference` names `{name}`, which is no predictor", suggestion(name, names))
+            raise RecipeError(f"`reference` names `{name}`, which is not a predictor", suggestion(name, names))
         categories = schema.predictors[index].categories
         if not categories:
             raise RecipeError(
@@ -253,7 +254,7 @@ def _find_references(schema: Schema, wanted: Mapping[str, str | int]) -> dict[in
 
 
 def _find_name(name: str, names: list[str]) -> int | None:
-    """Return the index of a name, of which capitals count only if they tell two apart."""
+    """Return the index of an exact match of `name`, or else of a unique case-insensitive match; None if neither."""
     if name in names:
         return names.index(name)
     found = [index for index, each in enumerate(names) if each.casefold() == name.strip().casefold()]
@@ -261,6 +262,7 @@ def _find_name(name: str, names: list[str]) -> int | None:
 
 
 def _require_few_terms(schema: Schema, sites: int) -> None:
+    """Raise `RecipeError` if the regression would have more than `MAX_TERMS` terms."""
     sizes = {each.name: max(1, len(each.categories) - 1) for each in schema.predictors}
     if (total := sites + sum(sizes.values())) > MAX_TERMS:
         largest = sorted(sizes, key=lambda name: -sizes[name])[:3]

@@ -21,7 +21,7 @@ def collect_warnings(fit: Fit, inference: Inference, labels: Labels, min_cell: i
     """Return the warnings, the most serious first.
 
     Args:
-        min_cell: The smallest count that is named.
+        min_cell: The smallest count that may be shown.
     """
     return [
         *_check_maximum(fit, inference, labels),
@@ -33,13 +33,14 @@ def collect_warnings(fit: Fit, inference: Inference, labels: Labels, min_cell: i
 
 
 def count_events(fit: Fit) -> float:
-    """Return the number of events, or the sum of the counts; of logistic regression, the rows of the rarer outcome."""
+    """Return the number of events, or the sum of the counts; for logistic regression, the rows of the rarer outcome."""
     problem = fit.model.problem
     total = float(problem.products[0, -1])
     return min(total, problem.rows - total) if problem.design.family == "logistic" else total
 
 
 def _check_maximum(fit: Fit, inference: Inference, labels: Labels) -> Iterator[str]:
+    """Yield a warning if the fit has not converged, or has complete or quasi-complete separation."""
     problem, status = fit.model.problem, fit.model.state.status
     if status == "running":
         yield (
@@ -52,9 +53,9 @@ def _check_maximum(fit: Fit, inference: Inference, labels: Labels) -> Iterator[s
         sizes = np.abs(fit.model.state.coefficients) * spread
         main = [problem.columns[place] for place in np.argsort(-sizes) if sizes[place] >= sizes.max() / 4]
         yield (
-            f"Complete separation: the predictors, mainly {labels.list_terms(main)}, tell the outcome of every row. The"
-            " likelihood has no maximum, so no estimates are given, and predictions are overconfident. Leave out a"
-            " predictor that gives the outcome away, or set `ridge = 1.0` in [program]."
+            f"Complete separation: the predictors, mainly {labels.list_terms(main)}, determine the outcome of every"
+            " row. The likelihood has no maximum, so no estimates are given, and predictions are overconfident. Leave"
+            " out a predictor that gives the outcome away, or set `ridge = 1.0` in [program]."
         )
     elif inference.is_infinite.any():
         causes = "".join(f" {each}" for each in list(_describe_one_sided_levels(fit, labels))[:5])
@@ -70,6 +71,7 @@ def _check_maximum(fit: Fit, inference: Inference, labels: Labels) -> Iterator[s
 
 
 def _describe_one_sided_levels(fit: Fit, labels: Labels) -> Iterator[str]:
+    """Yield a sentence for each category or site in which every row, or no row, has an event."""
     problem = fit.model.problem
     for factor in problem.design.factors:
         for level, (rows, total) in count_levels(problem.products, factor).items():
@@ -80,6 +82,7 @@ def _describe_one_sided_levels(fit: Fit, labels: Labels) -> Iterator[str]:
 
 
 def _check_rows(fit: Fit, labels: Labels, min_cell: int) -> Iterator[str]:
+    """Yield warnings on rows and sites that were left out, and on counts that are not whole numbers."""
     design = fit.model.problem.design
     if missing := describe_missing(design, fit.moments, min_cell):
         lost = format_count(fit.count("rows") - fit.model.problem.rows, min_cell)
@@ -100,6 +103,7 @@ def _check_rows(fit: Fit, labels: Labels, min_cell: int) -> Iterator[str]:
 
 
 def _check_terms(fit: Fit, labels: Labels) -> Iterator[str]:
+    """Yield warnings on constant, collinear and nearly collinear terms."""
     problem = fit.model.problem
     for reason, where in (("constant", "in all complete rows"), ("constant within sites", "within each site")):
         if columns := [column for column, each in problem.left_out.items() if each.reason == reason]:
@@ -118,6 +122,7 @@ def _check_terms(fit: Fit, labels: Labels) -> Iterator[str]:
 
 
 def _check_categories(fit: Fit, labels: Labels) -> Iterator[str]:
+    """Yield warnings on empty or merged categories, and on replaced reference categories."""
     problem, empty = fit.model.problem, list[int]()
     for factor in problem.design.factors:
         if factor.predictor < 0:
@@ -143,6 +148,7 @@ def _check_categories(fit: Fit, labels: Labels) -> Iterator[str]:
 
 
 def _check_uncertainty(fit: Fit, inference: Inference, min_cell: int) -> Iterator[str]:
+    """Yield warnings on missing standard errors, too few events or groups, and overdispersion."""
     problem = fit.model.problem
     design, terms = problem.design, int((problem.columns > 0).sum())
     if fit.model.state.status != "converged":

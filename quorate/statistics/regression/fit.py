@@ -55,7 +55,7 @@ class FittedModel:
 
 @dataclass(frozen=True)
 class Fit:
-    """All that the server has learnt in a regression.
+    """The server's results of a regression: the fitted models, and the sums that they came from.
 
     Args:
         model: The model of all rows.
@@ -74,12 +74,12 @@ class Fit:
     rounds: int
 
     def count(self, name: str) -> int:
-        """Return one of `COUNTS`."""
+        """Return the pooled count called `name`, which is one of `COUNTS`."""
         return _read_count(self.moments, name)
 
 
 def is_one_sided(design: Design, rows: int, total: float) -> bool:
-    """Return whether some rows with this sum of outcomes have no event, or nothing else."""
+    """Return whether `rows` rows whose outcomes sum to `total` have no event, or (logistic) only events."""
     return design.family != "linear" and (total < 1e-6 or (design.family == "logistic" and total > rows - 0.5))
 
 
@@ -107,7 +107,7 @@ def fit_regression(
     """Fit all models of a regression.
 
     Args:
-        min_cell: The smallest count that an error names.
+        min_cell: The smallest count that an error message may show.
         on_round: A function that is called after each round, with the model of all rows so far.
 
     Raises:
@@ -153,9 +153,10 @@ def describe_missing(design: Design, moments: Arrays, min_cell: int) -> str:
 
 
 def _require_consistent(holds: bool) -> None:
+    """Raise `RunError` unless `holds`, a consistency check of the sites' sums, is true."""
     if not holds:
         raise RunError(
-            "the sites' sums can't be those of any rows: a site has sent wrong numbers",
+            "the sites' sums are inconsistent with any set of rows: a site has sent wrong numbers",
             "check that all sites use the same version of quorate, and begin a new run",
         )
 
@@ -211,6 +212,7 @@ def _pose_problems(design: Design, models: Models, first: Answers, min_cell: int
 
 
 def _read_derivatives(problem: Problem, total: Arrays, model: int) -> Derivatives:
+    """Extract one model's objective, gradient and information from the summed answers, for its estimated terms."""
     columns, information = problem.columns, unpack(total["information"][model], problem.design.width)
     objective, gradient = float(total["objective"][model]), total["gradient"][model]
     return Derivatives(objective, gradient[columns], information[np.ix_(columns, columns)])

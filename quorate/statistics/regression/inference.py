@@ -60,7 +60,7 @@ class Inference:
 
 
 def infer(fit: Fit) -> Inference:
-    """Return the estimates of a fit, and their uncertainty."""
+    """Compute a fit's estimates in the columns' own units, with their standard errors."""
     problem, state = fit.model.problem, fit.model.state
     design, found, rows = problem.design, state.derivatives, problem.rows
     assert found is not None

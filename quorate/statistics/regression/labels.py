@@ -55,11 +55,11 @@ class Labels:
         return {"term": f"{variable}[{category}]", "variable": variable, "category": category, "reference": reference}
 
     def list_terms(self, columns: Iterable[int]) -> str:
-        """Return the names of some terms for a sentence."""
+        """Format the names of the terms with these indices as a list for a sentence."""
         return list_names([self.describe(column)["term"] for column in columns])
 
 
 def list_names(names: Iterable[str]) -> str:
-    """Return names for a sentence; of many, only the first ones."""
+    """Format names as a quoted, comma-separated list, truncated after the first twelve."""
     quoted = [f"`{name}`" for name in names]
     return ", ".join(quoted[:_LISTED]) + f" and {len(quoted) - _LISTED} more" * (len(quoted) > _LISTED)

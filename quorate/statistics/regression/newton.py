@@ -33,10 +33,11 @@ class State:
 
     Args:
         coefficients: The coefficients (k,) at which the sites are asked next; at the end, the result.
-        status: "separated" stands for complete separation; a fit with quasi-complete separation converges.
+        status: The state of the fit. "separated" means complete separation; a fit with quasi-complete separation
+            converges.
         accepted: The best coefficients (k,) so far.
-        derivatives: The derivatives there, without the penalty.
-        gain: The gain of the objective that the step from there promises.
+        derivatives: The derivatives at `accepted`, without the penalty.
+        gain: The increase of the objective that the step from `accepted` predicts.
     """
 
     coefficients: Floats
@@ -108,11 +109,12 @@ def _penalise(problem: Problem, coefficients: Floats, found: Derivatives) -> flo
 
 
 def _find_floor(problem: Problem) -> float:
+    """Return the information below which a direction counts as flat."""
     return max(_FLAT * problem.weight, 10 * _CONVERGED)
 
 
 def _decompose(problem: Problem, information: Floats) -> tuple[Floats, Floats]:
-    """Return the mean information (k,) of a row in each of the principal directions (k, k)."""
+    """Eigendecompose the whitened, penalised information: return the curvatures per row (k,) and directions (k, k)."""
     whitening = problem.whitening
     curvatures, vectors = np.linalg.eigh(whitening @ (information + np.diag(problem.penalty)) @ whitening.T)
     return curvatures, whitening.T @ vectors

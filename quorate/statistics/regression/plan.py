@@ -1,4 +1,4 @@
-"""What the settings of a recipe mean for a regression; server and sites derive the same."""
+"""Derive the plan of a regression from a recipe's settings; the server and the sites derive the same one."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class RegressionPlan(NamedTuple):
 
 
 def read_settings(program: Mapping[str, Any]) -> RegressionSettings:
-    """Return the settings of a regression among those of its program."""
+    """Extract the `RegressionSettings` from a program's settings."""
     given = {each.name: program.get(each.name) for each in fields(RegressionSettings)}
     return RegressionSettings(**{name: value for name, value in given.items() if value is not None})
 

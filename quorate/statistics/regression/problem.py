@@ -85,11 +85,11 @@ def find_obstacle(design: Design, products: Floats) -> str:
 
 
 def pose_problem(design: Design, products: Floats, start_products: Floats) -> Problem:
-    """Return the problem of a model without an obstacle.
+    """Build the optimisation problem of a model for which `find_obstacle` has found nothing.
 
     Args:
         products: The `products` (d + 1, d + 1) of `quorate.statistics.regression.site_sums.Moments`.
-        start_products: Its `start`, or else the same.
+        start_products: The `start` sums of `Moments`, or `products` if it has none.
     """
     rows, family = products[0, 0], design.family
     mean = products[0, -1] / rows

@@ -32,7 +32,7 @@ def pack(matrix: Floats) -> Floats:
 
 
 def unpack(triangle: Floats, width: int) -> Floats:
-    """Return the symmetric matrix (width, width) with an upper triangle."""
+    """Rebuild the symmetric matrix (width, width) from its packed upper triangle."""
     matrix, (rows, columns) = np.empty((width, width)), np.triu_indices(width)
     matrix[rows, columns] = matrix[columns, rows] = triangle
     return matrix
@@ -51,7 +51,7 @@ class _OfModels:
         return self.design.settings.site_effects or self.models.left_out_sites > 0
 
     def _divide(self, site: Site) -> tuple[Records, list[NDArray[np.bool_]], int]:
-        """Return the complete rows, those of each model, and the number of people in the smallest fold."""
+        """Return a site's complete rows, each model's mask of them, and the number of people in the smallest fold."""
         records = self.design.select_complete(site.train)
         fold = self.models.assign_folds(site, records, self.design.schema)
         people = min((len(np.unique(records.person[fold == each])) for each in np.unique(fold)), default=0)
@@ -182,7 +182,7 @@ class NewtonSums(_OfModels):
 
 
 def limit_coefficients(coefficients: Floats) -> Floats:
-    """Return the coefficients of a query as finite numbers of a limited size."""
+    """Replace NaN in a query's coefficients with 0, and clip them to `MAX_COEFFICIENT`."""
     return np.clip(np.nan_to_num(coefficients), -MAX_COEFFICIENT, MAX_COEFFICIENT)
 
 

@@ -21,7 +21,7 @@ _NOTES = {
 
 
 def summarize_fit(fit: Fit, sites: Mapping[int, str], min_cell: int = 5) -> Regression:
-    """Return the result of a fit.
+    """Convert a fit into a `Regression` result with its coefficients, method and warnings.
 
     Args:
         sites: The name of each site, by its number.
@@ -87,6 +87,7 @@ def _list_coefficients(fit: Fit, inference: Inference, labels: Labels) -> Iterat
 
 
 def _describe_method(design: Design, inference: Inference) -> str:
+    """Return sentences on the model, the fitting and the intervals, for a paper's methods section."""
     settings, model = design.settings, describe_model(design)
     sentences = [f"{model[0].upper()}{model[1:]}, on complete cases."]
     if design.family == "cox":

@@ -14,7 +14,7 @@ _LONGEST_TERM = 40
 
 
 def describe(regression: Regression) -> list[str]:
-    """Return the size of a regression, a table of its coefficients or ratios, and its warnings."""
+    """Return console lines with a regression's size, a table of its coefficients or ratios, and its warnings."""
     events = "" if regression.events is None else f" with {regression.events:,} events"
     is_ratio = regression.family != "linear"
     terms = [each for each in regression.coefficients if each.variable or not is_ratio]

@@ -39,7 +39,7 @@ class Scheme:
 
     @property
     def name(self) -> str:
-        """The prefix of its statistics."""
+        """The prefix of the names of this scheme's statistics."""
         return f"regression.{self.kind}"
 
     @property
@@ -52,7 +52,7 @@ class Scheme:
 
     @property
     def argument_shapes(self) -> Shapes:
-        """The shapes of the models' coefficients, and of a 1 for each one that could be fitted."""
+        """The shapes of the models' coefficients, and of the flags that say which models could be fitted."""
         count = {"cross_validation": self.models.folds, "leave_one_site_out": self.models.left_out_sites}.get(
             self.kind, 1
         )
@@ -78,7 +78,7 @@ class Scheme:
         return records, predicted
 
     def select_models(self, fit: Fit) -> list[FittedModel | None]:
-        """Return the models that predict."""
+        """Return the fitted models whose predictions this scheme evaluates; None for one that could not be fitted."""
         parts = {"cross_validation": self.models.of_folds, "leave_one_site_out": self.models.of_sites}
         return [fit.model, *fit.others][parts.get(self.kind, slice(1))]
 
@@ -124,7 +124,7 @@ def predict_rows(design: Design, records: Records, site: int, coefficients: Floa
 
 
 def list_schemes(design: Design, models: Models, has_test_rows: bool = True) -> list[Scheme]:
-    """Return the validations of a regression."""
+    """Return the validation schemes that apply to a regression."""
     wanted: dict[evaluation.Design, object] = {
         "apparent": True,
         "held_out": has_test_rows,
@@ -169,7 +169,7 @@ def validate(scheme: Scheme, fit: Fit) -> Procedure[Validation]:
 
 
 def _has_gains(scheme: Scheme) -> bool:
-    """Return whether sites compare; the model without a site is compared only if no other one is validated in folds."""
+    """Return whether a scheme is compared with the sites' own models; leave-one-site-out only if there are no folds."""
     is_replaced = scheme.kind == "leave_one_site_out" and scheme.models.folds > 0
     return scheme.design.sites > 1 and scheme.kind != "apparent" and not is_replaced
 
@@ -199,6 +199,7 @@ def _check_models(scheme: Scheme, models: list[FittedModel | None]) -> Iterator[
 
 
 def _has_maximum(model: FittedModel) -> bool:
+    """Return whether a model has converged to a finite maximum of its likelihood, without separation."""
     found = model.state.derivatives
     if model.state.status != "converged" or found is None:
         return False

@@ -42,7 +42,7 @@ def compute_parameters(model: FittedModel, widths: Sequence[int]) -> Floats:
 
 
 def is_relative_to_medians(model: FittedModel) -> bool:
-    """Return whether hazards are relative to typical numbers, since they would overflow relative to zeros."""
+    """Return whether Cox hazards are relative to the predictors' centers, since relative to 0 they would overflow."""
     return model.problem.design.family == "cox" and abs(_compute_typical_log_hazard(model)) > _MAX_LOG_HAZARD
 
 

@@ -126,7 +126,7 @@ def test_a_second_end_token_stops_a_text_and_unused_settings_are_named(tmp_path)
     first = generate(load_both(folder)[1], PROMPT)[0]
     model, _ = load_both(folder, eos_token_id=[0, first], do_sample=True, top_k=20)
     assert list(text_after(model, PROMPT, Sampling(temperature=0))) == [("", 1, "stop")]
-    assert model.generation_notes == ["not used of the model's generation_config: top_k = 20"]
+    assert model.generation_notes == ["ignored settings of the model's generation_config: top_k = 20"]
 
 
 def test_a_prompt_that_fits_is_seen_whole(tmp_path):

@@ -226,7 +226,7 @@ def test_a_clients_scheduler_continues_in_each_round(optimizer, tmp_path):
 
 def test_check_refuses_what_a_run_would():
     optimizer = {"name": f"{models.__name__}:on_plateau"}
-    with pytest.raises(QuorateError, match="depends on a measure"):
+    with pytest.raises(QuorateError, match="depends on a metric"):
         summary(recipe_of(task_of(models.Plain), {"optimizer": optimizer}), None)
 
 

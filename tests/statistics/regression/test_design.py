@@ -30,7 +30,7 @@ def test_the_family_follows_from_the_target_and_the_time():
         (SURVIVAL, {"family": "logistic"}, "has no use for the task's `time`"),
         (SURVIVAL, {"site_effects": True}, "baseline hazard of its own"),
         (BINARY, {"ties": "breslow"}, "a setting of Cox regression"),
-        (BINARY, {"reference": {"wart": 1}}, "`wart`, which is no predictor"),
+        (BINARY, {"reference": {"wart": 1}}, "`wart`, which is not a predictor"),
         (BINARY, {"reference": {"age": 1}}, "holds numbers"),
         (BINARY, {"reference": {"site": "north"}, "site_effects": True}, "invited first"),
         (BINARY, {"reference": {"ward": 3}}, "has no category `3`"),

@@ -45,7 +45,7 @@ def test_complete_separation_gives_no_estimates_unless_there_is_a_penalty():
     found = table.regress()
     assert not found.converged
     assert len(notes(found)) == 5
-    assert "mainly `age`, tell" in find_warning(found, "Complete separation")
+    assert "mainly `age`, determine" in find_warning(found, "Complete separation")
     assert not notes(table.regress(ridge=1.0))
 
 

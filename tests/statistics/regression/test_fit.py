@@ -150,7 +150,7 @@ def test_sums_that_no_rows_can_have_are_refused():
     procedure = fit_regression(table.design(), models)
     found = build_statistics(table.design(), models)[0].compute(table.sites[0], next(procedure).arguments)
     found.summed["products"][0, 1] = 1e6
-    with pytest.raises(RunError, match="can't be those of any rows"):
+    with pytest.raises(RunError, match="inconsistent with any set of rows"):
         procedure.send(Answers(found.summed, {0: found.own}))
 
 
