@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import quorate
-from quorate.core.moved import moved
+from quorate.core.moved import find_new_path
 
 ROOT = Path(quorate.__file__).parent
 TREES = {str(path.relative_to(ROOT)): ast.parse(path.read_text()) for path in sorted(ROOT.rglob("*.py"))}
@@ -248,7 +248,7 @@ def test_applications_do_not_import_one_another():
 
 def test_the_package_imports_no_module_by_an_old_path():
     found = {(file, module) for file, tree in TREES.items() for module in imported(tree)}
-    assert sorted(each for each in found if each[1].startswith("quorate.") and moved(each[1])) == []
+    assert sorted(each for each in found if each[1].startswith("quorate.") and find_new_path(each[1])) == []
 
 
 def test_no_module_imports_itself_by_way_of_others():

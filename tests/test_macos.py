@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from quorate.core import files
-from quorate.core.global_generators import seeded
+from quorate.core.global_generators import seed_temporarily
 from quorate.sites.site.processes import Processes
 from tests.engines.federation_lab import create_identities
 from tests.runs.test_devices import FEDERATED, SYNCHRONOUS, federate, make_recipe, simulate
@@ -100,7 +100,7 @@ def test_the_generator_of_apples_gpu_is_seeded_and_restored(monkeypatch):
     generator = torch.Generator().manual_seed(1)
     for name, method in (("get_rng_state", "get_state"), ("set_rng_state", "set_state"), ("manual_seed",) * 2):
         monkeypatch.setattr(torch.mps, name, getattr(generator, method))
-    with seeded(5, "mps") as drawn:
+    with seed_temporarily(5, "mps") as drawn:
         assert (generator.initial_seed(), drawn()) == (5, False)
         torch.rand(1, generator=generator)
         assert drawn()

@@ -108,7 +108,7 @@ def attacked(setting: Setting, task: Task, trial: int, steps: int) -> list[Findi
     with torch.random.fork_rng():
         torch.manual_seed(trial)
         objective = Objective(task.model(), task.loss, task.l2)
-    layout = Layout.of(objective)
+    layout = Layout.from_module(objective)
     start, rand = layout.flatten(objective), Rand(0).fold("trial", trial)
     count = setting.clients * setting.images
     chosen = torch.randperm(len(task.train), generator=rand.generator())[:count]

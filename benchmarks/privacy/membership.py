@@ -115,7 +115,7 @@ def cost(name: str, knowledge: Knowledge, samples: Data, count: int, alone: int)
 def federated(clients: int, seeds: int) -> None:
     """Attack the updates of a federation on the digits, and the means that secure aggregation leaves visible."""
     task = digits()
-    knowledge = Knowledge(task, Layout.of(task.model()), lr=0.1, batch=10, epochs=2)
+    knowledge = Knowledge(task, Layout.from_module(task.model()), lr=0.1, batch=10, epochs=2)
     found: dict[str, list[float]] = {"each client's update": [], "their mean": []}
     for seed in range(seeds):
         training, rand = adversary_training(knowledge, task.train, Rand(seed)), Rand(seed).fold("federation")
@@ -150,7 +150,7 @@ def main() -> None:
         "tables": (locations(Rand(0)), {"lr": 0.3, "batch": 32, "epochs": 10 if quick else 20}),
     }
     for name, (task, settings) in recipes.items():
-        knowledge = Knowledge(task, Layout.of(task.model()), **settings)
+        knowledge = Knowledge(task, Layout.from_module(task.model()), **settings)
         samples = joined(task.train, task.test)
         compare(name, knowledge, samples, count)
         cost(name, knowledge, samples, count, alone=count // 8)

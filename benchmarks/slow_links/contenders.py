@@ -115,7 +115,7 @@ def overlap(model: str, node: ProcessNode, codec: Codec) -> Contender:
     module, optimizer = fresh(model, 0.0 if getattr(codec, "momentum", 0.0) else MOMENTUM)
     exchange = Exchange(codec)
     like = torch.empty(sum(each.numel() for each in module.parameters()), device="meta")
-    if exchange.uses_all_reduce and exchange.laid_out(Layout.of(module)).message_bytes(like) < SHORT:
+    if exchange.uses_all_reduce and exchange.laid_out(Layout.from_module(module)).message_bytes(like) < SHORT:
         exchange = Exchange(codec, collective=direct)
     made = Overlap(module, node, exchange, rand=Rand(0))
     return Contender(module, module, optimizer, held=[made])

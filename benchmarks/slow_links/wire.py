@@ -61,7 +61,7 @@ def gradient() -> tuple[torch.Tensor, Layout]:
     torch.manual_seed(0)
     model = MODELS["mlp"]()
     nn.functional.cross_entropy(model(torch.randn(32, 784)), torch.randint(10, (32,))).backward()
-    return torch.cat([each.grad.reshape(-1) for each in model.parameters()]), Layout.of(model)
+    return torch.cat([each.grad.reshape(-1) for each in model.parameters()]), Layout.from_module(model)
 
 
 def measured(node: ProcessNode, exchange: Exchange, update: torch.Tensor, steps: int) -> dict[str, Any]:

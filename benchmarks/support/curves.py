@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from quorate.core.cluster import Cluster
-from quorate.core.state_names import copied
+from quorate.core.state_names import copy_codec_state
 from quorate.core.trees import Tree, branch
 from quorate.engines import NullRecorder
 from quorate.engines.simulator.simulator import Simulator
@@ -47,7 +47,7 @@ class Curve(NullRecorder):
         if not self.evaluates(step):
             return
         commits = self._commits.setdefault(step, {})
-        commits[rank] = now, copied(shared), copied(own)
+        commits[rank] = now, copy_codec_state(shared), copy_codec_state(own)
         if len(commits) == self._training.size:
             now, shared, own = self._commits.pop(step)[0]
             states = {rank: state for rank, (_, _, state) in commits.items()}

@@ -96,7 +96,7 @@ def _role(kind: str) -> str:
         for name in registry.in_recipes("program"):
             program = registry.find("program", name)
             argument = next((each for each, its in schema.parts_of(program).items() if its == kind), None)
-            found = {each.name: each.text for each in registry.explained(program)}.get(argument or "")
+            found = {each.name: each.text for each in registry.describe_settings(program)}.get(argument or "")
             if found:
                 return found
     return docstrings.of(import_module(registry.package(kind))).summary
@@ -176,7 +176,7 @@ def _fields(kind: str, name: str) -> list[Field]:
     part = registry.find(kind, name)
     tables = schema.parts_of(part) if kind == "program" else {}
     accepted = inspect.signature(part).parameters
-    hints = get_type_hints(registry._annotated(part), include_extras=True)
+    hints = get_type_hints(registry._annotation_owner(part), include_extras=True)
     inherited = docstrings.arguments(part)
     return [
         Field(
@@ -185,7 +185,7 @@ def _fields(kind: str, name: str) -> list[Field]:
             default(accepted[each.name].default),
             each.text or inherited.get(each.name, ""),
         )
-        for each in registry.explained(part)
+        for each in registry.describe_settings(part)
         if each.name not in _GIVEN.get(kind, ())
     ]
 

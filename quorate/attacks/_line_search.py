@@ -19,7 +19,7 @@ from torch import Tensor
 
 from quorate.attacks import AdversaryView, Attack
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.core.registry import name_of
+from quorate.core.registry import component_name
 from quorate.exchange.aggregators import Aggregator, runtime_arguments
 
 Evaluations = Annotated[int, Field(ge=2, le=1000)]
@@ -36,7 +36,7 @@ class SearchingAttack(Attack):
     alike: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        name = name_of(self)
+        name = component_name(self)
         if not 0 < self.most < float("inf"):
             raise RecipeError(f"{name} needs a positive `most`, got {self.most}", "most = 10.0")
         if self.evaluations < 2:

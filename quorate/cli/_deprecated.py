@@ -7,7 +7,7 @@ from pathlib import Path
 
 from quorate.cli.declarations import Command, declared
 from quorate.core.errors import RecipeError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.runs import engines
 from quorate.runs.recipe.recipe import load
 
@@ -36,7 +36,7 @@ def refuse(recipe: Path, how: str) -> None:
     if chosen.plan(chosen.workers).federated:
         raise RecipeError(
             f"{how} is not for federations, whose clients connect by themselves, with certificates of their own",
-            f"quorate run {typed(recipe)} --workers {chosen.workers}",
+            f"quorate run {quote_path(recipe)} --workers {chosen.workers}",
         )
 
 

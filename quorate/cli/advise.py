@@ -9,7 +9,7 @@ import typer
 
 from quorate.cli.declarations import Command
 from quorate.cli.options import Data, Json, Machines, RecipeFile, Seed, err_console, out_console, progress_bar
-from quorate.core.files import to_json, typed
+from quorate.core.files import to_json, quote_path
 
 if TYPE_CHECKING:
     from quorate.studies.advice.search import Advice
@@ -77,7 +77,7 @@ def advise(
     for line in [*drawing.others(found), *drawing.reasons(found)]:
         out_console.print(line, markup=False)
     written = write_recipe(found, place)
-    out_console.print(f"written: {written}       run it: quorate run {typed(written)}", markup=False)
+    out_console.print(f"written: {written}       run it: quorate run {quote_path(written)}", markup=False)
     out_console.print(f"report: {drawing.write(found, place.with_name(drawing.NAME))}", markup=False)
     if as_json:
         print(to_json(_facts(found, written)))

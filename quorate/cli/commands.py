@@ -23,7 +23,7 @@ from quorate.cli.declarations import GROUPS, declared
 from quorate.cli.elapsed_time import measured
 from quorate.core import torchrun
 from quorate.core.errors import QuorateError, QuorateWarning, format_error, suggestion
-from quorate.core.extras import EXTRAS, installation
+from quorate.core.extras import EXTRAS, package_install_command
 from quorate.core.memory import collecting_less_garbage, keep_freed_memory
 from quorate.core.terminal import escape_controls, escape_line, escape_paragraph
 
@@ -215,7 +215,7 @@ def _run(name: str) -> int:
         if missing not in EXTRAS:
             raise
         err_console.print(f"error: this needs the package `{missing}`, which is not installed", markup=False)
-        err_console.print(f"hint: {installation(missing)}", markup=False)
+        err_console.print(f"hint: {package_install_command(missing)}", markup=False)
         return 1
     except OSError as error:
         if error.filename is None:
@@ -234,7 +234,7 @@ def _run(name: str) -> int:
     except (KeyboardInterrupt, typer.Abort):
         status = _INTERRUPTED
     if status == _INTERRUPTED and not command.quiet and not _has_no_run(name, sys.argv[2:]):
-        launcher = f"{torchrun.again()} -m " if torchrun.under_torchrun() else ""
+        launcher = f"{torchrun.relaunch_command()} -m " if torchrun.under_torchrun() else ""
         how = f"; `{launcher}quorate resume RUN` continues it" if command.resumable else ""
         err_console.print(f"stopped{how}", markup=False)
     return int(status or 0)

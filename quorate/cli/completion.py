@@ -11,7 +11,7 @@ import typer
 
 from quorate.core import bundled
 from quorate.core.errors import QuorateError
-from quorate.core.files import parsed_toml, read_text
+from quorate.core.files import parse_toml, read_text
 from quorate.runs.trackers import LIBRARIES
 
 
@@ -35,7 +35,7 @@ def complete_setting(context: typer.Context) -> list[str]:
     keys = set[str]()
     for path in filter(None, [context.params.get("recipe"), *(context.params.get("recipes") or context.args)]):
         try:
-            keys.update(_list_keys(parsed_toml(read_text(bundled.file_or_ready("recipe", Path(path).expanduser())))))
+            keys.update(_list_keys(parse_toml(read_text(bundled.file_or_ready("recipe", Path(path).expanduser())))))
         except (QuorateError, OSError, ValueError):  # the command reports it, if it is typed like this
             continue
     return sorted(f"{key}=" for key in keys - {"seed"})

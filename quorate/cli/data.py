@@ -12,7 +12,7 @@ from rich.table import Table
 from quorate.cli.declarations import Command
 from quorate.cli.options import Json, out_console
 from quorate.core.errors import RecipeError, RunError
-from quorate.core.files import to_json, typed, write_atomically
+from quorate.core.files import to_json, quote_path, write_atomically
 from quorate.core.terminal import escape_line
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def data(
         is_language = file.name.lower().removesuffix(".gz").endswith(_OF_LANGUAGE) or any(file.glob("data-*.arrow"))
         if is_language or (length, format, column, prompt, separator, show) != (256, "auto", "text", "", "", 3):
             raise RecipeError(
-                "which tokens are learnt depends on the language model", f"quorate data {typed(file)} --model NAME"
+                "which tokens are learnt depends on the language model", f"quorate data {quote_path(file)} --model NAME"
             )
         _show_table(file, write, sheet, encoding, as_json)
         return
@@ -120,7 +120,7 @@ def _show_table(file: Path, write: bool, sheet: str, encoding: str, as_json: boo
         content = tomli_w.dumps(site_file(rows.columns.values(), site_settings(folder)))
         write_atomically(where, content.encode())
         out_console.print(
-            f"written: {where}; correct what is wrong, and check with: quorate data {typed(file)}", markup=False
+            f"written: {where}; correct what is wrong, and check with: quorate data {quote_path(file)}", markup=False
         )
     if as_json:
         print(to_json({"rows": len(rows), "notes": rows.notes, "columns": [each._asdict() for each in found]}))

@@ -11,7 +11,7 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.options import Data, Json, RunFolder, err_console, out_console
 from quorate.core.errors import RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.core.log import print_event
 from quorate.core.terminal import escape_line
 
@@ -35,7 +35,7 @@ def diagnose(
         if not yes and not sys.stdin.isatty():
             raise RunError(
                 f"the experiments need confirmation, but there is no terminal to ask in. {cost}",
-                f"quorate diagnose {typed(run)} --yes",
+                f"quorate diagnose {quote_path(run)} --yes",
             )
         err_console.print(cost, markup=False)
         try:

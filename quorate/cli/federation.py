@@ -52,7 +52,7 @@ from quorate.cli.options import (
 from quorate.core.devices import describe_unused_gpu
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.extras import require
-from quorate.core.log import dated
+from quorate.core.log import format_log_line
 
 if TYPE_CHECKING:
     from quorate.engines.grpc.control_plane import Status  # needs gRPC
@@ -343,4 +343,4 @@ def stoppable() -> Iterator[None]:
 
 
 def _log(text: str) -> None:
-    err_console.print(dated(text), markup=False, soft_wrap=True)
+    err_console.print(format_log_line(text), markup=False, soft_wrap=True)

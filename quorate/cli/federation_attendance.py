@@ -16,7 +16,7 @@ from quorate.cli.options import INTERRUPTED, AllowHost, Json, Proxy, err_console
 from quorate.core.errors import RecipeError
 from quorate.core.extras import require
 from quorate.core.files import to_json
-from quorate.core.log import dated
+from quorate.core.log import format_log_line
 from quorate.core.terminal import escape_line
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def _metrics(address: str, attendant: Attendant, bundle: Path, hosts: Sequence[s
 
 
 def _log(text: str) -> None:
-    err_console.print(dated(text), markup=False, soft_wrap=True)
+    err_console.print(format_log_line(text), markup=False, soft_wrap=True)
 
 
 def approve(

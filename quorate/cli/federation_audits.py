@@ -9,7 +9,7 @@ import typer
 
 from quorate.cli.federation_identity import require_installed, write_output
 from quorate.cli.options import INTERRUPTED, Proxy, RecipeFile, Seed, err_console
-from quorate.core.log import dated
+from quorate.core.log import format_log_line
 
 Bundle = Annotated[Path, typer.Argument(help="The bundle created by `quorate federation invite`.", show_default=False)]
 Home = Annotated[
@@ -89,4 +89,4 @@ def _choose_home(bundle: Path, home: Path | None) -> Path:
 
 
 def _log(text: str) -> None:
-    err_console.print(dated(text), markup=False, soft_wrap=True)
+    err_console.print(format_log_line(text), markup=False, soft_wrap=True)

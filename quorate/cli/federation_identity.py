@@ -12,7 +12,7 @@ from rich.table import Table
 from quorate.cli.options import Json, out_console
 from quorate.core.errors import RecipeError
 from quorate.core.extras import require
-from quorate.core.files import to_json, typed, write_atomically
+from quorate.core.files import to_json, quote_path, write_atomically
 
 Folder = Annotated[
     Path,
@@ -90,7 +90,7 @@ def init(
     recipe = folder / "recipe.toml"
     write_atomically(recipe, RECIPE.encode())
     write_output(f"a starter recipe: {recipe}; the server and each client need a copy")
-    write_output(f"next: quorate federation invite {typed(folder)} NAME")
+    write_output(f"next: quorate federation invite {quote_path(folder)} NAME")
 
 
 def request(
@@ -116,7 +116,7 @@ def request(
     write_output("Read the request's fingerprint to the operator by telephone:")
     write_output(_grouped(fingerprint))
     write_output(f"Save the operator's answer as {bundles.answer_path(bundle)}. Then:")
-    write_output(f"quorate federation join {typed(bundle)} RECIPE --data FOLDER")
+    write_output(f"quorate federation join {quote_path(bundle)} RECIPE --data FOLDER")
 
 
 def invite(
@@ -222,7 +222,7 @@ def renew(folder: Folder, host: Hosts = None, days: Days = 730.0) -> None:
     registry = provisioning.renew(folder, host or (), days)
     write_output(f"clients reach the server at {', '.join(registry.addresses)}; restart it to use its new certificates")
     if host:
-        write_output(f"existing bundles have the old address: quorate federation invite {typed(folder)} NAME --renew")
+        write_output(f"existing bundles have the old address: quorate federation invite {quote_path(folder)} NAME --renew")
 
 
 def list_clients(
@@ -256,7 +256,7 @@ def list_clients(
         until = f"{client.expires:%Y-%m-%d} ({max(0, days_left(client.expires)):.0f} days)"
         table.add_row(str(number), client.name, state, until, f"{client.fingerprint[:16]}...")
     out_console.print(f"federation `{registry.federation}`, {', '.join(registry.addresses)}", markup=False)
-    out_console.print(table if registry.clients else f"no clients yet: quorate federation invite {typed(folder)} NAME")
+    out_console.print(table if registry.clients else f"no clients yet: quorate federation invite {quote_path(folder)} NAME")
     if runs is not None:
         write_output(
             f"\nruns in {runs} with this federation:" if took_part else f"\nno run in {runs} belongs to this federation"

@@ -16,7 +16,7 @@ from quorate.cli.options import Data, Json, Proxy, err_console
 from quorate.cli.predict import print_csv
 from quorate.core.errors import DataError, QuorateWarning, RunError
 from quorate.core.files import to_json
-from quorate.core.log import dated
+from quorate.core.log import format_log_line
 from quorate.core.terminal import escape_controls
 from quorate.serving.prediction_protocols import PredictionProtocol
 
@@ -218,4 +218,4 @@ def _stopped() -> Iterator[None]:
 
 
 def _log(text: str) -> None:
-    err_console.print(dated(text), markup=False, soft_wrap=True)
+    err_console.print(format_log_line(text), markup=False, soft_wrap=True)

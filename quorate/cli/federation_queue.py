@@ -14,7 +14,7 @@ from rich.text import Text
 from quorate.cli.federation_identity import write_output
 from quorate.cli.options import Json, err_console, out_console
 from quorate.core.errors import RecipeError
-from quorate.core.files import to_json, typed
+from quorate.core.files import to_json, quote_path
 from quorate.core.terminal import escape_line
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ def queue(
 
 
 def _no_server(folder: Path) -> str:
-    return f"no server runs this queue: `quorate federation serve {typed(folder)} --identity FOLDER` starts one"
+    return f"no server runs this queue: `quorate federation serve {quote_path(folder)} --identity FOLDER` starts one"
 
 
 def _wait(held: Queue) -> None:

@@ -166,7 +166,7 @@ def _list_settings(name: str) -> None:
     for kind, part, line in found:
         out_console.print(f'[{kind}] name = "{name}"' if kind else f"[{name}]", markup=False)
         out_console.print(f"  {line}", markup=False)
-        for each in registry.explained(part):
+        for each in registry.describe_settings(part):
             value = f"{each.name} = {each.default}" if each.default else each.name
             out_console.print(f"  {value:28} {each.type:12} {each.text}".rstrip(), markup=False)
         for key, text in registry.common_keys(kind, part).items() if kind else ():

@@ -10,7 +10,7 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.options import Data, Json, RecipeFile, err_console
 from quorate.core.errors import QuorateError, RecipeError, RunError
-from quorate.core.files import to_json, typed
+from quorate.core.files import to_json, quote_path
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -71,7 +71,7 @@ def _tell(chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path |
         kept = "" if before is None else f"; the previous file was kept as `{before}`"
         err_console.print(f"written: {out}{kept}", markup=False)
         err_console.print(
-            f"next: quorate run {typed(recipe)} --simulate {len(machines)} --cluster {typed(out)}", markup=False
+            f"next: quorate run {quote_path(recipe)} --simulate {len(machines)} --cluster {quote_path(out)}", markup=False
         )
     elif not as_json:
         print(measurement.text(chosen, machines), end="")

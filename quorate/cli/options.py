@@ -10,7 +10,7 @@ import typer
 
 from quorate.cli.completion import complete_cluster, complete_recipe, complete_tracker
 from quorate.cli.elapsed_time import elapsed_seconds
-from quorate.core.files import to_json, typed
+from quorate.core.files import to_json, quote_path
 from quorate.core.log import print_event
 from quorate.runs.console import TextConsole
 from quorate.runs.progress import err_console as err_console
@@ -43,7 +43,7 @@ def _note_replaced_data(context: typer.Context, data: Path | None) -> Path | Non
         return data
     if is_replaced:
         print_event(
-            f"QUORATE_DATA replaces the run's data folder with `{data}`; to keep it, add --data {typed(stored)}"
+            f"QUORATE_DATA replaces the run's data folder with `{data}`; to keep it, add --data {quote_path(stored)}"
         )
     return data
 

@@ -13,7 +13,7 @@ from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.extensions import extension
 from quorate.cli.options import Data, Machines, RunFolder, err_console, out_console
 from quorate.core.errors import RunError
-from quorate.core.files import to_json, typed
+from quorate.core.files import to_json, quote_path
 from quorate.core.terminal import escape_controls
 from quorate.serving.prediction_protocols import PredictionProtocol
 
@@ -121,7 +121,7 @@ def predict(
         prediction_files.require_room(out, len(rows.x))
     if rows is None and not len(final.task.test):
         raise RunError(
-            f"`{run}` has no test data to predict", f"name a file of inputs: quorate predict {typed(run)} FILE"
+            f"`{run}` has no test data to predict", f"name a file of inputs: quorate predict {quote_path(run)} FILE"
         )
     if rows is None:
         found = final_model.predicted(final, final_model.outputs_on_test_data(final), keep=out is not None)

@@ -30,7 +30,7 @@ from quorate.cli.proof_arguments import (
     verdict_lines,
 )
 from quorate.core.errors import DataError, RecipeError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 
 if TYPE_CHECKING:
     from quorate.proofs.claim import Claim
@@ -132,8 +132,8 @@ def record(
         claim = recorder.finish(where, signer)
     except KeyboardInterrupt:
         if (where / "run.json").exists():
-            sign = f"quorate proof sign {typed(where)} --key {typed(key)}"
-            err_console.print(f"to continue: quorate resume {typed(where)}\nthen:        {sign}", markup=False)
+            sign = f"quorate proof sign {quote_path(where)} --key {quote_path(key)}"
+            err_console.print(f"to continue: quorate resume {quote_path(where)}\nthen:        {sign}", markup=False)
         raise
     print_result(result | {"proof": str(where / recorder.FOLDER), "root": claim.root}, run_folder.read(where), as_json)
     _print_proof(where, claim)

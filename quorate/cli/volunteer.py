@@ -14,7 +14,7 @@ from quorate.cli.federation import stoppable
 from quorate.cli.federation_identity import require_installed
 from quorate.cli.options import Data, Json, RecipeFile, Seed, Track, err_console, out_console, print_result, shown
 from quorate.core.errors import RecipeError
-from quorate.core.log import Problem, dated
+from quorate.core.log import Problem, format_log_line
 from quorate.core.terminal import escape_line
 
 app = typer.Typer(no_args_is_help=True)
@@ -142,10 +142,10 @@ def _leave(text: str, status: int) -> None:
 
 def _size(text: str) -> int:
     """Parse the value of `--disk`, such as 500MB, into bytes."""
-    from quorate.core.cluster import bytes_of
+    from quorate.core.cluster import parse_size
 
     try:
-        return int(bytes_of(text))
+        return int(parse_size(text))
     except ValueError as error:
         raise RecipeError(f"--disk: {error}", "--disk 2GB") from error
 
@@ -161,5 +161,5 @@ def _seconds(text: str) -> float:
 
 
 def _log(text: str) -> None:
-    line = dated(text) if isinstance(text, Problem) else escape_line(text)
+    line = format_log_line(text) if isinstance(text, Problem) else escape_line(text)
     err_console.print(line, markup=False, soft_wrap=True)

@@ -23,12 +23,12 @@ def arithmetic_class(device: str = "cpu") -> str:
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        return _computed(device)
+        return _hash_test_calculation(device)
     finally:
         torch.set_num_threads(threads)
 
 
-def _computed(device: str) -> str:
+def _hash_test_calculation(device: str) -> str:
     """Run fixed matrix products, reductions and a convolution on a device, and return a hash of the results."""
     generator, results = torch.Generator().manual_seed(0), list[Tensor]()
     for rows, inner, columns in _SHAPES:

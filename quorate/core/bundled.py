@@ -22,7 +22,7 @@ def folder(kind: str) -> Path:
 
 def recipes() -> dict[str, Path]:
     """Return the paths of all bundled recipes by name, e.g. `first_run`, `federated/fed_avg`."""
-    return _files("recipes")
+    return _list_bundled_files("recipes")
 
 
 def recipe(name: str | Path) -> Path:
@@ -48,12 +48,12 @@ def file_or_ready(what: Literal["recipe", "cluster"], path: Path) -> Path:
     Raises:
         RecipeError: if there is neither.
     """
-    if path.exists() and (path.is_file() or path.as_posix() not in _files(f"{what}s")):
+    if path.exists() and (path.is_file() or path.as_posix() not in _list_bundled_files(f"{what}s")):
         return path
     return path if path.is_absolute() else _find(what, path)
 
 
-def _files(kind: str) -> dict[str, Path]:
+def _list_bundled_files(kind: str) -> dict[str, Path]:
     """Return the bundled TOML files of a kind ("recipes" or "clusters") by name."""
     place = folder(kind)
     return {path.relative_to(place).with_suffix("").as_posix(): path for path in sorted(place.rglob("*.toml"))}
@@ -61,7 +61,7 @@ def _files(kind: str) -> dict[str, Path]:
 
 def _find(what: str, name: str | Path) -> Path:
     """Return the path of a bundled recipe or cluster, or raise an error that suggests a similar name."""
-    files, short = _files(f"{what}s"), Path(name).as_posix().removeprefix(f"{what}s/").removesuffix(".toml")
+    files, short = _list_bundled_files(f"{what}s"), Path(name).as_posix().removeprefix(f"{what}s/").removesuffix(".toml")
     if short not in files:
         same = [each for each in files if each.rpartition("/")[2] == short.rpartition("/")[2]]
         hint = f"did you mean `{same[0]}`?" if same else suggestion(short, files)

@@ -49,7 +49,7 @@ class Checkpoint:
     facts: Sequence[Mapping[str, Any]]
 
 
-def path_of(folder: Path, step: int, writer: int, writers: int) -> Path:
+def checkpoint_path(folder: Path, step: int, writer: int, writers: int) -> Path:
     """Return the path of one writer's checkpoint file for a step."""
     return folder / f"step-{step:08d}.{writer}-of-{writers}.safetensors"
 
@@ -92,23 +92,23 @@ def write(
             tensors[name] = tensor
     metadata = {"step": step, "writer": writer, "writers": writers, "same": same, "facts": dict(facts)}
     folder.mkdir(parents=True, exist_ok=True)
-    write_tensors(path_of(folder, step, writer, writers), tensors, {"quorate": json.dumps(metadata)})
+    write_tensors(checkpoint_path(folder, step, writer, writers), tensors, {"quorate": json.dumps(metadata)})
     if complete is None:
         _remove_old(folder, writer, writers, steps(folder, writers))
     else:
         last = complete(step)
-        _remove_old(folder, writer, writers, [each for each in steps_of(folder, writer, writers) if each <= last])
+        _remove_old(folder, writer, writers, [each for each in list_writer_steps(folder, writer, writers) if each <= last])
 
 
 def _remove_old(folder: Path, writer: int, writers: int, complete: Sequence[int]) -> None:
     """Delete a writer's files that are older than the last two of the `complete` steps."""
     if len(complete) >= _KEPT:  # older files belong to an incomplete checkpoint, or to one too many
-        for step in {int(match[1]) for match in _matches(folder)}:
+        for step in {int(match[1]) for match in _match_file_names(folder)}:
             if step < complete[-_KEPT]:
-                path_of(folder, step, writer, writers).unlink(missing_ok=True)
+                checkpoint_path(folder, step, writer, writers).unlink(missing_ok=True)
 
 
-def _matches(folder: Path) -> list[re.Match[str]]:
+def _match_file_names(folder: Path) -> list[re.Match[str]]:
     """Return a regex match (step, writer, writers) for each checkpoint file in a folder."""
     return [match for match in (_NAME.fullmatch(path.name) for path in folder.glob("step-*")) if match]
 
@@ -116,20 +116,20 @@ def _matches(folder: Path) -> list[re.Match[str]]:
 def steps(folder: Path, writers: int) -> list[int]:
     """Return the steps that have a checkpoint file from all `writers` writers, in ascending order."""
     written: dict[int, int] = {}
-    for match in _matches(folder):
+    for match in _match_file_names(folder):
         if int(match[3]) == writers:
             written[int(match[1])] = written.get(int(match[1]), 0) + 1
     return sorted(step for step, count in written.items() if count == writers)
 
 
-def steps_of(folder: Path, writer: int, writers: int) -> list[int]:
+def list_writer_steps(folder: Path, writer: int, writers: int) -> list[int]:
     """Return the steps for which one writer's file exists, in ascending order."""
-    return sorted(int(match[1]) for match in _matches(folder) if (int(match[2]), int(match[3])) == (writer, writers))
+    return sorted(int(match[1]) for match in _match_file_names(folder) if (int(match[2]), int(match[3])) == (writer, writers))
 
 
 def files(folder: Path, writers: int) -> set[tuple[int, int]]:
     """Return (step, writer) for each file in the folder that belongs to a checkpoint with `writers` writers."""
-    return {(int(match[1]), int(match[2])) for match in _matches(folder) if int(match[3]) == writers}
+    return {(int(match[1]), int(match[2])) for match in _match_file_names(folder) if int(match[3]) == writers}
 
 
 def latest(folder: Path, writers: int) -> Checkpoint | None:
@@ -174,7 +174,7 @@ def read(folder: Path, step: int, writers: int, only: int | None = None) -> Chec
     own: dict[int, Tree] = {}
     facts = []
     for writer in range(writers) if only is None else [only]:
-        path = path_of(folder, step, writer, writers)
+        path = checkpoint_path(folder, step, writer, writers)
         try:
             held, texts = read_tensors(path)
             metadata = json.loads(texts["quorate"])
@@ -182,7 +182,7 @@ def read(folder: Path, step: int, writers: int, only: int | None = None) -> Chec
             if (metadata["step"], metadata["writer"], metadata["writers"]) != (step, writer, writers):
                 raise ValueError("it belongs to another step or writer")
             facts.append(dict(metadata["facts"]))
-            _divide(held, shared, own)
+            _split_shared_and_own(held, shared, own)
         except (SafetensorError, OSError, *_MISSHAPEN) as error:
             raise QuorateError(
                 f"checkpoint {path} is cut short or damaged ({type(error).__name__}: {error})",
@@ -191,7 +191,7 @@ def read(folder: Path, step: int, writers: int, only: int | None = None) -> Chec
     return Checkpoint(step, shared, own, facts)
 
 
-def _divide(held: Mapping[str, Tensor], shared: dict[str, Tensor | Tree], own: dict[int, Tree]) -> None:
+def _split_shared_and_own(held: Mapping[str, Tensor], shared: dict[str, Tensor | Tree], own: dict[int, Tree]) -> None:
     """Sort one file's tensors into the shared state and the per-rank state, updating both dicts in place."""
     equal: dict[str, Tensor] = {}
     by_rank: dict[int, dict[str, Tensor]] = {}

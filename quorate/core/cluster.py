@@ -18,7 +18,7 @@ from quorate.core.prng import Rand
 from quorate.core.quantities import Rate as Rate
 from quorate.core.quantities import Seconds as Seconds
 from quorate.core.quantities import Size as Size
-from quorate.core.quantities import bytes_of as bytes_of
+from quorate.core.quantities import parse_size as parse_size
 from quorate.core.quantities import bytes_per_second as bytes_per_second
 from quorate.core.quantities import operations_per_second as operations_per_second
 from quorate.core.quantities import seconds as seconds
@@ -137,7 +137,7 @@ class Event(BaseModel):
     others: tuple[Rank, ...] | None = Field(default=None, min_length=1)
 
     @model_validator(mode="after")
-    def _fits_its_kind(self) -> Event:
+    def _validate_fields_for_kind(self) -> Event:
         if self.kind in ("pause", "slow") and self.lasts is None:
             raise ValueError(f'a {self.kind} needs `lasts`, e.g. lasts = "2 s"')
         if self.kind in ("crash", "join") and self.lasts is not None:
@@ -214,7 +214,7 @@ class Cluster(StoredAsBefore):
     pue: Effectiveness | None = None
 
     @model_validator(mode="after")
-    def _has_one_site_for_each(self) -> Cluster:
+    def _validate_disjoint_sites(self) -> Cluster:
         placed = [rank for site in self.site or () for rank in site.ranks]
         if len(set(placed)) < len(placed):
             twice = next(rank for rank in placed if placed.count(rank) > 1)
@@ -223,7 +223,7 @@ class Cluster(StoredAsBefore):
             )
         return self
 
-    def of(self, rank: int, field: str) -> Any:
+    def machine_value(self, rank: int, field: str) -> Any:
         """Return a field's value for one machine: the last override that names its rank, or else the cluster's
         value.
         """
@@ -234,7 +234,7 @@ class Cluster(StoredAsBefore):
 
     def speed(self, rank: int, rand: Rand) -> Callable[[int, int], float]:
         """Return a function from (step, index of the computation within the step) to a node's seconds per sample."""
-        given = self.of(rank, "seconds_per_sample")
+        given = self.machine_value(rank, "seconds_per_sample")
         if isinstance(given, Distribution):
             if given.drawn == "step":
                 return lambda step, count: given.draw(rand.fold("speed", rank, step, count))
@@ -243,7 +243,7 @@ class Cluster(StoredAsBefore):
         return lambda step, count: constant
 
 
-def without_units(cluster: Cluster) -> list[str]:
+def find_missing_units(cluster: Cluster) -> list[str]:
     """Return a warning for each rate or time that is so slow that its unit was probably forgotten."""
     found = []
     for machine in (cluster, *cluster.node):
@@ -265,7 +265,7 @@ def sites_among(cluster: Cluster, ranks: Sequence[int]) -> tuple[Site, ...]:
     return tuple(site.model_copy(update={"ranks": kept}) for site, kept in found if kept)
 
 
-def by_machine(cluster: Cluster, size: int, field: str) -> list[Any]:
+def values_by_machine(cluster: Cluster, size: int, field: str) -> list[Any]:
     """Return a field's value for each of the first `size` machines, with their overrides applied."""
     values = [getattr(cluster, field)] * size
     for exception in cluster.node:

@@ -8,19 +8,19 @@ from typing import Any
 
 from torch import Tensor
 
-from quorate.core.messages import described
+from quorate.core.messages import describe_message
 from quorate.core.tensor_files import iterate_bytes
 
 DIGEST_BYTES = 32
 
 
-def digest_of(tensor: Tensor) -> bytes:
+def tensor_digest(tensor: Tensor) -> bytes:
     """Return the SHA-256 digest of a tensor's dtype, shape and bits, in little-endian order.
 
     Args:
         tensor: a tensor of any shape and dtype; it is copied to the CPU in chunks. 0.0 and -0.0 differ.
     """
-    hashed = hashlib.sha256(described((tensor,)).encode())
+    hashed = hashlib.sha256(describe_message((tensor,)).encode())
     for piece in iterate_bytes(tensor):
         hashed.update(piece)
     return hashed.digest()

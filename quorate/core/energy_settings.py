@@ -14,13 +14,13 @@ Amount = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Effectiveness = Annotated[float, Field(ge=1, allow_inf_nan=False)]
 
 
-def _short_name(text: str) -> str:
+def _validate_currency(text: str) -> str:
     if not 0 < len(text) <= 8 or not text.isprintable() or " " in text:
         raise ValueError('write a currency as a code or a sign, e.g. "EUR"')
     return text
 
 
-Currency = Annotated[str, AfterValidator(_short_name)]
+Currency = Annotated[str, AfterValidator(_validate_currency)]
 
 KEYS = ("watts", "joules_per_gb", "price", "grams_per_kwh", "pue")
 """The energy and cost keys of [cluster] and of its nodes."""
@@ -41,7 +41,7 @@ class Power(BaseModel):
     busy: Amount
 
     @model_validator(mode="after")
-    def _grows(self) -> Power:
+    def _validate_busy_power(self) -> Power:
         if self.busy < self.idle:
             raise ValueError(f"the `busy` power must be at least the `idle` power, {self.idle:g} W")
         return self
@@ -77,5 +77,5 @@ class StoredAsBefore(BaseModel):
     """Base of settings that omit unset newer keys when serialized, so that hashes match those of older versions."""
 
     @model_serializer(mode="wrap")
-    def _without_unknown(self, write: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
+    def _omit_unset_newer_keys(self, write: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
         return {key: value for key, value in write(self).items() if value is not None or key not in _LATER}

@@ -81,7 +81,7 @@ NOT_FINITE = "lower the learning rate, and look for NaN or huge values in the da
 """The hint for errors about non-finite losses and updates."""
 
 
-def without_quotes(key: str, value: object) -> str | None:
+def suggest_unquoted(key: str, value: object) -> str | None:
     """Return `key = value` as a hint for a number that was written in quotation marks; None for anything else."""
     number = isinstance(value, str) and re.fullmatch(r"[-+]?[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?", value)
     return f"{key} = {value}" if number else None

@@ -48,10 +48,10 @@ def require(what: str, *packages: str) -> None:
         RecipeError: naming the missing packages, with the command that installs them.
     """
     if missing := [name for name in packages if find_spec(name) is None]:
-        raise RecipeError(f"{what} need {' and '.join(missing)}", installation(missing[0]))
+        raise RecipeError(f"{what} need {' and '.join(missing)}", package_install_command(missing[0]))
 
 
-def installation(package: str) -> str:
+def package_install_command(package: str) -> str:
     """Return the command that installs a package, given by the name under which it is imported."""
     return install_command(EXTRAS[package]) if package in EXTRAS else f"pip install {package}"
 

@@ -47,7 +47,7 @@ class WriteError(RunError, OSError):
         return f"{self.problem}\nhint: {self.hint}"
 
 
-def typed(path: Path | str) -> str:
+def quote_path(path: Path | str) -> str:
     """Return a path for use in a shell command, quoted if it contains spaces or special characters."""
     return shlex.quote(str(path)) if re.search(r"[^\w@%+=:,./-]", str(path)) else str(path)
 
@@ -115,16 +115,16 @@ def sync_folder(folder: Path) -> None:
 
 def to_json(value: Any, indent: int | None = None) -> str:
     """Serialize a value as JSON, with null for NaN and infinity, which RFC 8259 does not allow."""
-    return json.dumps(_finite(value), indent=indent, allow_nan=False)
+    return json.dumps(_replace_non_finite(value), indent=indent, allow_nan=False)
 
 
-def _finite(value: Any) -> Any:
+def _replace_non_finite(value: Any) -> Any:
     """Return a copy of a nested value with NaN and infinity replaced by None."""
     if isinstance(value, float):
         return value if isfinite(value) else None
     if isinstance(value, Mapping):
-        return {name: _finite(each) for name, each in value.items()}
-    return [_finite(each) for each in value] if isinstance(value, list | tuple) else value
+        return {name: _replace_non_finite(each) for name, each in value.items()}
+    return [_replace_non_finite(each) for each in value] if isinstance(value, list | tuple) else value
 
 
 def write_json(path: Path, value: Any, indent: int | None = 1) -> None:
@@ -198,13 +198,13 @@ def _read_limited(path: Path) -> bytes:
     return content
 
 
-def parsed_toml(text: str) -> dict[str, Any]:
+def parse_toml(text: str) -> dict[str, Any]:
     """Parse TOML text into a dict, with limits on its size and depth.
 
     Raises:
         tomllib.TOMLDecodeError: if it is not valid, or has more keys or levels than the limits allow.
     """
-    _require_keys(_STRING_OR_COMMENT.sub("_", text))
+    _check_key_limits(_STRING_OR_COMMENT.sub("_", text))
     try:
         whole = tomllib.loads(text)
     except RecursionError:
@@ -223,7 +223,7 @@ def parsed_toml(text: str) -> dict[str, Any]:
     raise tomllib.TOMLDecodeError("its values are nested too deeply")
 
 
-def _require_keys(bare: str) -> None:
+def _check_key_limits(bare: str) -> None:
     """Reject TOML text (stripped of strings and comments) whose keys would cost `tomllib` too much time or memory."""
     if any(each.count(".") > limits.NESTING for each in _LONG_WORD.findall(bare)):
         raise tomllib.TOMLDecodeError(f"a key has more than {limits.NESTING} parts")
@@ -279,7 +279,7 @@ def require_private(path: Path) -> None:
         raise DataError(f"`{path}` holds a private key, but other users can read or write it", f"chmod 600 {path}")
 
 
-def sha256_of(path: Path) -> str:
+def file_sha256(path: Path) -> str:
     """Return the SHA-256 of a file."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

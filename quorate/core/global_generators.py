@@ -38,7 +38,7 @@ def restore(before: tuple[Any, ...]) -> None:
 
 
 @contextmanager
-def preserved(device: torch.device | str) -> Iterator[None]:
+def preserve_rng_state(device: torch.device | str) -> Iterator[None]:
     """Restore torch's CPU generator, and the device's generator if it is a GPU, when the context exits."""
     generators = _torch_generators(device)
     before = [each.get_state() for each in generators]
@@ -50,9 +50,9 @@ def preserved(device: torch.device | str) -> Iterator[None]:
 
 
 @contextmanager
-def seeded(seed: int, device: torch.device | str) -> Iterator[Drawn]:
+def seed_temporarily(seed: int, device: torch.device | str) -> Iterator[Drawn]:
     """Seed torch's generators for a device within the context; yield a function that says if they were drawn from."""
-    with preserved(device):
+    with preserve_rng_state(device):
         set_seed(seed, device)
         generators = _torch_generators(device)
         before = [each.get_state() for each in generators]
@@ -60,11 +60,11 @@ def seeded(seed: int, device: torch.device | str) -> Iterator[Drawn]:
 
 
 @contextmanager
-def all_seeded(seed: int) -> Iterator[None]:
+def seed_all_temporarily(seed: int) -> Iterator[None]:
     """Seed the generators of torch, NumPy and Python with a 32-bit seed, and restore them on exit."""
     before = states()
     try:
-        with seeded(seed, "cuda" if torch.cuda.is_available() else "cpu"):
+        with seed_temporarily(seed, "cuda" if torch.cuda.is_available() else "cpu"):
             np.random.seed(seed)
             random.seed(seed)
             yield
@@ -103,7 +103,7 @@ def _torch_generators(device: torch.device | str) -> list[torch.Generator | _Mps
 
 
 @contextmanager
-def importing(module: str) -> Iterator[None]:
+def seed_for_import(module: str) -> Iterator[None]:
     """Seed the generators while a module is imported, record their final states, and restore the previous ones."""
     before = states()
     torch.default_generator.manual_seed(0)

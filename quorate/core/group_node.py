@@ -48,7 +48,7 @@ class GroupNode:
     def among(self, ranks: Sequence[int]) -> Node:
         return self._among([self.ranks[rank] for rank in members(self, ranks)])
 
-    def renumbered(self, departed: Departed) -> Departed:
+    def renumber_departure(self, departed: Departed) -> Departed:
         """Return a `Departed` error with the member's rank within this group; its message keeps the global rank."""
         return Departed(self.position[departed.rank], departed.why, departed.rank_in_run)
 
@@ -59,12 +59,12 @@ def members(node: Node | GroupNode, ranks: Sequence[int]) -> tuple[int, ...]:
     Raises:
         RunError: if there is no such rank, one occurs twice, or the caller's own is not among them.
     """
-    caller, of = f"rank {rank_in_run(node)} calls `among", _of_group(node)
+    caller, of = f"rank {rank_in_run(node)} calls `among", _group_suffix(node)
     try:
         chosen = tuple(index(rank) for rank in ranks)
     except TypeError as error:
         raise RunError(f"{caller}({ranks})`, but it takes a list of integers", "node.among([0, 1])") from error
-    caller = f"{caller}({_listed(chosen)})`"
+    caller = f"{caller}({_format_rank_list(chosen)})`"
     unknown = next((rank for rank in chosen if not 0 <= rank < node.size), None)
     if unknown is not None:
         raise RunError(f"{caller}, but there is no rank {unknown} among the {node.size} ranks{of}")
@@ -90,8 +90,8 @@ def no_such_rank(node: Node | GroupNode, what: str, rank: int) -> RunError:
         what: the action, e.g. "sends to".
     """
     return RunError(
-        f"rank {rank_in_run(node)} {what} rank {rank}{_of_group(node)}, but there are {node.size} ranks",
-        f"ranks of a group are numbered from 0 to {node.size - 1}" if _of_group(node) else None,
+        f"rank {rank_in_run(node)} {what} rank {rank}{_group_suffix(node)}, but there are {node.size} ranks",
+        f"ranks of a group are numbered from 0 to {node.size - 1}" if _group_suffix(node) else None,
     )
 
 
@@ -106,30 +106,30 @@ def tag_offset(ranks: Sequence[int], others: Mapping[tuple[int, ...], Any]) -> i
     Raises:
         RunError: if another group has the same offset, which happens for one pair of groups in four billion.
     """
-    context = _context(ranks)
-    same = next((other for other in others if other != tuple(ranks) and _context(other) == context), None)
+    context = _hash_context_id(ranks)
+    same = next((other for other in others if other != tuple(ranks) and _hash_context_id(other) == context), None)
     if same is not None:
         raise RunError(
-            f"the groups of ranks {_listed(ranks)} and {_listed(same)} can't be told apart",
+            f"the groups of ranks {_format_rank_list(ranks)} and {_format_rank_list(same)} can't be told apart",
             "list the ranks of one group in another order",
         )
     return context * TAG_STEP
 
 
-def _context(ranks: Sequence[int]) -> int:
+def _hash_context_id(ranks: Sequence[int]) -> int:
     """Hash a group's ranks to the positive id of its communication context."""
     return 1 + int.from_bytes(blake2b(repr(tuple(ranks)).encode(), digest_size=8).digest(), "big") % _CONTEXTS
 
 
-def _of_group(node: Node | GroupNode) -> str:
+def _group_suffix(node: Node | GroupNode) -> str:
     """Return " of the group of ranks ..." for error messages, or "" if the node is not a group."""
-    return f" of the group of ranks {named(node.ranks)}" if isinstance(node, GroupNode) else ""
+    return f" of the group of ranks {format_ranks(node.ranks)}" if isinstance(node, GroupNode) else ""
 
 
-def named(ranks: Sequence[int], most: int = 8) -> str:
+def format_ranks(ranks: Sequence[int], most: int = 8) -> str:
     """Format ranks as "0, 2, 4", truncated after `most` entries."""
     return ", ".join(map(str, ranks[:most])) + (", ..." if len(ranks) > most else "")
 
 
-def _listed(ranks: Sequence[int]) -> str:
-    return f"[{named(ranks)}]"
+def _format_rank_list(ranks: Sequence[int]) -> str:
+    return f"[{format_ranks(ranks)}]"

@@ -32,14 +32,14 @@ class Hours(NamedTuple):
 
     def until_start(self, now: datetime) -> float:
         """Return the seconds until the window next opens; 0 while it is open."""
-        to_start, to_end = self._until(now)
+        to_start, to_end = self._seconds_to_start_and_end(now)
         return to_start if to_start < to_end else 0.0
 
     def until_end(self, now: datetime) -> float:
         """Return the seconds until the window next closes."""
-        return self._until(now)[1]
+        return self._seconds_to_start_and_end(now)[1]
 
-    def _until(self, now: datetime) -> tuple[float, float]:
+    def _seconds_to_start_and_end(self, now: datetime) -> tuple[float, float]:
         time = 3600 * now.hour + 60 * now.minute + now.second + now.microsecond / 1e6
         return (self.start - time) % _DAY or _DAY, (self.end - time) % _DAY or _DAY
 

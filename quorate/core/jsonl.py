@@ -65,7 +65,7 @@ def read_tail(path: Path, step: int) -> list[dict[str, Any]]:
         size, length = file.seek(0, SEEK_END), _TAIL
         while True:
             file.seek(max(0, size - length))
-            lines = parsed_lines(file.read().decode(errors="replace"))
+            lines = parse_lines(file.read().decode(errors="replace"))
             if length >= size or (lines and lines[0]["step"] <= step):
                 return lines
             length *= 4
@@ -95,7 +95,7 @@ def read_records(path: Path, convert: Callable[[Any], T], problem: str, hint: st
     return tuple(records)
 
 
-def parsed_lines(text: str) -> list[dict[str, Any]]:
+def parse_lines(text: str) -> list[dict[str, Any]]:
     """Return the objects in a text of JSON lines. Torn and invalid lines are skipped."""
     return [line for line in map(_parse, text.split("\n")) if line is not None]  # `splitlines` would split at U+2028
 

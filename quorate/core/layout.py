@@ -51,7 +51,7 @@ class Layout:
     often_unused: frozenset[str] = frozenset()
 
     @classmethod
-    def of(
+    def from_module(
         cls, module: nn.Module, buffers: Collection[str] = (), first_steps: Mapping[str, int] | None = None
     ) -> Layout:
         """Build the layout of a module's trainable parameters; a tied parameter appears once.

@@ -20,7 +20,7 @@ _UNSUPPORTED = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, err
 
 
 @contextmanager
-def locked(path: Path, *, shared: bool = False, wait: bool = True) -> Iterator[None]:
+def lock_file(path: Path, *, shared: bool = False, wait: bool = True) -> Iterator[None]:
     """Hold a lock on a file, creating the file if needed; the lock is also released if the process ends.
 
     Args:
@@ -47,7 +47,7 @@ def locked(path: Path, *, shared: bool = False, wait: bool = True) -> Iterator[N
         else:
             yield
             return
-    substitute = os.open(_substitute(path), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    substitute = os.open(_fallback_lock_path(path), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(substitute, how)
         yield
@@ -55,7 +55,7 @@ def locked(path: Path, *, shared: bool = False, wait: bool = True) -> Iterator[N
         os.close(substitute)
 
 
-def _substitute(path: Path) -> Path:
+def _fallback_lock_path(path: Path) -> Path:
     """Return the local temporary file that is locked instead of `path` if its file system has no locks."""
     digest = hashlib.sha256(str(path.resolve()).encode()).hexdigest()[:32]
     return Path(tempfile.gettempdir()) / f"quorate-{os.getuid()}-{digest}.lock"

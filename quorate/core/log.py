@@ -14,7 +14,7 @@ class Problem(str):
     __slots__ = ()
 
 
-def dated(text: str) -> str:
+def format_log_line(text: str) -> str:
     """Prefix a text with the local time and its level, INFO or WARNING; see `escape_line`."""
     level = "WARNING" if isinstance(text, Problem) else "INFO"
     line = escape_line(text.replace("\nhint: ", "; hint: "))
@@ -28,4 +28,4 @@ def print_event(text: str) -> None:
 
 def log_to_stderr(text: str) -> None:
     """Print a line to standard error, with time and level."""
-    print(dated(text), file=sys.stderr, flush=True)
+    print(format_log_line(text), file=sys.stderr, flush=True)

@@ -59,7 +59,7 @@ def get_announced_use() -> bool | None:
     return _is_trained.get()
 
 
-def _set(parameter: int, value: int) -> None:
+def _call_mallopt(parameter: int, value: int) -> None:
     """Set a parameter of glibc's allocator; do nothing with other C libraries."""
     try:
         ctypes.CDLL(None).mallopt(parameter, value)
@@ -73,8 +73,8 @@ def keep_freed_memory() -> None:
     `THP_MEM_ALLOC_ENABLE` is PyTorch's variable; it must be set before the first tensor of 2 MB is allocated.
     """
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
-    _set(_MMAP_THRESHOLD, _MOST)
-    _set(_TRIM_THRESHOLD, 2**31 - 1)
+    _call_mallopt(_MMAP_THRESHOLD, _MOST)
+    _call_mallopt(_TRIM_THRESHOLD, 2**31 - 1)
 
 
 def release_freed_memory() -> None:
@@ -89,7 +89,7 @@ def return_large_tensors() -> None:
     Otherwise glibc keeps it in a heap that small, long-lived tensors fragment, and model parts that are repeatedly
     loaded and freed take twice the memory.
     """
-    _set(_MMAP_THRESHOLD, _LARGE)
+    _call_mallopt(_MMAP_THRESHOLD, _LARGE)
 
 
 @contextmanager

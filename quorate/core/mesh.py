@@ -13,7 +13,7 @@ from quorate.core.errors import RecipeError
 Length = Annotated[int, Field(ge=1)]
 
 
-def _shares(value: Any) -> Any:
+def _validate_shares(value: Any) -> Any:
     """Validate `shares` as positive numbers or "speed", with a single error message that covers both forms."""
     numbers = value if isinstance(value, list | tuple) else ()
     valid = all(isinstance(each, int | float) and not isinstance(each, bool) and 0 < each < inf for each in numbers)
@@ -51,7 +51,7 @@ class Mesh(BaseModel):
     stage: Length | None = None
     within: Length = 1
     order: tuple[int, ...] | None = None
-    shares: Annotated[tuple[float, ...] | Literal["speed"], BeforeValidator(_shares)] = ()
+    shares: Annotated[tuple[float, ...] | Literal["speed"], BeforeValidator(_validate_shares)] = ()
 
     @property
     def weights(self) -> tuple[float, ...]:

@@ -33,7 +33,7 @@ class Ragged(tuple[Tensor, ...]):
     __slots__ = ()
 
 
-def require_carried(message: Message, tag: int) -> None:
+def validate_ragged(message: Message, tag: int) -> None:
     """Raise an error if a ragged message exceeds the limits of the engines; other messages always pass.
 
     Raises:
@@ -44,7 +44,7 @@ def require_carried(message: Message, tag: int) -> None:
             raise RunError("a ragged message needs a tag of 1 or more", "tag = 1")
         if len(message) > RAGGED_TENSORS or not all(tensor.dim() for tensor in message):
             raise RunError(
-                f"a ragged message has at most {RAGGED_TENSORS} tensors, none a scalar, got {described(message)}"
+                f"a ragged message has at most {RAGGED_TENSORS} tensors, none a scalar, got {describe_message(message)}"
             )
         if size_in_bytes(message) > RAGGED_BYTES:
             raise RunError(
@@ -73,7 +73,7 @@ def require_shapes(messages: Sequence[Message], like: Message, codec: object) ->
     for rank, message in enumerate(messages):
         if not isinstance(like, Ragged) and [each.shape for each in message] != shapes:
             raise RunError(
-                f"rank {rank} sent {described(tuple(message))}, but {codec} emits {described(like)}",
+                f"rank {rank} sent {describe_message(tuple(message))}, but {codec} emits {describe_message(like)}",
                 "start all workers with the same recipe, on the same data",
             )
     return messages
@@ -119,15 +119,15 @@ def require(condition: bool, problem: str, hint: str | None = None) -> None:
         raise Incompatible(problem, hint)
 
 
-def described(message: Message) -> str:
+def describe_message(message: Message) -> str:
     """Format a message's dtypes and shapes, e.g. "float32[10], int64[3]"; a variable row count is shown as "*"."""
     if isinstance(message, Ragged):
         shapes = ["".join(f", {length}" for length in tensor.shape[1:]) for tensor in message]
-        return ", ".join(f"{_name(tensor)}[*{rest}]" for tensor, rest in zip(message, shapes, strict=True))
-    return ", ".join(f"{_name(tensor)}{list(tensor.shape)}" for tensor in message)
+        return ", ".join(f"{_dtype_name(tensor)}[*{rest}]" for tensor, rest in zip(message, shapes, strict=True))
+    return ", ".join(f"{_dtype_name(tensor)}{list(tensor.shape)}" for tensor in message)
 
 
-def _name(tensor: Tensor) -> str:
+def _dtype_name(tensor: Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 

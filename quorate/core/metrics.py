@@ -83,7 +83,7 @@ def higher_is_better(name: str, mode: str | None = None, declared: Mapping[str, 
         return mode == "max"
     if declared and name in declared:
         return declared[name]
-    words = _split(name)
+    words = _split_words(name)
     if words[:1] == ["neg"]:  # scikit-learn's scorers, such as `neg_mean_squared_error`
         return True if _find_known_word(words[1:]) in _LOWER else None
     word = _find_known_word(words)
@@ -135,7 +135,7 @@ def bounds(name: str) -> tuple[float, float]:
 
     Fractions such as accuracy are assumed to be in [0, 1]. A user's metric may be in percent, so check the values, too.
     """
-    word = _find_known_word(_split(name))
+    word = _find_known_word(_split_words(name))
     lowest = 0.0 if word in _SHARES or word in _NOT_NEGATIVE else -inf
     return lowest, 1.0 if word in _SHARES or word in _AT_MOST_ONE else inf
 
@@ -149,7 +149,7 @@ def is_better(value: float, other: float, higher: bool) -> bool:
     return not isnan(value) and (isnan(other) or (value > other if higher else value < other))
 
 
-def _split(name: str) -> list[str]:
+def _split_words(name: str) -> list[str]:
     """Split a snake-case or camel-case name into lower-case words."""
     spaced = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", " ", name).lower()
     text = " ".join(["", *re.findall(r"[^\W_]+", spaced), ""])

@@ -61,7 +61,7 @@ def compute_normalizer(loss: Callable[..., Any], y: Any, model: nn.Module | None
 def is_sum(loss: Callable[..., Any]) -> bool:
     """Return whether a loss is a torch loss with `reduction="sum"`, so that the losses of sub-batches add up."""
     known = unwrap_loss(loss)
-    return known is not None and reduction_of(known[1]) == "sum"
+    return known is not None and resolve_reduction(known[1]) == "sum"
 
 
 def unwrap_loss(loss: Callable[..., Any]) -> tuple[Callable[..., Tensor], Mapping[str, Any]] | None:
@@ -83,7 +83,7 @@ def argument_names(function: Callable[..., Any]) -> tuple[str, ...]:
     return tuple(inspect.signature(function).parameters)
 
 
-def reduction_of(options: Mapping[str, Any]) -> str:
+def resolve_reduction(options: Mapping[str, Any]) -> str:
     """Return the reduction that a torch loss's keyword arguments select, including the deprecated arguments."""
     average, reduce = options.get("size_average"), options.get("reduce")
     if average is None and reduce is None:
@@ -93,7 +93,7 @@ def reduction_of(options: Mapping[str, Any]) -> str:
 
 def count_terms(function: Callable[..., Tensor], target: Tensor, options: Mapping[str, Any]) -> float | None:
     """Return the denominator of one of torch's loss functions; None if its reduction is not a mean."""
-    reduction, weight = reduction_of(options), options.get("weight")
+    reduction, weight = resolve_reduction(options), options.get("weight")
     if reduction == "batchmean":
         return float(len(target)) if target.dim() else 1.0
     if reduction != "mean":

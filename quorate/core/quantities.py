@@ -28,26 +28,26 @@ _QUANTITY = re.compile(r"\s*([0-9.,]+(?:[eE][-+]?[0-9]+)?)\s*(\S+)\s*")
 
 def seconds(value: Any) -> Any:
     """Read a duration: seconds as a number, or a number with a unit, e.g. "0.1 ms"."""
-    return _quantity(value, _SECONDS, _ALSO_SECONDS)
+    return _parse_quantity(value, _SECONDS, _ALSO_SECONDS)
 
 
 def bytes_per_second(value: Any) -> Any:
     """Read a rate: bytes per second as a number, or a number with a unit, e.g. "100 Mbit/s", "10 MB/s"."""
     binary = {f"{unit}/s": worth for unit, worth in _BINARY.items()}
-    return _quantity(value, _BITS | _BYTES, _ALSO_RATES | binary)
+    return _parse_quantity(value, _BITS | _BYTES, _ALSO_RATES | binary)
 
 
-def bytes_of(value: Any) -> Any:
+def parse_size(value: Any) -> Any:
     """Read a size: bytes as a number, or a number with a unit, e.g. "2 GB"."""
-    return _quantity(value, _SIZES, _BINARY)
+    return _parse_quantity(value, _SIZES, _BINARY)
 
 
 def operations_per_second(value: Any) -> Any:
     """Read a speed: floating-point operations per second as a number, or a number with a unit, e.g. "5 Gflop/s"."""
-    return _quantity(value, _OPERATIONS, {})
+    return _parse_quantity(value, _OPERATIONS, {})
 
 
-def _quantity(value: Any, units: Mapping[str, float], also: Mapping[str, float]) -> Any:
+def _parse_quantity(value: Any, units: Mapping[str, float], also: Mapping[str, float]) -> Any:
     """Parse a string of a number and a unit into base units; return other values unchanged.
 
     Args:
@@ -57,20 +57,20 @@ def _quantity(value: Any, units: Mapping[str, float], also: Mapping[str, float])
     if not isinstance(value, str):
         return value
     match = _QUANTITY.fullmatch(value)
-    worth = None if match is None else _worth(match[2], {**also, **units})
-    number = None if match is None else _number(match[1], match[2])
+    worth = None if match is None else _unit_factor(match[2], {**also, **units})
+    number = None if match is None else _parse_number(match[1], match[2])
     if worth is None or number is None:
         raise ValueError(f"write a number with one of the units {', '.join(units)}, not {value!r}")
     return number * worth
 
 
-def _worth(unit: str, units: Mapping[str, float]) -> float | None:
+def _unit_factor(unit: str, units: Mapping[str, float]) -> float | None:
     """Return a unit's value in base units, or None; case matters only where it is ambiguous, as in Mb/s and MB/s."""
     alike = {worth for name, worth in units.items() if name.lower() == unit.lower()}
     return units[unit] if unit in units else alike.pop() if len(alike) == 1 else None
 
 
-def _number(text: str, unit: str) -> float | None:
+def _parse_number(text: str, unit: str) -> float | None:
     """Parse a number with a decimal point or comma; return None if it is invalid.
 
     Raises:
@@ -87,4 +87,4 @@ def _number(text: str, unit: str) -> float | None:
 
 Seconds = Annotated[float, BeforeValidator(seconds), Field(ge=0, allow_inf_nan=False)]
 Rate = Annotated[float, BeforeValidator(bytes_per_second), Field(gt=0)]
-Size = Annotated[float, BeforeValidator(bytes_of), Field(gt=0)]
+Size = Annotated[float, BeforeValidator(parse_size), Field(gt=0)]

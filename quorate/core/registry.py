@@ -27,8 +27,8 @@ from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_ori
 
 from pydantic import BaseModel, ConfigDict, PydanticSchemaGenerationError, TypeAdapter, ValidationError
 
-from quorate.core.errors import DataError, QuorateError, RecipeError, nearest_file, suggestion, without_quotes
-from quorate.core.extras import installation
+from quorate.core.errors import DataError, QuorateError, RecipeError, nearest_file, suggestion, suggest_unquoted
+from quorate.core.extras import package_install_command
 from quorate.core.user_modules import track_inputs
 
 KINDS = {
@@ -109,28 +109,28 @@ def package(kind: str) -> str:
 
 def exists(kind: str, name: str) -> bool:
     """Return whether a built-in component of that kind and name exists, without importing it."""
-    return name.isidentifier() and not name.startswith("_") and _source(kind, name) is not None
+    return name.isidentifier() and not name.startswith("_") and _read_source(kind, name) is not None
 
 
 def names(kind: str) -> dict[str, str]:
     """Return the summary of each built-in component of a kind, by name, without importing them."""
-    return dict(_names(kind))
+    return dict(_read_summaries(kind))
 
 
 @functools.cache
-def _names(kind: str) -> dict[str, str]:
+def _read_summaries(kind: str) -> dict[str, str]:
     """Read the first docstring paragraph of each component module of a kind; the result is cached."""
     folder = importlib.import_module(package(kind))
     found = {}
     for module in pkgutil.iter_modules(folder.__path__):
         if not module.ispkg and not module.name.startswith("_") and (kind, module.name) not in _NO_PARTS:
-            text = ast.get_docstring(ast.parse(_source(kind, module.name) or "")) or ""
+            text = ast.get_docstring(ast.parse(_read_source(kind, module.name) or "")) or ""
             found[module.name] = " ".join(text.strip().split("\n\n")[0].split())
     return found
 
 
 @functools.cache
-def _source(kind: str, name: str) -> str | None:
+def _read_source(kind: str, name: str) -> str | None:
     """Return the source code of a component's module; None if there is no such module."""
     path = f"{package(kind)}.{name}"
     spec = None if (kind, name) in _NO_PARTS else importlib.util.find_spec(path)
@@ -156,17 +156,17 @@ def find(kind: str, name: Any, folder: Path | None = None) -> Any:
     if not isinstance(name, str) or not name:
         raise RecipeError(f"[{kind}] needs `name`, a string, got {name!r}", suggestion("", in_recipes(kind)))
     if ":" in name:
-        return _own(kind, name, folder)
+        return _load_user_component(kind, name, folder)
     if not exists(kind, name):
-        raise RecipeError(f"unknown {kind} `{name}`", _elsewhere(kind, name) or suggestion(name, in_recipes(kind)))
+        raise RecipeError(f"unknown {kind} `{name}`", _suggest_other_table(kind, name) or suggestion(name, in_recipes(kind)))
     try:
-        return named(package(kind), name)
+        return load_component(package(kind), name)
     except ModuleNotFoundError as error:
         missing = str(error.name).partition(".")[0]
         if missing == "quorate":
             raise
         raise RecipeError(
-            f"`{name}` needs the package `{missing}`, which is not installed", installation(missing)
+            f"`{name}` needs the package `{missing}`, which is not installed", package_install_command(missing)
         ) from error
 
 
@@ -177,7 +177,7 @@ def files(package: str) -> list[str]:
     return [each.name for each in pkgutil.iter_modules(folder.__path__) if not each.name.startswith("_")]
 
 
-def named(package: str, name: str) -> Any:
+def load_component(package: str, name: str) -> Any:
     """Import the module `package.name`, and return its class with that name in title case, or else its function."""
     module = importlib.import_module(f"{package}.{name}")
     made = getattr(module, "".join(word.title() for word in name.split("_")), None)
@@ -185,16 +185,16 @@ def named(package: str, name: str) -> Any:
     return getattr(module, name) if made is None or is_imported else made
 
 
-def _elsewhere(kind: str, name: str) -> str | None:
+def _suggest_other_table(kind: str, name: str) -> str | None:
     """Return a hint naming the right recipe table if the name is a component of another kind; otherwise None."""
     found = [other for other in KINDS if other not in (kind, "downlink") and exists(other, name)]
     if not found:
         return None
     more = ', and name = "federated" in [program]' if found[0] == "algorithm" and kind == "program" else ""
-    return f'`{name}` is {_a(found[0])}: name = "{name}" in [{found[0]}]{more}'
+    return f'`{name}` is {_with_article(found[0])}: name = "{name}" in [{found[0]}]{more}'
 
 
-def _a(kind: str) -> str:
+def _with_article(kind: str) -> str:
     """Return a kind's name in words, preceded by "a" or "an"."""
     return ("an " if kind[0] in "aeiou" else "a ") + kind.replace("_", " ")
 
@@ -209,14 +209,14 @@ def attribute(kind: str, name: str, folder: Path | None) -> Any:
         RecipeError: if the module does not exist, or has no such attribute.
     """
     where, _, what = name.rpartition(":")
-    module = _from_file(kind, name, Path(where), folder) if where.endswith(".py") else _imported(kind, name, where)
+    module = _import_user_file(kind, name, Path(where), folder) if where.endswith(".py") else _import_user_module(kind, name, where)
     if not hasattr(module, what):
         public = [each for each in vars(module) if not each.startswith("_")]
         raise RecipeError(f"{kind} `{name}`: `{where}` holds no `{what}`", suggestion(what, public))
     return getattr(module, what)
 
 
-def _own(kind: str, name: str, folder: Path | None) -> Any:
+def _load_user_component(kind: str, name: str, folder: Path | None) -> Any:
     """Load a user's component, and check that it is callable and that its annotations can be evaluated."""
     part = attribute(kind, name, folder)
     if not callable(part):
@@ -227,7 +227,7 @@ def _own(kind: str, name: str, folder: Path | None) -> Any:
         )
     try:
         inspect.signature(part)
-        get_type_hints(_annotated(part))
+        get_type_hints(_annotation_owner(part))
     except Exception as error:
         raise RecipeError(
             f"{kind} `{name}` can't be used: {short(error)}", "name a function whose annotations can be read"
@@ -244,7 +244,7 @@ def _with_settings(part: Any) -> Any:
         return part
 
     @functools.wraps(part)
-    def called(**settings: Any) -> Any:
+    def call_with_keywords(**settings: Any) -> Any:
         return part(**settings)
 
     keywords = [
@@ -252,11 +252,11 @@ def _with_settings(part: Any) -> Any:
         for each in signature.parameters.values()
     ]
     order = inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.VAR_KEYWORD
-    called.__signature__ = signature.replace(parameters=sorted(keywords, key=lambda each: order.index(each.kind)))  # type: ignore[attr-defined]
-    return called
+    call_with_keywords.__signature__ = signature.replace(parameters=sorted(keywords, key=lambda each: order.index(each.kind)))  # type: ignore[attr-defined]
+    return call_with_keywords
 
 
-def _from_file(kind: str, name: str, path: Path, folder: Path | None) -> ModuleType:
+def _import_user_file(kind: str, name: str, path: Path, folder: Path | None) -> ModuleType:
     """Import a user's Python file once, looking in `folder` and then in the working directory."""
     places = list(dict.fromkeys(place / path for place in ([folder] if folder else []) + [Path.cwd()]))
     found = next((place.resolve() for place in places if place.is_file()), None)
@@ -278,7 +278,7 @@ def _from_file(kind: str, name: str, path: Path, folder: Path | None) -> ModuleT
                 spec.loader.exec_module(module)
         except SystemExit as error:
             del sys.modules[key]
-            raise _exited(f"{kind} `{name}`: {found}", error) from error
+            raise _exit_error(f"{kind} `{name}`: {found}", error) from error
         except Exception as error:
             del sys.modules[key]
             raise failure(f"{kind} `{name}`: {found} can't be run", error) from error
@@ -289,9 +289,9 @@ class _OwnFile(SourceFileLoader):
     """A loader that imports a user's file with seeded random generators, so that all processes get the same data."""
 
     def exec_module(self, module: ModuleType) -> None:
-        from quorate.core.global_generators import importing  # imports torch, which listing components avoids
+        from quorate.core.global_generators import seed_for_import  # imports torch, which listing components avoids
 
-        with importing(module.__name__):
+        with seed_for_import(module.__name__):
             super().exec_module(module)
 
 
@@ -299,10 +299,10 @@ class OwnFiles:
     """A picklable record of the user's imported files; unpickling it lets another process import them on demand."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _find_files, ({name: each.__file__ for name, each in sys.modules.items() if name.startswith(_OWN)},)
+        return _install_file_finder, ({name: each.__file__ for name, each in sys.modules.items() if name.startswith(_OWN)},)
 
 
-def _find_files(files: Mapping[str, str]) -> OwnFiles:
+def _install_file_finder(files: Mapping[str, str]) -> OwnFiles:
     """Install an import hook that loads the user's files, given as paths by module name."""
 
     class Finder(MetaPathFinder):
@@ -316,7 +316,7 @@ def _find_files(files: Mapping[str, str]) -> OwnFiles:
     return OwnFiles()
 
 
-def _imported(kind: str, name: str, where: str) -> ModuleType:
+def _import_user_module(kind: str, name: str, where: str) -> ModuleType:
     """Import a user's module by name, converting any failure into an error that names the component."""
     try:
         with nullcontext() if where in sys.modules else track_inputs():
@@ -326,7 +326,7 @@ def _imported(kind: str, name: str, where: str) -> ModuleType:
             f"{kind} `{name}`: {error}", "name a module that can be imported from here, or a file: `file.py:part`"
         ) from error
     except SystemExit as error:
-        raise _exited(f"{kind} `{name}`: `{where}`", error) from error
+        raise _exit_error(f"{kind} `{name}`: `{where}`", error) from error
     except Exception as error:
         raise failure(f"{kind} `{name}`: `{where}` can't be imported", error) from error
 
@@ -336,7 +336,7 @@ def failure(what: str, error: BaseException) -> QuorateError:
     return (DataError if isinstance(error, OSError) else RecipeError)(f"{what}: {short(error)}")
 
 
-def _exited(what: str, error: SystemExit) -> RecipeError:
+def _exit_error(what: str, error: SystemExit) -> RecipeError:
     """Build the error for a module that exits during import, as `argparse` does when it rejects the arguments."""
     reason = f"exit status {error.code or 0}" if isinstance(error.code, int | None) else str(error.code)
     return RecipeError(
@@ -350,14 +350,14 @@ def short(error: BaseException) -> str:
     return ": ".join([type(error).__name__, *str(error).splitlines()[:1]])
 
 
-def _annotated(part: Any) -> Any:
+def _annotation_owner(part: Any) -> Any:
     """Return the object whose annotations describe a component's settings: the component, or its `__init__`."""
     # The annotations of a dataclass may be those of a base class, and only readable in the module of that.
     as_it_is = not inspect.isclass(part) or issubclass(part, BaseModel) or is_dataclass(part)
     return part if as_it_is else part.__init__
 
 
-def name_of(instance: Any) -> str:
+def component_name(instance: Any) -> str:
     """Return the name by which recipes refer to a built-in component, given an instance of it."""
     return str(type(instance).__module__).rpartition(".")[2]
 
@@ -372,7 +372,7 @@ def settings(part: Any) -> dict[str, inspect.Parameter]:
 
 def added_settings(part: Any) -> set[str]:
     """Return the names of a component's settings that are marked with `ADDED`, i.e. that earlier versions lack."""
-    hints = get_type_hints(_annotated(part), include_extras=True)
+    hints = get_type_hints(_annotation_owner(part), include_extras=True)
     return {name for name, hint in hints.items() if get_origin(hint) is Annotated and ADDED in get_args(hint)}
 
 
@@ -385,10 +385,10 @@ class Setting(NamedTuple):
     text: str
 
 
-def explained(part: Any) -> list[Setting]:
+def describe_settings(part: Any) -> list[Setting]:
     """Return a component's settings with their types, defaults and descriptions from its docstring."""
     hints, texts = (
-        get_type_hints(_annotated(part), include_extras=True),
+        get_type_hints(_annotation_owner(part), include_extras=True),
         docstring_entries("Args", inspect.getdoc(part)),
     )
     for shared in get_type_hints(inspect.unwrap(part)).values() if inspect.isfunction(part) else ():
@@ -400,7 +400,7 @@ def explained(part: Any) -> list[Setting]:
         Setting(
             name,
             _type_name(hints.get(name, Any)),
-            "" if each.default is inspect.Parameter.empty else _value_name(each.default),
+            "" if each.default is inspect.Parameter.empty else _format_default(each.default),
             texts.get(name, ""),
         )
         for name, each in accepted.items()
@@ -447,9 +447,9 @@ def _type_name(hint: Any) -> str:
     return re.sub(r"[\w.]+\.(\w+)", r"\1", name)
 
 
-def _value_name(value: Any) -> str:
+def _format_default(value: Any) -> str:
     """Format a default value as it is written in a recipe; "" for None."""
-    line = _setting("", value)
+    line = _format_setting("", value)
     return ("" if value is None else str(getattr(value, "__name__", value))) if line is None else line.split("= ", 1)[1]
 
 
@@ -467,7 +467,7 @@ def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any
         RecipeError: if a key is unknown, a value has the wrong type, or a required value is missing.
     """
     accepted = settings(part)
-    hints = get_type_hints(_annotated(part), include_extras=True)
+    hints = get_type_hints(_annotation_owner(part), include_extras=True)
     label = getattr(part, "__name__", str(part))
     values: dict[str, Any] = {}
     for key in table:
@@ -478,7 +478,7 @@ def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any
         if key in given:
             values[key] = given[key]
         elif key in table:
-            values[key] = typed(f"[{kind}] `{key}`", hints.get(key, Any), table[key], _setting(key, parameter.default))
+            values[key] = convert_value(f"[{kind}] `{key}`", hints.get(key, Any), table[key], _format_setting(key, parameter.default))
         elif parameter.default is inspect.Parameter.empty:
             raise RecipeError(f"`{label}` needs `{key}`, which is missing in [{kind}]")
         else:
@@ -486,7 +486,7 @@ def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any
     return values
 
 
-def _setting(key: str, value: Any) -> str | None:
+def _format_setting(key: str, value: Any) -> str | None:
     """Return the recipe line `key = value`; None if the value can't be written in a recipe."""
     plain = isinstance(value, bool | int | str | tuple) or (isinstance(value, float) and isfinite(value))
     return f"{key} = {json.dumps(value)}" if plain else None
@@ -495,17 +495,17 @@ def _setting(key: str, value: Any) -> str | None:
 def _adapter(hint: Any) -> TypeAdapter[Any]:
     """Return a pydantic `TypeAdapter` for a type, cached if the type is hashable."""
     try:
-        return _known_adapter(hint)  # creating an adapter takes longer than all its uses
+        return _cached_adapter(hint)  # creating an adapter takes longer than all its uses
     except TypeError:  # an annotation with a list, for example, has no hash
-        return _known_adapter.__wrapped__(hint)
+        return _cached_adapter.__wrapped__(hint)
 
 
 @functools.cache
-def _known_adapter(hint: Any) -> TypeAdapter[Any]:
+def _cached_adapter(hint: Any) -> TypeAdapter[Any]:
     return TypeAdapter(hint, config=ConfigDict(arbitrary_types_allowed=True))
 
 
-def typed(label: str, hint: Any, value: Any, instead: str | None = None) -> Any:
+def convert_value(label: str, hint: Any, value: Any, instead: str | None = None) -> Any:
     """Validate a TOML value and convert it to an annotated type; strings are not converted to numbers.
 
     Args:
@@ -527,7 +527,7 @@ def typed(label: str, hint: Any, value: Any, instead: str | None = None) -> Any:
         if error.errors()[0]["type"] != "value_error" or repr(value) not in wanted:
             wanted += f", got {value!r}"
         if error.errors()[0]["type"] != "value_error":
-            instead = without_quotes(label.rpartition(" ")[2].strip("`"), value) or instead
+            instead = suggest_unquoted(label.rpartition(" ")[2].strip("`"), value) or instead
         raise RecipeError(f"{label}: {wanted[:1].lower()}{wanted[1:]}", instead) from error
 
 

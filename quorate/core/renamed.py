@@ -19,13 +19,13 @@ def renamed_members(**names: str) -> Callable[[type[T]], type[T]]:
 
     def decorate(owner: type[T]) -> type[T]:
         for old, new in names.items():
-            setattr(owner, old, property(functools.partial(_member, owner.__name__, old, new)))
+            setattr(owner, old, property(functools.partial(_get_renamed_member, owner.__name__, old, new)))
         return owner
 
     return decorate
 
 
-def _member(owner: str, old: str, new: str, instance: object) -> Any:
+def _get_renamed_member(owner: str, old: str, new: str, instance: object) -> Any:
     """Warn that a member's old name is deprecated, and return the member by its new name."""
     warnings.warn(f"`{owner}.{old}` is `{owner}.{new}` now", DeprecationWarning, stacklevel=2)
     return getattr(instance, new)
@@ -39,12 +39,12 @@ def renamed_arguments(**names: str) -> Callable[[Callable[P, T]], Callable[P, T]
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @functools.wraps(function)
-        def called(*args: P.args, **kwargs: P.kwargs) -> T:
+        def call_with_new_names(*args: P.args, **kwargs: P.kwargs) -> T:
             if not names.keys().isdisjoint(kwargs):
-                _rename(getattr(function, "__qualname__", str(function)), names, kwargs)
+                _rename_keywords(getattr(function, "__qualname__", str(function)), names, kwargs)
             return function(*args, **kwargs)
 
-        return called
+        return call_with_new_names
 
     return decorate
 
@@ -63,7 +63,7 @@ def with_renamed_arguments(**names: str) -> Callable[[type[T]], type[T]]:
             if not names.keys().isdisjoint(kwargs):
                 for old in names.keys() & kwargs.keys():
                     kwargs.pop(names[old], None)
-                _rename(owner.__qualname__, names, kwargs)
+                _rename_keywords(owner.__qualname__, names, kwargs)
             construct(*args, **kwargs)
 
         setattr(owner, "__init__", __init__)  # noqa: B010 - for mypy
@@ -72,7 +72,7 @@ def with_renamed_arguments(**names: str) -> Callable[[type[T]], type[T]]:
     return decorate
 
 
-def _rename(function: str, names: dict[str, str], kwargs: dict[str, Any]) -> None:
+def _rename_keywords(function: str, names: dict[str, str], kwargs: dict[str, Any]) -> None:
     """Replace old keyword names in `kwargs` by the new ones, in place, with a deprecation warning."""
     for old, new in names.items():
         if old in kwargs:

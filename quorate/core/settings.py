@@ -23,7 +23,7 @@ from pydantic import (
     model_validator,
 )
 
-from quorate.core.errors import RecipeError, suggestion, without_quotes
+from quorate.core.errors import RecipeError, suggestion, suggest_unquoted
 from quorate.core.metrics import require_direction, to_mode
 from quorate.core.quantities import bytes_per_second
 
@@ -102,7 +102,7 @@ class TrainingSettings(_Settings):
     checkpoint_activations: bool | tuple[str, ...] = False
 
     @model_serializer(mode="wrap")
-    def _without_default(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+    def _omit_newer_defaults(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Serialize without newer settings that have their default, since the hashes of stored recipes lack them."""
         return {key: value for key, value in serialize(self).items() if key != "checkpoint_activations" or value}
 
@@ -126,7 +126,7 @@ class _LayerSettings(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _dotted(cls, table: Any) -> Any:
+    def _flatten_dotted_keys(cls, table: Any) -> Any:
         """Flatten nested tables into dotted keys, since TOML turns an unquoted layer name with dots into nested
         tables.
         """
@@ -395,7 +395,7 @@ class FederationSettings(_Settings):
 
     @field_validator("hours")
     @classmethod
-    def _readable(cls, text: str | None) -> str | None:
+    def _validate_hours(cls, text: str | None) -> str | None:
         if text is not None:
             from quorate.core.hours import Hours
 
@@ -403,7 +403,7 @@ class FederationSettings(_Settings):
         return text
 
     @model_serializer(mode="wrap")
-    def _without_default(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+    def _omit_newer_defaults(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Serialize without newer settings that have their default, since the hashes of stored recipes lack them."""
         later = {"peers": False, "compare_data": True, "hours": None, "line": None, "purpose": ""}
         return {key: value for key, value in serialize(self).items() if key not in later or value != later[key]}
@@ -492,7 +492,7 @@ def table_name(whole: Mapping[str, Any], key: str) -> str:
     return old
 
 
-def checked(key: str, model: type[BaseModel], table: Any) -> Any:
+def validate_settings(key: str, model: type[BaseModel], table: Any) -> Any:
     """Validate a recipe's table against a settings class, and return the settings.
 
     Args:
@@ -516,5 +516,5 @@ def checked(key: str, model: type[BaseModel], table: Any) -> Any:
         wanted, got = first["msg"].removeprefix("Value error, "), repr(first["input"])
         if first["type"] != "value_error" or got not in wanted:
             wanted += f", got {got}"
-        hint = without_quotes(where, first["input"]) if first["type"] != "value_error" else None
+        hint = suggest_unquoted(where, first["input"]) if first["type"] != "value_error" else None
         raise RecipeError(f"[{key}] `{where}`: {wanted[:1].lower()}{wanted[1:]}", hint) from error

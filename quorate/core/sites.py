@@ -7,7 +7,7 @@ from typing import Annotated
 from pydantic import BaseModel, ConfigDict, Field
 
 from quorate.core.errors import RecipeError
-from quorate.core.group_node import named
+from quorate.core.group_node import format_ranks
 
 _Group = Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)]
 
@@ -24,7 +24,7 @@ class Sites(BaseModel):
 
     ranks: tuple[_Group, ...] = ()
 
-    def of(self, size: int) -> tuple[tuple[int, ...], ...]:
+    def group_ranks(self, size: int) -> tuple[tuple[int, ...], ...]:
         """Return the ranks of each site in a run of `size` workers; each unlisted worker forms its own site.
 
         Raises:
@@ -34,7 +34,7 @@ class Sites(BaseModel):
         unknown = sorted({rank for rank in placed if rank >= size})
         if unknown:
             raise RecipeError(
-                f"a site has worker {named(unknown)}, but the run has {size} workers, from 0 to {size - 1}",
+                f"a site has worker {format_ranks(unknown)}, but the run has {size} workers, from 0 to {size - 1}",
                 f"workers = {max(placed) + 1}",
             )
         if len(set(placed)) < len(placed):

@@ -24,18 +24,18 @@ RESIDUALS = ("residual", "momentum")
 
 def split(own: Tree, layout: Layout) -> Tree:
     """Return a worker's own state with the codecs' flat tensors split into views by parameter name."""
-    return _with(own, lambda state: named(state, layout))
+    return _map_codec_state(own, lambda state: split_by_parameter(state, layout))
 
 
-def joined(own: Tree, layout: Layout) -> Tree:
+def join_codec_state(own: Tree, layout: Layout) -> Tree:
     """Invert `split`: copy the codec state back into flat tensors. Partial or unsplit states are accepted, too."""
-    return _with(own, lambda state: flat(state, layout))
+    return _map_codec_state(own, lambda state: flat(state, layout))
 
 
-def named(tree: Tree, layout: Layout) -> Tree:
+def split_by_parameter(tree: Tree, layout: Layout) -> Tree:
     """Replace each flat tensor (d,) in a tree by a subtree of views, keyed by parameter name."""
     return {
-        name: named(each, layout)
+        name: split_by_parameter(each, layout)
         if not isinstance(each, Tensor)
         else nest(layout.views(each))
         if layout.numel and each.shape == (layout.numel,)
@@ -58,17 +58,17 @@ def flat(tree: Tree, layout: Layout) -> Tree:
     return {name: each.clone() if isinstance(each, Tensor) else join(each) for name, each in tree.items()}
 
 
-def copied(own: Tree) -> Tree:
+def copy_codec_state(own: Tree) -> Tree:
     """Return a worker's own state with the codec state cloned, since codecs modify it in place; the rest is shared."""
-    return _with(own, lambda tree: map_tree(Tensor.clone, tree))
+    return _map_codec_state(own, lambda tree: map_tree(Tensor.clone, tree))
 
 
-def of_newcomer(own: Tree) -> Tree:
+def new_worker_state(own: Tree) -> Tree:
     """Return a new worker's initial state: another worker's, with residuals zeroed so that they aren't sent twice."""
 
-    def cleared(tree: Tree) -> Tree:
+    def clone_without_residuals(tree: Tree) -> Tree:
         return {
-            name: cleared(each)
+            name: clone_without_residuals(each)
             if not isinstance(each, Tensor)
             else torch.zeros_like(each)
             if name in RESIDUALS
@@ -76,7 +76,7 @@ def of_newcomer(own: Tree) -> Tree:
             for name, each in tree.items()
         }
 
-    return _with(own, cleared)
+    return _map_codec_state(own, clone_without_residuals)
 
 
 def clear_residuals(state: Tree, entries: Sequence[slice]) -> None:
@@ -102,7 +102,7 @@ def add_frozen(given: Tree, held: Tree, layout: Layout) -> Tree:
     first = layout.numel - layout.buffers
     end = next((start for name, _, start in layout.places if start >= first and name in named), layout.numel)
 
-    def complete(initial: Tensor | Tree | None, saved: Tensor | Tree) -> Tensor | Tree:
+    def _pad_saved(initial: Tensor | Tree | None, saved: Tensor | Tree) -> Tensor | Tree:
         """Append the missing trailing entries to a saved flat tensor from the initial one; recurse into subtrees."""
         if not isinstance(saved, Tensor):
             return add_frozen(initial, saved, layout) if isinstance(initial, Mapping) else saved
@@ -111,13 +111,13 @@ def add_frozen(given: Tree, held: Tree, layout: Layout) -> Tree:
 
     if end == layout.numel:
         return held
-    held = joined(held, layout.parameters)
+    held = join_codec_state(held, layout.parameters)
     if isinstance(outer := held.get(_OUTER), Mapping):
         given = {**given, _OUTER: map_tree(lambda each: each.new_zeros(layout.numel), outer)}
-    return {name: complete(given.get(name), each) for name, each in held.items()}
+    return {name: _pad_saved(given.get(name), each) for name, each in held.items()}
 
 
-def misfit(given: Tree, held: Tree) -> tuple[str, str | None] | None:
+def find_state_mismatch(given: Tree, held: Tree) -> tuple[str, str | None] | None:
     """Check whether a saved state (`held`) matches a program's initial state (`given`) in names, shapes and dtypes.
 
     Returns:
@@ -126,22 +126,22 @@ def misfit(given: Tree, held: Tree) -> tuple[str, str | None] | None:
     found = dict(leaves(held))
     for name, tensor in leaves(given):
         if name not in found or found[name].shape != tensor.shape or found[name].dtype != tensor.dtype:
-            return _differs(name)
+            return _describe_mismatch(name)
     begun = dict(leaves(branch(given, EXCHANGE)))
     for name, _ in leaves(branch(held, EXCHANGE)):
         if EXCHANGE in given and name not in begun:
-            return _differs(f"{EXCHANGE}.{name}")
+            return _describe_mismatch(f"{EXCHANGE}.{name}")
     return None
 
 
-def _differs(name: str) -> tuple[str, str | None]:
+def _describe_mismatch(name: str) -> tuple[str, str | None]:
     """Return the problem and the hint for a state entry that does not match the checkpoint."""
     if name.startswith(f"{EXCHANGE}."):
         return f"it is from other codecs, whose state has `{name}`", "restore [[codec]], or begin a new run"
     return f"`{name}` differs", None
 
 
-def _with(own: Tree, change: Callable[[Tree], Tree]) -> Tree:
+def _map_codec_state(own: Tree, change: Callable[[Tree], Tree]) -> Tree:
     """Return a worker's own state with a function applied to its `exchange` branch, the state of the codecs."""
     state = own.get(EXCHANGE)
     return {**own, EXCHANGE: change(state)} if isinstance(state, Mapping) and state else own

@@ -98,7 +98,7 @@ class StopSignals:
             signal.pthread_kill(threading.main_thread().ident or 0, next(iter(self._before)))
 
     @contextmanager
-    def _installed(self) -> Iterator[None]:
+    def _install_handlers(self) -> Iterator[None]:
         """Install the handlers for SIGTERM, SIGINT and SIGHUP within the context, and restore the old ones on exit."""
         numbers = [getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGHUP") if hasattr(signal, name)]
         handlers = {number: signal.getsignal(number) for number in numbers}
@@ -126,7 +126,7 @@ def handle_signals() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    with StopSignals()._installed():
+    with StopSignals()._install_handlers():
         yield
 
 
@@ -143,7 +143,7 @@ def is_requested() -> bool:
 
 
 @contextmanager
-def uninterrupted() -> Iterator[None]:
+def defer_signals() -> Iterator[None]:
     """Defer stop signals until the end of a short block; only a second Ctrl-C interrupts it."""
     signals = current()
     if signals is None or signals.deferred:

@@ -47,7 +47,7 @@ class Tier(BaseModel):
     radio_watts: Watts | None = None
 
     @model_validator(mode="after")
-    def _has_one_speed(self) -> Tier:
+    def _validate_speed(self) -> Tier:
         if (self.speed is None) == (self.measured_factor is None):
             raise ValueError(f'tier "{self.name}" needs `speed`, e.g. "5 Gflop/s", or `measured_factor`, e.g. 10.0')
         return self
@@ -66,7 +66,7 @@ class Tiers(BaseModel):
     tier: tuple[Tier, ...] = Field(min_length=1)
 
     @model_validator(mode="after")
-    def _are_connected(self) -> Tiers:
+    def _validate_names_and_uplinks(self) -> Tiers:
         names = [each.name for each in self.tier]
         if len(set(names)) < len(names):
             raise ValueError(f'two tiers have the name "{next(each for each in names if names.count(each) > 1)}"')

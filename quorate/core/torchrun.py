@@ -39,7 +39,7 @@ def _read_local(*names: str, alone: int, without_launcher: int) -> int:
     return int(next((os.environ[name] for name in names if name in os.environ), alone))
 
 
-def again() -> str:
+def relaunch_command() -> str:
     """Reconstruct this machine's torchrun command prefix, so that another command can run on the same machines."""
     machines, each = os.environ.get("GROUP_WORLD_SIZE"), os.environ.get("LOCAL_WORLD_SIZE", "1")
     if machines is None:  # another launcher

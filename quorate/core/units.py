@@ -38,24 +38,24 @@ def unit_of_bytes(largest: float) -> Unit:
 
 def seconds(value: float | None) -> str:
     """Format seconds, e.g. "350 ms"."""
-    return _amount(value, unit_of_seconds)
+    return _format_with_unit(value, unit_of_seconds)
 
 
 def size(value: float | None) -> str:
     """Format a number of bytes, e.g. "1.23 MB"."""
     if value is not None and 0 <= value < 1000:
         return f"{value:.0f} B"
-    return _amount(value, unit_of_bytes)
+    return _format_with_unit(value, unit_of_bytes)
 
 
 def joules(value: float | None) -> str:
     """Format an energy, e.g. "459 J"."""
-    return _amount(value, lambda largest: _largest_below(JOULES, largest))
+    return _format_with_unit(value, lambda largest: _largest_below(JOULES, largest))
 
 
 def grams(value: float | None) -> str:
     """Format a mass, e.g. "60.6 mg"."""
-    return _amount(value, lambda largest: _largest_below(GRAMS, largest))
+    return _format_with_unit(value, lambda largest: _largest_below(GRAMS, largest))
 
 
 def money(value: float | None, currency: str | None = None) -> str:
@@ -90,7 +90,7 @@ def plain(value: float | None) -> str:
     return NOTHING if value is None else f"{value:.4g}"
 
 
-def _amount(value: float | None, choose: Callable[[float], Unit]) -> str:
+def _format_with_unit(value: float | None, choose: Callable[[float], Unit]) -> str:
     """Format a value with about three significant digits, in the unit that `choose` selects."""
     if value is None:
         return NOTHING

@@ -97,16 +97,16 @@ def _notice_event(event: str, arguments: tuple[Any, ...]) -> None:
 def _notice_path(path: Any, suffix: str = "") -> None:
     """Report a file or folder that the user's code accesses to the watchers, as an absolute path."""
     if isinstance(path, str | bytes | os.PathLike):
-        _notice(lambda: os.path.abspath(os.fsdecode(path)).rstrip(os.sep) + suffix, through_libraries=True)
+        _notify_watchers(lambda: os.path.abspath(os.fsdecode(path)).rstrip(os.sep) + suffix, through_libraries=True)
 
 
 def _notice_variable(name: Any) -> None:
     """Report an environment variable that the user's code reads directly to the watchers."""
     if isinstance(name, str | bytes):  # libraries read many variables without effect, such as those of the terminal
-        _notice(lambda: VARIABLE + os.fsdecode(name), through_libraries=False)
+        _notify_watchers(lambda: VARIABLE + os.fsdecode(name), through_libraries=False)
 
 
-def _notice(get_name: Callable[[], str], through_libraries: bool) -> None:
+def _notify_watchers(get_name: Callable[[], str], through_libraries: bool) -> None:
     """Pass an input's name to all watchers if the user's code caused the access; ignore nested calls."""
     if getattr(_thread, "is_busy", False):
         return

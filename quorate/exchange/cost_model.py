@@ -102,8 +102,8 @@ class _Row(NamedTuple):
 
 def equal_links(cluster: Cluster, n: int) -> tuple[float, float]:
     """Return a cluster's worst case: one-way latency between the most distant workers, and the slowest link's rate."""
-    latency = 2 * max(cluster.of(rank, "latency") for rank in range(n))
-    rate = min(cluster.of(rank, link) for rank in range(n) for link in ("uplink", "downlink"))
+    latency = 2 * max(cluster.machine_value(rank, "latency") for rank in range(n))
+    rate = min(cluster.machine_value(rank, link) for rank in range(n) for link in ("uplink", "downlink"))
     if not (sites := sites_among(cluster, range(n))) or len(sites[0].ranks) == n:
         return latency, rate
     latency += sum(sorted((site.latency for site in sites), reverse=True)[:2])
@@ -112,7 +112,7 @@ def equal_links(cluster: Cluster, n: int) -> tuple[float, float]:
 
 def processor_seconds(exchange: Exchange, entries: int, cluster: Cluster, n: int) -> float:
     """Return the seconds that the slowest of n machines spends on an exchange: on encoding, decoding and messages."""
-    encoding, overhead = (max(cluster.of(rank, each) or 0.0 for rank in range(n)) for each in ("encoding", "overhead"))
+    encoding, overhead = (max(cluster.machine_value(rank, each) or 0.0 for rank in range(n)) for each in ("encoding", "overhead"))
     seconds = 0.0
     if encoding:
         messages = 1 if exchange.uses_all_reduce else n

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from quorate.core.digests import digest_of
+from quorate.core.digests import tensor_digest
 from quorate.core.errors import RunError
 from quorate.core.messages import require
 
@@ -65,7 +65,7 @@ def digest(result: Tensor) -> Tensor:
     Returns:
         (32,), uint8, on the CPU. Two results that differ in a bit, e.g. 0.0 and -0.0, have different digests.
     """
-    return torch.frombuffer(bytearray(digest_of(result)), dtype=torch.uint8)
+    return torch.frombuffer(bytearray(tensor_digest(result)), dtype=torch.uint8)
 
 
 def vote_by_bits(results: Sequence[Tensor | None], groups: Sequence[Sequence[int]], quorum: int) -> VoteResult:

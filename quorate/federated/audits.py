@@ -19,7 +19,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
-from quorate.core.registry import name_of
+from quorate.core.registry import component_name
 from quorate.core.settings import AuditorSettings
 from quorate.core.trees import flatten
 from quorate.exchange.codecs.identity import Identity
@@ -198,7 +198,7 @@ def check_audits(settings: RoundSettings, exchange: Exchange | None, size: int |
     if privacy is not None and privacy.protocol is not None and type(privacy.protocol).__module__ not in _AUDITABLE:
         raise RecipeError(
             f"`audits` repeat how a client has protected its update, which is not possible with"
-            f" `{name_of(privacy.protocol)}`",
+            f" `{component_name(privacy.protocol)}`",
             'secure_aggregation = "key_holders" or "pairwise" in [privacy], or audits = 0',
         )
     require_sent_forgeries(exchange)

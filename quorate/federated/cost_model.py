@@ -10,7 +10,7 @@ from typing import Any
 from rich.table import Table
 
 from quorate.core import units
-from quorate.core.cluster import Cluster, by_machine
+from quorate.core.cluster import Cluster, values_by_machine
 from quorate.core.prng import Rand
 from quorate.exchange.cost_model import SIZES, message_cost
 from quorate.exchange.exchange import Exchange
@@ -84,7 +84,7 @@ def _downlink(program: Any) -> Exchange:
 
 def _links(cluster: Cluster, size: int) -> dict[str, Sequence[float]]:
     """Return the uplink, downlink and latency of every client and the server, by property name."""
-    return {field: by_machine(cluster, size + 1, field) for field in ("uplink", "downlink", "latency")}
+    return {field: values_by_machine(cluster, size + 1, field) for field in ("uplink", "downlink", "latency")}
 
 
 def _transfers(links: Mapping[str, Sequence[float]], size: int, down: float, up: float, at_once: int) -> list[float]:

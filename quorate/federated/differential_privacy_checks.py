@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from quorate.core.errors import RecipeError
-from quorate.core.registry import name_of
+from quorate.core.registry import component_name
 from quorate.core.settings import PrivacySettings
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
@@ -96,8 +96,8 @@ def check_encoding(protected: ProtectedUpdates, terms: int) -> None:
 def _algorithm_name(algorithm: Algorithm) -> str:
     """Return an algorithm's name; a user's class includes its module, so that it never equals a built-in name."""
     kind = type(algorithm)
-    is_built_in = kind.__module__ == f"{Algorithm.__module__}.{name_of(algorithm)}"
-    return name_of(algorithm) if is_built_in else f"{name_of(algorithm)}:{kind.__name__}"
+    is_built_in = kind.__module__ == f"{Algorithm.__module__}.{component_name(algorithm)}"
+    return component_name(algorithm) if is_built_in else f"{component_name(algorithm)}:{kind.__name__}"
 
 
 def _check_numbers(chosen: PrivacySettings) -> None:

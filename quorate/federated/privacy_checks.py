@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import fields, is_dataclass
 
 from quorate.core.errors import RecipeError
-from quorate.core.registry import name_of
+from quorate.core.registry import component_name
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms import Algorithm
@@ -36,7 +36,7 @@ def _typed(protocol: SecureAggregation, hint: str | None, numbers: tuple[int, in
             type(protocol)(**settings).check(*numbers)
             break
     table = ", ".join(
-        f"{name} = {json.dumps(value)}" for name, value in ({"name": name_of(protocol)} | settings).items()
+        f"{name} = {json.dumps(value)}" for name, value in ({"name": component_name(protocol)} | settings).items()
     )
     return f"secure_aggregation = {{{table}}} in [privacy]"
 
@@ -97,7 +97,7 @@ def check_privacy(
         )
     if late and protocol.per_round:
         raise RecipeError(
-            f"masks of `{name_of(protocol)}` cancel within one round only, and updates may be late", KEY_HOLDERS
+            f"masks of `{component_name(protocol)}` cancel within one round only, and updates may be late", KEY_HOLDERS
         )
     if late and not isinstance(exchange.codec, Identity):
         raise RecipeError(

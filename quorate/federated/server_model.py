@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
-from quorate.core.messages import Message, Ragged, described, size_in_bytes
+from quorate.core.messages import Message, Ragged, describe_message, size_in_bytes
 from quorate.core.missing_gradients import empty_sum
 from quorate.core.prng import StepContext
 from quorate.core.tensor_files import align
@@ -201,7 +201,7 @@ class ServerModel:
             try:
                 message, limits = reply.message(name), self._uplink.emits(like)
                 if not _fits(message, limits):
-                    return f"its `{name}` is {described(message)}, not {described(limits)}"
+                    return f"its `{name}` is {describe_message(message)}, not {describe_message(limits)}"
                 update = self._uplink.decode(message, like, self._context(name, reply))
             except (QuorateError, LookupError) as error:
                 return f"its `{name}` can't be decoded: {error}"
@@ -231,7 +231,7 @@ class ServerModel:
             message = reply.message(NAME)
         except (QuorateError, LookupError) as error:
             return f"its `{NAME}` can't be read: {error}"
-        return None if _fits(message, like) else f"its `{NAME}` is {described(message)}, not {described(like)}"
+        return None if _fits(message, like) else f"its `{NAME}` is {describe_message(message)}, not {describe_message(like)}"
 
     def _reads_pieces(self, replies: Sequence[Reply], like: Tensor) -> bool:
         """Return whether updates shaped like `like` are read from the replies' files in chunks."""

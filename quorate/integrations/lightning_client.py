@@ -22,7 +22,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.optim.lr_scheduler import OneCycleLR
 
 from quorate.core.errors import QuorateWarning, RecipeError
-from quorate.core.global_generators import all_seeded
+from quorate.core.global_generators import seed_all_temporarily
 from quorate.tasks import Task
 from quorate.tasks.own_training import own_training
 
@@ -82,7 +82,7 @@ def lightning_task(
             raise RecipeError(
                 "`validation` can only be given if `train` is a DataLoader", "return it from `val_dataloader`"
             )
-        with all_seeded(0):  # a random split is the same in all processes
+        with seed_all_temporarily(0):  # a random split is the same in all processes
             source = datamodule or (copy.deepcopy(model) if isinstance(model, nn.Module) else model())
             train, validation = _read_loaders(source)
     rounds = _Rounds(datamodule, trainer, keep_optimizer)

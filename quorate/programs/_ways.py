@@ -12,7 +12,7 @@ from torch import Tensor
 
 from quorate.core import registry
 from quorate.core.errors import RecipeError
-from quorate.core.group_node import named
+from quorate.core.group_node import format_ranks
 from quorate.core.layout import Layout
 from quorate.core.trees import Tree, leaf
 from quorate.exchange.codec_candidates import DENSE, codec_of
@@ -142,7 +142,7 @@ class Way:
             gain = ": the fastest way on these machines, by forecast"
         overlap = "with overlap" if self.overlap else ""
         ranks = "ranks" if len(self.left_out) > 1 else "rank"
-        without = f"without {ranks} {named(self.left_out)} (the others read all data)" if self.left_out else ""
+        without = f"without {ranks} {format_ranks(self.left_out)} (the others read all data)" if self.left_out else ""
         return ", ".join(each for each in (program, overlap, codec, collective, without) if each) + gain + reason
 
 

@@ -27,7 +27,7 @@ from torch import Tensor
 
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
-from quorate.core.registry import name_of as name_in_recipes
+from quorate.core.registry import component_name as name_in_recipes
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.outlier_scores import verdict

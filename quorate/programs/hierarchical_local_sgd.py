@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import RecipeError
-from quorate.core.group_node import named
+from quorate.core.group_node import format_ranks
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.sites import ALONE, Sites
@@ -54,8 +54,8 @@ def _plan(size: int, *, exchange: Exchange, period: Period, site_period: Period,
             f"`hierarchical_local_sgd` averages within sites first, which hides single updates from {what}",
             'name = "local_sgd" in [program]',
         )
-    groups = sites.of(size)
-    shown = "; ".join(f"workers {named(site)}" if len(site) > 1 else f"worker {site[0]}" for site in groups[:8])
+    groups = sites.group_ranks(size)
+    shown = "; ".join(f"workers {format_ranks(site)}" if len(site) > 1 else f"worker {site[0]}" for site in groups[:8])
     more = f"; and {len(groups) - 8} more" if len(groups) > 8 else ""
     return Plan(trainers=size, fixed_size=True, summary=(("sites", f"{len(groups)}: {shown}{more}"),))
 
@@ -164,7 +164,7 @@ class _Stages:
     @classmethod
     def of(cls, node: Node, training: Training, exchange: Exchange, site_codec: Codec, sites: Sites) -> _Stages:
         """Connect this worker's site and counterpart groups, and build both stages."""
-        groups, d = sites.of(node.size), training.layout.numel
+        groups, d = sites.group_ranks(node.size), training.layout.numel
         own = next(site for site in groups if node.rank in site)
         place, count = own.index(node.rank), min(map(len, groups))
         parts = tuple(slice(d * part // count, d * (part + 1) // count) for part in range(count))

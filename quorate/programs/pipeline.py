@@ -197,7 +197,7 @@ async def pipeline(
         if node.should_checkpoint(step + 1):
             kept = {"part": parameters, "optimizer": state, "exchange": codec_state}
             kept |= {} if average is None else {"average": average}
-        node.commit(step + 1, whole.scale_loss(loss, samples), {}, state_names.named(kept, stage.layout), measures)
+        node.commit(step + 1, whole.scale_loss(loss, samples), {}, state_names.split_by_parameter(kept, stage.layout), measures)
     stage.adopt(parameters)
     return PartOfModel(stage.layout, parameters, stage.untrained(), pipe.passes.entries())
 
@@ -215,7 +215,7 @@ def _restored(node: Node, stage: ModelStage, exchange: Exchange, *, averages: bo
         begun["average"] = initial
     if not stage.layout.numel:  # it has nothing to restore
         return node.restore({}, {})[0], begun
-    start, _, own = node.restore({}, state_names.named(begun, stage.layout))
+    start, _, own = node.restore({}, state_names.split_by_parameter(begun, stage.layout))
     return start, state_names.flat(own, stage.layout)
 
 

@@ -15,7 +15,7 @@ from typing import Annotated, TypeVar
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from torch import Tensor
 
-from quorate.core.digests import digest_of, digest_of_json
+from quorate.core.digests import tensor_digest, digest_of_json
 from quorate.core.errors import DataError, RunError
 from quorate.core.files import write_atomically
 from quorate.core.jsonl import append_line
@@ -159,7 +159,7 @@ def accepted_reply(reply: Reply, names: Sequence[str]) -> AcceptedReply:
     Args:
         names: names of the updates in the reply.
     """
-    digests = {name: [digest_of(tensor).hex() for tensor in reply.message(name)] for name in names}
+    digests = {name: [tensor_digest(tensor).hex() for tensor in reply.message(name)] for name in names}
     numbers = {name: float(value) for name, value in reply.numbers.items()}
     return AcceptedReply(
         client=reply.client, round=reply.round + 1, numbers=numbers, digest=digest_of_json(digests).hex()
@@ -181,7 +181,7 @@ class Commitments:
         done = [each for each in read(self._path, CommittedRound) if each.round <= after] if self._path.exists() else []
         write_atomically(self._path, "".join(f"{each.model_dump_json()}\n" for each in done).encode())
         self._previous = done[-1].head.digest if done else EMPTY_DIGEST
-        self._model = done[-1].after if done else digest_of(initial).hex()
+        self._model = done[-1].after if done else tensor_digest(initial).hex()
 
     def __call__(self, round: int, parameters: Tensor, used: Sequence[Reply], weights: Sequence[float] | None) -> None:
         """Commit to a round.
@@ -199,7 +199,7 @@ class Commitments:
             round=round,
             previous=self._previous,
             before=self._model,
-            after=digest_of(parameters).hex(),
+            after=tensor_digest(parameters).hex(),
             count=len(replies),
             total=float(sum(weights)),
             root=Merkle([each.leaf for each in replies]).root.hex(),

@@ -23,9 +23,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from quorate.core.digests import digest_of, digest_of_json
+from quorate.core.digests import tensor_digest, digest_of_json
 from quorate.core.errors import DataError
-from quorate.core.global_generators import preserved, seeded, set_seed
+from quorate.core.global_generators import preserve_rng_state, seed_temporarily, set_seed
 from quorate.core.prng import Rand
 from quorate.proofs.claim import Job
 from quorate.proofs.determinism import current_determinism
@@ -126,7 +126,7 @@ class Loop:
 
     def begin(self, rand: Rand) -> State:
         """Initialise the model and reset the optimizer from the random stream, and return that initial state."""
-        with seeded(rand.fold("model").seed, self.device):
+        with seed_temporarily(rand.fold("model").seed, self.device):
             self._initialize(self.model)
         self.optimizer.state.clear()
         self.model.zero_grad()
@@ -190,7 +190,7 @@ class Loop:
         """Return a digest of the random seeds and sample indices of steps `first` to `last - 1`."""
         hashed = hashlib.sha256()
         for step in range(first, last):
-            hashed.update(rand.fold("step", step).seed.to_bytes(8, "little") + digest_of(self._indices(step, rand)))
+            hashed.update(rand.fold("step", step).seed.to_bytes(8, "little") + tensor_digest(self._indices(step, rand)))
         return hashed.digest()
 
     def _indices(self, step: int, rand: Rand) -> Tensor:
@@ -278,7 +278,7 @@ def record(
         settings=settings,
     )
     recording = Recording(Path(out), job_of(loop, nonce, every), current_determinism(loop.device), disk_limit, compress)
-    with preserved(loop.device):
+    with preserve_rng_state(loop.device):
         try:
             loop_recording = LoopRecording(loop, recording, recording.job.rand)
             yield loop_recording

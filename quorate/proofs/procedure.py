@@ -9,7 +9,7 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 from torch import Tensor
 
-from quorate.core.digests import digest_of
+from quorate.core.digests import tensor_digest
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.proofs import merkle
@@ -174,4 +174,4 @@ def data_root(data: Data) -> bytes:
 
 def sample_leaf(x: Tensor, y: Tensor) -> bytes:
     """Return the leaf of one sample with its target."""
-    return merkle.leaf(digest_of(x), digest_of(y))
+    return merkle.leaf(tensor_digest(x), tensor_digest(y))

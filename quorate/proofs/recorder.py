@@ -15,7 +15,7 @@ from torch import Tensor
 
 from quorate.core.digests import DIGEST_BYTES
 from quorate.core.errors import DataError
-from quorate.core.files import read_bounded, typed
+from quorate.core.files import read_bounded, quote_path
 from quorate.core.version import VERSION
 from quorate.proofs import claim
 from quorate.proofs.claim import Claim, Document, Job, Platform, Version, read_document, write_document
@@ -142,7 +142,7 @@ def sign_proof(folder: Path, signer: Signer) -> Claim:
         DataError: if checkpoints are missing, or the proof is already signed.
     """
     if (folder / claim.FILE).exists():
-        raise DataError(f"the proof in `{folder}` is finished and signed", f"quorate proof show {typed(folder)}")
+        raise DataError(f"the proof in `{folder}` is finished and signed", f"quorate proof show {quote_path(folder)}")
     unfinished = read_document(folder / UNFINISHED, UnfinishedProof)
     leaves = read_leaves(folder / LEAVES, unfinished.job.checkpoints)
     signed = signed_claim(unfinished.job, unfinished.platform, leaves, signer, unfinished.quorate)

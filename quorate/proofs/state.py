@@ -12,8 +12,8 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from quorate.core.digests import digest_of
-from quorate.core.messages import described
+from quorate.core.digests import tensor_digest
+from quorate.core.messages import describe_message
 from quorate.proofs import merkle
 
 State = Mapping[str, Tensor]
@@ -26,7 +26,7 @@ def digest_of_state(state: State) -> bytes:
     """Return the SHA-256 digest of a state's names and tensors."""
     hashed = hashlib.sha256()
     for name in sorted(state):
-        hashed.update(len(name.encode()).to_bytes(4, "little") + name.encode() + digest_of(state[name]))
+        hashed.update(len(name.encode()).to_bytes(4, "little") + name.encode() + tensor_digest(state[name]))
     return hashed.digest()
 
 
@@ -66,7 +66,7 @@ def mismatch(state: State, initial: State) -> str | None:
         if name not in state:
             return f"`{name}` is missing"
         if (state[name].dtype, state[name].shape) != (like.dtype, like.shape):
-            return f"`{name}` is {described((state[name],))}, not {described((like,))}"
+            return f"`{name}` is {describe_message((state[name],))}, not {describe_message((like,))}"
     if size_of(state) > max_bytes(initial):
         return f"it has {size_of(state)} bytes, far more than this training needs"
     return None

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
 
-from quorate.core.digests import digest_of
+from quorate.core.digests import tensor_digest
 from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.proofs.claim import Claim, Job, differing_settings
 from quorate.proofs.determinism import current_determinism, torch_threads
@@ -419,7 +419,7 @@ def _unchanged(before: State, after: State) -> bool:
     Weights alone are not enough: in some programs, the common parameters change only after many steps.
     """
     return all(
-        name in before and digest_of(before[name]) == digest_of(each) for name, each in after.items() if each.dim()
+        name in before and tensor_digest(before[name]) == tensor_digest(each) for name, each in after.items() if each.dim()
     )
 
 

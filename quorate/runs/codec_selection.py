@@ -17,7 +17,7 @@ from rich.table import Table
 from torch import Tensor
 
 from quorate.core import units
-from quorate.core.cluster import Cluster, by_machine
+from quorate.core.cluster import Cluster, values_by_machine
 from quorate.core.device_time import mark, seconds_between
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.messages import require, size_in_bytes
@@ -193,7 +193,7 @@ def _coding(recipe: Recipe, size: int) -> Callable[[str, Exchange, int], float]:
     """Return a function that estimates a codec's encode and decode time, from the cluster or else from `adaptive`."""
     adaptive, cluster = recipe.exchange.codec, recipe.cluster
     assert isinstance(adaptive, Adaptive)
-    if any(each is not None for each in by_machine(cluster, size, "encoding")):
+    if any(each is not None for each in values_by_machine(cluster, size, "encoding")):
         return lambda name, exchange, entries: processor_seconds(exchange, entries, cluster, size)
     return lambda name, exchange, entries: 0.0 if name == DENSE else adaptive.coding * entries
 

@@ -162,7 +162,7 @@ def _distribute(
         return
     for receiver, writer in missing:
         source = next(rank for rank, each in enumerate(files) if (step, writer) in each)
-        _send(checkpoint.path_of(where / "checkpoints", step, writer, size), source, receiver)
+        _send(checkpoint.checkpoint_path(where / "checkpoints", step, writer, size), source, receiver)
     metrics = where / _METRICS
     have_metrics = gather_json(metrics.exists() and metrics.stat().st_size > 0, "whether there are metrics")
     if not have_metrics[0] and any(have_metrics):  # rank 0 is on another machine now
@@ -199,4 +199,4 @@ def _remove_those_of_others(where: Path, rank: int, size: int) -> None:
     if rank == holder:
         for step, writer in checkpoint.files(where / "checkpoints", size):
             if holders[writer] != holder:
-                checkpoint.path_of(where / "checkpoints", step, writer, size).unlink(missing_ok=True)
+                checkpoint.checkpoint_path(where / "checkpoints", step, writer, size).unlink(missing_ok=True)

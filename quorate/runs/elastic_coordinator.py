@@ -34,7 +34,7 @@ from typing import Any
 
 from quorate.core import locks, stop_signals
 from quorate.core.errors import QuorateError, RecipeError, RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.core.jsonl import append_line, read_lines
 from quorate.engines.elastic.membership import Coordinator
 from quorate.engines.processes.links import explanation
@@ -133,7 +133,7 @@ def _exclusive(where: Path) -> Iterator[None]:
     until = time.monotonic() + _GRACE
     while True:
         try:
-            with locks.locked(where / "members", wait=False):
+            with locks.lock_file(where / "members", wait=False):
                 break
         except BlockingIOError as error:
             if time.monotonic() > until:
@@ -267,4 +267,4 @@ class _Workers:
         if errors:
             return min(errors, key=lambda each: each[0])[1]
         codes = {number: process.returncode for number, process in self.processes.items()}
-        return RunError(f"no worker is left; exit codes: {codes}", f"quorate resume {typed(self.where)}")
+        return RunError(f"no worker is left; exit codes: {codes}", f"quorate resume {quote_path(self.where)}")

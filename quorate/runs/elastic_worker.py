@@ -18,7 +18,7 @@ from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.files import write_atomically
 from quorate.core.log import print_event
 from quorate.core.prng import Rand, StepContext
-from quorate.core.state_names import joined, split
+from quorate.core.state_names import join_codec_state, split
 from quorate.core.stop_signals import handle_signals
 from quorate.core.trees import Tree
 from quorate.engines import NullRecorder, Recorder
@@ -136,7 +136,7 @@ class ElasticMember:
         shared = dict(saved.shared)
         position, clock = shared.pop("cursor"), saved.facts[0]["trace"]["arrays"]["ended"]
         assert isinstance(position, Tensor)
-        own = joined(saved.own.get(0, {}), self.training.layout)
+        own = join_codec_state(saved.own.get(0, {}), self.training.layout)
         return CommittedState(StateVersion(0, 0, saved.step), int(position), shared, own, max(clock))
 
     def run(self) -> None:
@@ -165,7 +165,7 @@ class ElasticMember:
         """Hold a shared lock in the run folder, so that the coordinator of a resumed run waits for this worker to
         end.
         """
-        with locks.locked(self.where / "members", shared=True) if self.writes else nullcontext():
+        with locks.lock_file(self.where / "members", shared=True) if self.writes else nullcontext():
             yield
 
     # The training data, as `ShardedData`.

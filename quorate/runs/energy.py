@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal, TypedDict
 
 from quorate.core import energy_settings, units
-from quorate.core.cluster import Cluster, by_machine
+from quorate.core.cluster import Cluster, values_by_machine
 from quorate.core.energy_settings import Price
 
 _JOULES_PER_KWH, _GB = 3.6e6, 1e9
@@ -48,7 +48,7 @@ def energy(cluster: Cluster, trace: Mapping[str, Any]) -> Energy:
     """
     workers: Sequence[Mapping[str, Any]] = trace["workers"]
     measured = _shares_of_hosts(workers)
-    described = {key: by_machine(cluster, len(workers), key) for key in energy_settings.KEYS}
+    described = {key: values_by_machine(cluster, len(workers), key) for key in energy_settings.KEYS}
     machines = network = money = grams = 0.0
     for rank, worker in enumerate(workers):
         watts, per_gb, price, intensity, pue = (described[key][rank] for key in energy_settings.KEYS)

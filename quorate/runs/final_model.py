@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from quorate.core.devices import find_device, move_model
 from quorate.core.errors import DataError, QuorateWarning, RunError
 from quorate.core.extras import install_command
-from quorate.core.files import require_replaceable, typed, write_atomically
+from quorate.core.files import require_replaceable, quote_path, write_atomically
 from quorate.core.registry import short
 from quorate.runs import run_folder, workloads
 from quorate.runs.recipe.builders import VALIDATION
@@ -142,7 +142,7 @@ def _newest(run: Path, facts: Mapping[str, Any], data: Path | None, client: int 
     """Return the last model of a run that has not finished, if its server has stored one; see `load`."""
     found = None if client is not None else workloads.of_run(facts).newest(run)
     if found is None:
-        raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {typed(run)}")
+        raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {quote_path(run)}")
     steps, parameters = found
     warnings.warn(QuorateWarning(f"`{run}` has not finished: this is its model after {steps} rounds"), stacklevel=3)
     training = (recipe or run_folder.recipe_of(run)).training(int(facts["workers"]), data)

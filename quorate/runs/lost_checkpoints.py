@@ -10,7 +10,7 @@ from pathlib import Path
 
 from quorate.core import checkpoint
 from quorate.core.errors import RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.core.torchrun import ON_CLUSTER
 from quorate.engines.trace import as_another
 from quorate.runs.recipe.recipe import Recipe
@@ -65,5 +65,5 @@ def lacking(where: Path, lost: Collection[int], state: Collection[str] = ()) -> 
     return RunError(
         f"`{where}` lacks the checkpoints of rank{'' if one else 's'} {', '.join(map(str, sorted(lost)))}{held}, which"
         f" {'has' if one else 'have'} run on another machine, or {'was' if one else 'were'} lost early",
-        f"resume on all machines of the run: {ON_CLUSTER} -m quorate resume {typed(where)}",
+        f"resume on all machines of the run: {ON_CLUSTER} -m quorate resume {quote_path(where)}",
     )

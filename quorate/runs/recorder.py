@@ -230,7 +230,7 @@ class RunRecorder:
             each.shared = shared
             self._histograms.flush()
         if self.should_checkpoint(step) or (self._model is not None and self.evaluates(step)):
-            each.own[rank] = own if len(self._ranks) == 1 else state_names.copied(own)
+            each.own[rank] = own if len(self._ranks) == 1 else state_names.copy_codec_state(own)
         if len(each.losses) == self._present + sum(rank in each.losses for rank in self._left):
             self._done(step, self._steps.pop(step))
 
@@ -422,12 +422,12 @@ def restored(saved: Checkpoint, rank: int, shared: Tree, own: Tree, layout: obje
         layout: the model's parameter layout.
     """
     mine = saved.own.get(rank, {})
-    mine = state_names.joined(mine, layout) if isinstance(layout, Layout) else state_names.copied(mine)
+    mine = state_names.join_codec_state(mine, layout) if isinstance(layout, Layout) else state_names.copy_codec_state(mine)
     common = saved.shared
     if isinstance(layout, Layout):
         common, mine = state_names.add_frozen(shared, common, layout), state_names.add_frozen(own, mine, layout)
     for given, held in ((shared, common), (own, mine)):
-        differs = state_names.misfit(given, held)
+        differs = state_names.find_state_mismatch(given, held)
         if differs is not None:
             problem, hint = differs
             raise QuorateError(f"the checkpoint of step {saved.step} does not fit the recipe: {problem}", hint)

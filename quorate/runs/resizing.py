@@ -64,7 +64,7 @@ def resize_replicated(where: Path, recipe: Recipe, size: int, one_process: bool)
         held = dict(saved.own)
         if held and elsewhere:
             lost.append(f"the state of worker {', '.join(map(str, elsewhere))}, whose checkpoints are not here")
-            held |= dict.fromkeys(elsewhere, state_names.of_newcomer(held[min(held)]))
+            held |= dict.fromkeys(elsewhere, state_names.new_worker_state(held[min(held)]))
         own = {rank: _state(held, rank, before) for rank in range(size) if held}
         unsent = [rank for rank in range(size, before) if _has_residual(saved.own.get(rank, {}))]
         if unsent:
@@ -81,7 +81,7 @@ def resize_replicated(where: Path, recipe: Recipe, size: int, one_process: bool)
 
 def _state(own: Mapping[int, Tree], rank: int, before: int) -> Tree:
     """Return a rank's own state after resizing: its old one, or for a new rank one derived from an old rank's."""
-    return own.get(rank, {}) if rank < before else state_names.of_newcomer(own.get(rank % before, {}))
+    return own.get(rank, {}) if rank < before else state_names.new_worker_state(own.get(rank % before, {}))
 
 
 def _has_residual(own: Tree) -> bool:

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from quorate.core.errors import RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.core.jsonl import read_lines
 from quorate.runs import run_folder, workloads
 
@@ -166,7 +166,7 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
     if facts.get("spent_max_epsilon"):
         others = facts["engine"] == "federation" and not facts.get("here")
         recipes = f"{where / 'recipe.toml'}{' and the recipes of all clients' if others else ''}"
-        lines.append(f"to continue, raise `max_epsilon` in {recipes}, then: quorate resume {typed(where)}")
+        lines.append(f"to continue, raise `max_epsilon` in {recipes}, then: quorate resume {quote_path(where)}")
     lines += diagnosis(facts)
     missing = facts.get("not_measured", {})
     # A federation's server, or a cross-validation, needs no test data for the measures of its study.
@@ -174,7 +174,7 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
     hidden = ("report", "test data") if is_unneeded else ("report",)
     lines += [f"not measured: {name}: {why}" for name, why in missing.items() if name not in hidden]
     report = where / "report.html"
-    again = f"none, since {missing.get('report')}; to write it: quorate report {typed(where)}"
+    again = f"none, since {missing.get('report')}; to write it: quorate report {quote_path(where)}"
     return [*lines, f"run:    {where}", f"report: {again if 'report' in missing and not report.exists() else report}"]
 
 

@@ -40,7 +40,7 @@ def model_at_step(program: Any, training: PreparedTask, exchange: Exchange) -> M
             return replicas[0]  # they have just averaged it
         simulator = Simulator(len(states), rand=training.rand)  # beside the run, whose clock does not notice
         return simulator.run(
-            lambda node: ending(node, training, exchange, step, shared, state_names.copied(states[node.rank]))
+            lambda node: ending(node, training, exchange, step, shared, state_names.copy_codec_state(states[node.rank]))
         )[0]
 
     return model

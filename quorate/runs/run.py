@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any
 
 from quorate.core.devices import check_options, resolve_device
 from quorate.core.errors import QuorateWarning, RecipeError, RunError
-from quorate.core.files import typed as quoted
+from quorate.core.files import quote_path as quoted
 from quorate.core.memory import collecting_less_garbage, keep_freed_memory
-from quorate.core.registry import typed
+from quorate.core.registry import convert_value
 from quorate.core.settings import EarlyStoppingSettings
 from quorate.core.stop_signals import handle_signals
 from quorate.core.user_modules import track_imports
@@ -334,7 +334,7 @@ def configured(recipe: Recipe, seed: int | None, workers: int | None, cluster: P
     """Return a recipe with another seed, number of workers and cluster, where they are given."""
     if workers is not None and workers < 1:
         raise RunError(f"a run needs at least one worker, got {workers}", "--simulate 8")
-    chosen = replace(recipe, seed=recipe.seed if seed is None else typed("--seed", Seed, seed))
+    chosen = replace(recipe, seed=recipe.seed if seed is None else convert_value("--seed", Seed, seed))
     if workers is not None:
         chosen = chosen.with_workers(workers)
     workloads.of(chosen, chosen.workers).require_device(chosen)

@@ -51,9 +51,9 @@ from torch import Tensor
 
 from quorate.core import checkpoint, locks
 from quorate.core.errors import QuorateError, RunError, Stopped
-from quorate.core.files import parsed_toml, typed, write_atomically, write_json
+from quorate.core.files import parse_toml, quote_path, write_atomically, write_json
 from quorate.core.log import Problem
-from quorate.core.settings import RecordSettings, checked
+from quorate.core.settings import RecordSettings, validate_settings
 from quorate.core.tensor_files import iterate_bytes, write_tensors
 from quorate.core.version import VERSION
 from quorate.runs import workloads
@@ -264,12 +264,12 @@ def reserved(out: Path | None, name: str, now: datetime.datetime | None = None) 
         return _reserved(name, now or datetime.datetime.now(datetime.UTC))
     if (out / "run.json").exists():
         raise RunError(
-            f"`{out}` already holds a run", f"name another folder with --out, or `quorate resume {typed(out)}`"
+            f"`{out}` already holds a run", f"name another folder with --out, or `quorate resume {quote_path(out)}`"
         )
     if (out / HOSTS_NOTE).exists():
         raise RunError(
             f"`{out}` belongs to a run that other machines keep",
-            f"name another folder with --out, or `quorate resume {typed(out)}`",
+            f"name another folder with --out, or `quorate resume {quote_path(out)}`",
         )
     try:
         out.mkdir(parents=True, exist_ok=True)
@@ -345,8 +345,8 @@ def recipe_of(folder: Path) -> Recipe:
     # The clients of a federation read recipes of their own, whose `barrier` must be the server's.
     if not has_old_rules(facts) or facts["engine"] == "federation" or recipe.plan(recipe.workers).barrier == 1:
         return recipe
-    whole = parsed_toml(text)
-    record = checked("record", RecordSettings, whole.get("record", {}))
+    whole = parse_toml(text)
+    record = validate_settings("record", RecordSettings, whole.get("record", {}))
     whole["program"].setdefault("barrier", record.checkpoint or recipe.steps)
     recipe = as_begun(resolve(whole, recipe.name, recipe.folder), folder, facts)
     # These versions also evaluated between two barriers, and the messages for that change a result.
@@ -356,7 +356,7 @@ def recipe_of(folder: Path) -> Recipe:
 def update_recipe(folder: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
     """Change some settings of the recipe that a run's folder holds."""
     if tables:
-        whole = parsed_toml((folder / "recipe.toml").read_text(encoding="utf-8"))
+        whole = parse_toml((folder / "recipe.toml").read_text(encoding="utf-8"))
         whole |= {name: {**whole.get(name, {}), **values} for name, values in tables.items()}
         write_atomically(folder / "recipe.toml", tomli_w.dumps(whole).encode())
 
@@ -442,7 +442,7 @@ def locked(folder: Path) -> Iterator[None]:
     """
     with ExitStack() as held:
         try:
-            held.enter_context(locks.locked(folder / "lock", wait=False))
+            held.enter_context(locks.lock_file(folder / "lock", wait=False))
         except BlockingIOError as error:
             raise RunError(f"`{folder}` is in use by a running process") from error
         except OSError as error:

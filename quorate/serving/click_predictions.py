@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from quorate.core.errors import DataError, RunError
-from quorate.core.files import require_replaceable, typed, write_atomically
+from quorate.core.files import require_replaceable, quote_path, write_atomically
 from quorate.runs import run_folder
 from quorate.runs.report.table_file import as_text_column
 from quorate.tasks.clicks import log_loss
@@ -66,7 +66,7 @@ class ClickModel:
     def __init__(self, run: Path) -> None:
         self._run, self._facts = run, run_folder.read(run)
         if self._facts["status"] != "finished":
-            raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {typed(run)}")
+            raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {quote_path(run)}")
         self._recipe = run_folder.recipe_of(run)
         task, path = self._recipe.tables["task"], run / "parameters.safetensors"
         self._schema = Schema(task["label"], *(tuple(task[key]) for key in ("numbers", "categories", "columns")))
@@ -125,7 +125,7 @@ def write_predictions(path: Path, pieces: Iterable[str]) -> None:
     """
     if path.suffix != ".csv":
         raise DataError(
-            f"streamed predictions are written as CSV, not to `{path}`", f"--out {typed(path.with_suffix('.csv'))}"
+            f"streamed predictions are written as CSV, not to `{path}`", f"--out {quote_path(path.with_suffix('.csv'))}"
         )
     require_replaceable(path)
     write_atomically(path, (piece.encode() for piece in pieces))

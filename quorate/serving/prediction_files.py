@@ -19,7 +19,7 @@ from torch import Tensor
 
 from quorate.core import limits
 from quorate.core.errors import DataError
-from quorate.core.files import require_replaceable, typed, write_atomically
+from quorate.core.files import require_replaceable, quote_path, write_atomically
 from quorate.runs.report.table_file import csv_text
 from quorate.tasks import Task
 from quorate.tasks.data.new_rows import NewRows, read_new_rows
@@ -104,7 +104,7 @@ def require_room(path: Path, rows: int, columns: int = 1) -> None:
         raise DataError(
             f"`{path}` can't hold {found}: a sheet has {limits.SHEET_ROWS - 1:,} rows below its header, and"
             f" {limits.SHEET_COLUMNS:,} columns",
-            f"--out {typed(path.with_suffix('.csv'))}",
+            f"--out {quote_path(path.with_suffix('.csv'))}",
         )
 
 
@@ -124,7 +124,7 @@ def _to_workbook(path: Path, table: Table) -> bytes:
                     raise DataError(
                         f"`{path}` can't hold the text of {len(cell):,} characters in row {row + 1} of `{name[:40]}`: a"
                         f" cell has {limits.SHEET_CHARACTERS:,}",
-                        f"--out {typed(path.with_suffix('.csv'))}",
+                        f"--out {quote_path(path.with_suffix('.csv'))}",
                     )
                 _write_cell(sheet, row, place, cell)
     return buffer.getvalue()

@@ -208,7 +208,7 @@ def _probe_model(task: Task, table: Mapping[str, Any]) -> list[Any]:
     """
     files = [] if task.weights is None else sorted(Path(task.weights).rglob("*.safetensors")) or [task.weights]
     found: list[Any] = [digest_path(str(each)) for each in files]
-    with global_generators.importing(__name__):
+    with global_generators.seed_for_import(__name__):
         try:
             sizes.require_transformer(table)
             found.append(model := task.model())

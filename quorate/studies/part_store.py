@@ -8,7 +8,7 @@ from typing import Any
 
 from quorate.core.files import WriteError, to_json
 from quorate.core.jsonl import append_line, read_lines
-from quorate.core.locks import locked
+from quorate.core.locks import lock_file
 
 
 class PartStore:
@@ -29,7 +29,7 @@ class PartStore:
         self.lines[line[self._name]] = whole = {**self._common, **line}
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            with locked(self._path):  # another command may be adding to the same file
+            with lock_file(self._path):  # another command may be adding to the same file
                 append_line(self._path, to_json(whole), drop_torn=True)
         except OSError as error:
             raise WriteError(self._path, error) from error

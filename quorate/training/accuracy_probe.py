@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.core.global_generators import preserved
-from quorate.core.normalizer import IGNORED, reduction_of, unwrap_loss
+from quorate.core.global_generators import preserve_rng_state
+from quorate.core.normalizer import IGNORED, resolve_reduction, unwrap_loss
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, accuracy, class_dimension, logits, own_loss
 from quorate.tasks.data import to_device
@@ -74,7 +74,7 @@ def _probe(objective: Objective, data: Data) -> tuple[Accuracy, str]:
         raise _NoAccuracy("the targets are not a single tensor; name a metric of your own")
     objective.eval()
     try:
-        with torch.no_grad(), preserved("cpu" if device.type == "meta" else device), LossCalls() as in_model:
+        with torch.no_grad(), preserve_rng_state("cpu" if device.type == "meta" else device), LossCalls() as in_model:
             output = apply(objective.model, to_device(x, device), **objective.targets(to_device(y, device)))
     finally:
         objective.resume_training()
@@ -82,7 +82,7 @@ def _probe(objective: Objective, data: Data) -> tuple[Accuracy, str]:
         output = torch.rand(output.shape, dtype=output.dtype, generator=Rand(0).generator())
     output, in_loss = on_cpu(output), in_model
     if objective.loss is not own_loss:
-        with torch.no_grad(), preserved("cpu"), LossCalls() as in_loss:
+        with torch.no_grad(), preserve_rng_state("cpu"), LossCalls() as in_loss:
             objective.loss(output, y)
     targets = _read_targets(data)
     if isinstance(x, Tensor) and y.is_floating_point() and x.dtype == y.dtype and torch.equal(x, y):
@@ -164,7 +164,7 @@ def _follow_loss(
             raise _NoAccuracy("the loss compares several outputs with labels; name a metric of your own")
         return found
     is_masked = False
-    if len(calls) == 1 and reduction_of(calls[0].options) == "none":
+    if len(calls) == 1 and resolve_reduction(calls[0].options) == "none":
         # A mask depends on the labels. A selection of the hardest terms does not, and is no reason to leave any out.
         counted = [find_counted_terms(loss, output, torch.full_like(y, each))[1] for each in _list_paddings(targets)]
         is_masked = any(bool(each.all()) for each in counted) and any(not each.any() for each in counted)
@@ -191,7 +191,7 @@ def _match_own_loss(calls: Sequence[LossCall], output: Any, y: Tensor, targets: 
     """Infer the `Accuracy` for a model that computes its own loss, from the torch losses that it calls."""
     for each in calls:
         call = each._replace(scores=each.scores.cpu(), target=each.target.cpu())
-        if reduction_of(call.options) == "none" and y.dim() > 1:
+        if resolve_reduction(call.options) == "none" and y.dim() > 1:
             raise _NoAccuracy("the model may mask some labels in its loss; name a metric of your own")
         if (found := _align(call, _rule_of(call, targets), output, y)) is not None:
             return found

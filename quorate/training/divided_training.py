@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from quorate.core.errors import RecipeError
-from quorate.core.global_generators import seeded
+from quorate.core.global_generators import seed_temporarily
 from quorate.core.layout import Layout
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, FoundUnits, Units, named
@@ -194,7 +194,7 @@ class DividedTraining(Training):
 
     def build(self, names: Collection[str]) -> Chain:
         """Build the named units with their initial parameters, which don't depend on which other units are built."""
-        with seeded(self.rand.fold("model").seed, self.device):
+        with seed_temporarily(self.rand.fold("model").seed, self.device):
             if isinstance(self.task.model, Units):
                 chain = named(self.task.model.build(names))
             elif self._graph is not None:
@@ -254,7 +254,7 @@ class DividedTraining(Training):
         """Run the loss on a constant stand-in for the model's output, under an observer that counts its terms."""
         inputs = next(find_tensors(x))
         like = self.outputs_like(len(inputs))[-1]
-        with seeded(0, self.device), observer or nullcontext():
+        with seed_temporarily(0, self.device), observer or nullcontext():
             output = of_each(lambda each: inputs.new_full(each.shape, _ANY_OUTPUT, dtype=each.dtype), like)
             output = of_each(lambda each: each.requires_grad_(each.is_floating_point()), output)
             loss = self.task.loss(cast(Tensor, output), y)

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
-from quorate.core.global_generators import preserved
+from quorate.core.global_generators import preserve_rng_state
 from quorate.core.normalizer import IGNORED
 from quorate.core.prng import Rand
 from quorate.tasks import Data, own_loss
@@ -54,7 +54,7 @@ def output_of(objective: Objective, x: Any, y: Any = None, device: torch.device 
 def samples_at_once(objective: Objective, test: Data, device: torch.device | str = "cpu") -> int:
     """Choose the evaluation batch size from the size of the model's output for one sample."""
     try:
-        with preserved(device):
+        with preserve_rng_state(device):
             x, y = test.take(torch.arange(1), Rand(0), ("trial",))
             size = bytes_of(output_of(objective, x, y, device))
     except Exception:  # raised again by the evaluation, with its place

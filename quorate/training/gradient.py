@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from quorate.core.errors import NOT_FINITE, QuorateError
-from quorate.core.global_generators import Drawn, seeded
+from quorate.core.global_generators import Drawn, seed_temporarily
 from quorate.core.layout import Layout, copy_to_buffer
 from quorate.core.memory import is_large
 from quorate.core.missing_gradients import set_marks
@@ -259,7 +259,7 @@ class Gradient:
 
     def seeded(self, seed: int) -> AbstractContextManager[Drawn]:
         """Return a context that seeds torch's generators for the model's device, and restores them on exit."""
-        return seeded(seed, self._parameters[0].device)
+        return seed_temporarily(seed, self._parameters[0].device)
 
     def probe(self, parameters: Tensor, batch: Batch) -> None:
         """Run a one-time trial pass to find out whether the module draws random numbers.
@@ -566,7 +566,7 @@ def _observe(
     if not objective.training:
         objective.resume_training()
     try:
-        with seeded(0, next(objective.parameters()).device):
+        with seed_temporarily(0, next(objective.parameters()).device):
             _compute_loss(objective, settings, x, y, observer)
     finally:
         for buffer, value in zip(buffers.values(), before, strict=True):
@@ -606,7 +606,7 @@ def _trial_pass(objective: Objective, data: Data, rand: Rand, samples: int) -> f
     frozen = frozen_parameters(objective)
     objective.resume_training()
     try:
-        with torch.no_grad(), seeded(rand.seed, device):
+        with torch.no_grad(), seed_temporarily(rand.seed, device):
             x, _ = data.take(torch.arange(min(len(data), samples)), rand, ("trial",))
             with UndoneWrites(dict(objective.named_parameters())) as writes:
                 apply(objective.model, x)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.core.normalizer import FUNCTIONS, count_terms, reduction_of
+from quorate.core.normalizer import FUNCTIONS, count_terms, resolve_reduction
 from quorate.training.call_mode import CallMode
 
 _LOSSES = frozenset([*FUNCTIONS.values(), functional.gaussian_nll_loss])
@@ -51,7 +51,7 @@ class LossCalls(CallMode):
         if inspect.isfunction(function) and function in _LOSSES:
             options = dict(inspect.signature(function).bind(*args, **named).arguments)
             self.calls.append(LossCall(function, options.pop("input"), options.pop("target"), options, result))
-            if self._substitute is not None and reduction_of(options) == "none":
+            if self._substitute is not None and resolve_reduction(options) == "none":
                 return self._substitute(result)
         return result
 

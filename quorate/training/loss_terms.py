@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.utils.weak import WeakIdKeyDictionary
 
-from quorate.core.normalizer import IGNORED, compute_normalizer, count_terms, reduction_of, unwrap_loss
+from quorate.core.normalizer import IGNORED, compute_normalizer, count_terms, resolve_reduction, unwrap_loss
 from quorate.training.call_mode import find_tensors
 from quorate.training.reductions import OF_CLASSES, SUMS, Reduction, ReductionMode, Site
 
@@ -60,8 +60,8 @@ def known_terms(loss: Callable[..., Any]) -> list[Term] | None:
     if (known := unwrap_loss(loss)) is None:
         return None
     function, options = known
-    if reduction_of(options) in ("sum", "none"):
-        return [Term(None, is_sum=True)] if reduction_of(options) == "sum" else []
+    if resolve_reduction(options) in ("sum", "none"):
+        return [Term(None, is_sum=True)] if resolve_reduction(options) == "sum" else []
     if function not in OF_CLASSES:
         return [Term(None, count=count)]
     is_weighted = options.get("weight") is not None

@@ -19,7 +19,7 @@ from torch.nn.parameter import is_lazy
 
 from quorate.core import limits
 from quorate.core.errors import RecipeError
-from quorate.core.global_generators import seeded
+from quorate.core.global_generators import seed_temporarily
 from quorate.core.memory import get_announced_use
 from quorate.tasks import Task
 from quorate.training.unfreezing import first_steps
@@ -71,7 +71,7 @@ def build_without_weights(task: Task) -> nn.Module | None:
     if isinstance(task.model, ModuleCopies):
         model: nn.Module | None = task.model.module
     else:
-        with warnings.catch_warnings(), seeded(0, "cpu"):
+        with warnings.catch_warnings(), seed_temporarily(0, "cpu"):
             warnings.simplefilter("ignore")
             try:
                 model = _build_small(task) if task.base_model is None else None

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from quorate.core.errors import QuorateError
-from quorate.core.global_generators import seeded
+from quorate.core.global_generators import seed_temporarily
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum
 from quorate.tasks.data import to_device
@@ -267,7 +267,7 @@ class ModelStage:
     def _seeded(self, unit: nn.Module, x: Any, batch: Batch) -> Any:
         """Run a unit with its own random seed, and record whether it draws random numbers."""
         stream = (*batch.stream, self._unit_names[id(unit)])
-        with seeded(batch._replace(stream=stream).seed, self._training.device) as drawn:
+        with seed_temporarily(batch._replace(stream=stream).seed, self._training.device) as drawn:
             try:
                 found = apply(unit, x)
             except RuntimeError as error:

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from quorate.core.errors import NOT_FINITE, QuorateError, QuorateWarning, RecipeError, suggestion
-from quorate.core.global_generators import all_seeded
+from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
@@ -222,7 +222,7 @@ def _calling(failure: str, seed: int) -> Iterator[None]:
         (torch.set_num_threads, torch.get_num_threads()),
     ]
     try:
-        with all_seeded(seed), torch.set_grad_enabled(torch.is_grad_enabled()):
+        with seed_all_temporarily(seed), torch.set_grad_enabled(torch.is_grad_enabled()):
             yield
     except QuorateError:
         raise

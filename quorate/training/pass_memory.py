@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from quorate.core.errors import QuorateError
-from quorate.core.global_generators import seeded
+from quorate.core.global_generators import seed_temporarily
 from quorate.core.memory import is_large
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task
@@ -135,7 +135,7 @@ def _trace(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) ->
         raise NotTraced("the training data are not on this machine")
     tensors = [*model.parameters(), *model.buffers()]
     try:
-        with _quietly(), seeded(0, "cpu"):
+        with _quietly(), seed_temporarily(0, "cpu"):
             if count_bytes(model) <= SMALL and all(each.is_cpu for each in tensors):
                 try:
                     return _trace_real(task, model, data, samples, run)

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.core.normalizer import FUNCTIONS, argument_names, count_terms, reduction_of
+from quorate.core.normalizer import FUNCTIONS, argument_names, count_terms, resolve_reduction
 from quorate.training import call_mode
 from quorate.training.call_mode import CallMode
 
@@ -85,7 +85,7 @@ class ReductionMode(CallMode):
         if value.dim() or not value.requires_grad:
             return value
         options = dict(zip(argument_names(function), args, strict=False)) | dict(named) if function in _LOSSES else {}
-        if function in SUMS or reduction_of(options) == "sum":
+        if function in SUMS or resolve_reduction(options) == "sum":
             return self.reduced(Reduction(self._locate(), "sum", 0.0, function, args[0], options), value)
         if function in MEANS:
             count: float | None = args[0].numel()

@@ -15,7 +15,7 @@ from torch.nn.parameter import is_lazy
 from quorate.core.device_time import finish
 from quorate.core.devices import move_model
 from quorate.core.errors import QuorateError
-from quorate.core.global_generators import seeded
+from quorate.core.global_generators import seed_temporarily
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, logits
@@ -101,7 +101,7 @@ class Training:
         later = {f"model.{name}": step for name, step in first_steps(objective.model, task.unfreeze).items()}
         self.base_model = self._identify_base_model(objective, later)
         """The identity of the frozen or pretrained weights, which must be the same on all workers."""
-        self.layout = Layout.of(objective, self._changing_buffers(objective), later)
+        self.layout = Layout.from_module(objective, self._changing_buffers(objective), later)
         self._initial = self.layout.flatten(objective)
         factor = self._buffer_factor if task.buffers.name == "first" else _BUFFER_FACTORS.get(task.buffers.name)
         self.gradient = Gradient(objective, self.layout, self.train, task.training, factor)
@@ -116,7 +116,7 @@ class Training:
 
     def _model(self, device: torch.device | str) -> nn.Module:
         """Build the model, with its initial parameters and buffers."""
-        with seeded(self.rand.fold("model").seed, device):
+        with seed_temporarily(self.rand.fold("model").seed, device):
             model = made(self.task.model)
             if any(is_lazy(each) for each in (*model.parameters(), *model.buffers())):
                 from quorate.training.initial_weights import initialize_lazy_modules
@@ -333,7 +333,7 @@ class Training:
         objective, rand = self.gradient.objective, self.rand.fold("memory")
         self.gradient.adopt(self._initial)
         objective.resume_training()
-        with seeded(rand.seed, self.device):
+        with seed_temporarily(rand.seed, self.device):
             return bytes_of_sample(objective.model, self.train, self.smallest_batch, rand)
 
     def divided_weights(self, sizes: Sequence[int]) -> Sequence[float] | None:

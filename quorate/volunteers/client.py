@@ -157,7 +157,7 @@ def _alone(home: Path) -> Iterator[None]:
     """Lock a volunteer's folder within this context; raise if another process is using it."""
     with ExitStack() as held:
         try:
-            held.enter_context(locks.locked(home / "lock", wait=False))
+            held.enter_context(locks.lock_file(home / "lock", wait=False))
         except BlockingIOError as error:
             raise RunError(
                 "this volunteer is training already, in another process", "another --home FOLDER for a second volunteer"

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from quorate.core.jsonl import parsed_lines
+from quorate.core.jsonl import parse_lines
 from quorate.engines.grpc.control_plane import ClientStatus, Status
 from quorate.volunteers.register import Volunteer
 
@@ -86,7 +86,7 @@ class RecordedMetrics:
                 lines = file.read().splitlines(keepends=True)
             lines = lines if complete else lines[:-1]  # the last one may still be changed
             self._offset += sum(map(len, lines))
-            for line in parsed_lines(b"".join(lines).decode(errors="replace")):
+            for line in parse_lines(b"".join(lines).decode(errors="replace")):
                 if isinstance(line.get("train_loss"), float):
                     self._losses.append((line["step"], line["train_loss"]))
                 self.accuracy = line.get("accuracy", self.accuracy)

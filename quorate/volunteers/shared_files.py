@@ -9,7 +9,7 @@ from typing import BinaryIO
 
 from quorate.core import units
 from quorate.core.errors import DataError, RunError
-from quorate.core.files import sha256_of
+from quorate.core.files import file_sha256
 from quorate.volunteers.messages import DataFile
 
 _BLOCK = 1 << 20  # bytes
@@ -27,7 +27,7 @@ def described(data: Path | None, paths: Iterable[str]) -> list[DataFile]:
         if home is None or not path.is_relative_to(home):
             continue
         name = path.relative_to(home).as_posix()
-        files[name] = DataFile(path=name, bytes=path.stat().st_size, sha256=sha256_of(path))
+        files[name] = DataFile(path=name, bytes=path.stat().st_size, sha256=file_sha256(path))
     return list(files.values())
 
 
@@ -53,7 +53,7 @@ def require_equal(data: Path, files: Sequence[DataFile]) -> None:
         own = data / file.path
         if not own.is_file():
             raise DataError(f"`{data}` holds no `{file.path}`, which the task reads", "another --data FOLDER, or none")
-        if own.stat().st_size != file.bytes or sha256_of(own) != file.sha256:
+        if own.stat().st_size != file.bytes or file_sha256(own) != file.sha256:
             raise DataError(f"`{own}` is not the server's version of this file", "leave out --data to download it")
 
 
@@ -63,7 +63,7 @@ def missing(data: Path, files: Sequence[DataFile]) -> list[DataFile]:
     for file in files:
         require_inside(file)
         own = data / file.path
-        if own.is_file() and own.stat().st_size == file.bytes and sha256_of(own) == file.sha256:
+        if own.is_file() and own.stat().st_size == file.bytes and file_sha256(own) == file.sha256:
             continue
         own.unlink(missing_ok=True)
         lacking.append(file)
@@ -116,7 +116,7 @@ def download(data: Path, file: DataFile, read_from: Callable[[str, int, BinaryIO
         target.seek(target.truncate(start))
         if start < file.bytes:
             read_from(file.path, start, target)
-    if part.stat().st_size != file.bytes or sha256_of(part) != file.sha256:
+    if part.stat().st_size != file.bytes or file_sha256(part) != file.sha256:
         part.unlink()
         raise DataError(
             f"`{file.path}` was damaged in transit, or has changed on the server", "type the same command again"

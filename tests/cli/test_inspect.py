@@ -169,7 +169,7 @@ def test_every_setting_of_every_part_is_explained():
         row
         for kind in registry.KINDS
         for name in registry.in_recipes(kind)
-        for row in registry.explained(registry.find(kind, name))
+        for row in registry.describe_settings(registry.find(kind, name))
     ]
     assert sum(bool(row.text) for row in rows) > 0.9 * len(rows)
 

@@ -28,7 +28,7 @@ def test_processes_of_this_machine_are_measured(monkeypatch, capsys, tmp_path):
     assert len(machines) == 2
     for rank, machine in enumerate(machines):
         for key in ("seconds_per_sample", "uplink", "downlink", "latency"):
-            assert cluster.of(rank, key) == pytest.approx(machine[key], rel=0.25, abs=21e-6)
+            assert cluster.machine_value(rank, key) == pytest.approx(machine[key], rel=0.25, abs=21e-6)
             assert machine[key] > 0
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from safetensors.torch import save
 
 from quorate.core import files
-from quorate.core.checkpoint import latest, path_of, read, steps, steps_of, write
+from quorate.core.checkpoint import latest, checkpoint_path, read, steps, list_writer_steps, write
 from quorate.core.errors import QuorateError
 from quorate.core.trees import flatten
 
@@ -81,7 +81,7 @@ def test_writers_write_their_own_ranks_and_the_first_one_the_shared_state(shared
 def test_a_tensor_that_many_ranks_hold_is_written_once(tmp_path):
     same = torch.randn(10_000)
     write(tmp_path, 1, 0, 1, {"parameters": same}, {rank: {"parameters": same} for rank in range(50)}, {})
-    assert path_of(tmp_path, 1, 0, 1).stat().st_size < 2 * 40_000
+    assert checkpoint_path(tmp_path, 1, 0, 1).stat().st_size < 2 * 40_000
     held = read(tmp_path, 1, 1)
     assert all(torch.equal(held.own[rank]["parameters"], same) for rank in range(50))
 
@@ -111,8 +111,8 @@ def test_a_checkpoint_is_complete_when_every_writer_has_written(tmp_path):
     for writer in (0, 2):
         write(tmp_path, 8, writer, 3, {}, {}, {})
     assert steps(tmp_path, 3) == [4]
-    assert steps_of(tmp_path, 2, 3) == [4, 8]
-    assert steps_of(tmp_path, 1, 3) == [4]
+    assert list_writer_steps(tmp_path, 2, 3) == [4, 8]
+    assert list_writer_steps(tmp_path, 1, 3) == [4]
     assert latest(tmp_path, 3).step == 4
     assert latest(tmp_path, 2) is None
     assert latest(tmp_path / "none", 3) is None
@@ -124,8 +124,8 @@ def test_two_complete_checkpoints_are_kept(writers, tmp_path):
         put(tmp_path, step, writers)
         assert steps(tmp_path, writers) == list(range(max(1, step - 1), step + 1))
     for writer in range(writers):
-        assert steps_of(tmp_path, writer, writers)[-2:] == [5, 6]
-        assert len(steps_of(tmp_path, writer, writers)) <= 3
+        assert list_writer_steps(tmp_path, writer, writers)[-2:] == [5, 6]
+        assert len(list_writer_steps(tmp_path, writer, writers)) <= 3
 
 
 def test_two_complete_checkpoints_are_kept_while_a_writer_lags_behind(tmp_path):
@@ -169,7 +169,7 @@ def damaged(path, content) -> str:
 @given(share=st.floats(0, 0.999))
 def test_a_file_cut_short_is_refused(share, tmp_path):
     put(tmp_path, 1)
-    path = path_of(tmp_path, 1, 0, 1)
+    path = checkpoint_path(tmp_path, 1, 0, 1)
     whole = path.read_bytes()
     damaged(path, whole[: int(share * len(whole))])
 
@@ -205,7 +205,7 @@ def metadata(**changes):
     ],
 )
 def test_forged_content_is_refused(tensors, metadata, tmp_path):
-    damaged(path_of(tmp_path, 1, 0, 1), save({name: torch.zeros(2) for name in tensors}, metadata))
+    damaged(checkpoint_path(tmp_path, 1, 0, 1), save({name: torch.zeros(2) for name in tensors}, metadata))
 
 
 @pytest.mark.parametrize(
@@ -221,11 +221,11 @@ def test_forged_content_is_refused(tensors, metadata, tmp_path):
     ],
 )
 def test_bytes_that_are_no_checkpoint_are_refused(content, tmp_path):
-    damaged(path_of(tmp_path, 1, 0, 1), content)
+    damaged(checkpoint_path(tmp_path, 1, 0, 1), content)
 
 
 def test_a_missing_file_is_refused(tmp_path):
     put(tmp_path, 1, 2)
-    path_of(tmp_path, 1, 1, 2).unlink()
+    checkpoint_path(tmp_path, 1, 1, 2).unlink()
     with pytest.raises(QuorateError, match=r"1-of-2\.safetensors is cut short or damaged"):
         read(tmp_path, 1, 2)

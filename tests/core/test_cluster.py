@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
-from quorate.core.cluster import Cluster, Distribution, without_units
+from quorate.core.cluster import Cluster, Distribution, find_missing_units
 from quorate.core.prng import Rand
 
 
@@ -45,9 +45,9 @@ def test_rates(given_value, rate):
 
 
 def test_forgotten_units_are_pointed_out():
-    assert without_units(Cluster(uplink="1 Mbit/s", latency="300 ms", node=[{"ranks": [1], "downlink": 2000}])) == []
+    assert find_missing_units(Cluster(uplink="1 Mbit/s", latency="300 ms", node=[{"ranks": [1], "downlink": 2000}])) == []
     slow = Cluster(uplink=10, latency=50, node=[{"ranks": [1], "seconds_per_sample": 100}])
-    assert without_units(slow) == [
+    assert find_missing_units(slow) == [
         '`uplink = 10` means 10 bytes per second; with a unit: uplink = "100 Mbit/s"',
         '`latency = 50` means 50 seconds; with a unit: latency = "10 ms"',
         '`seconds_per_sample = 100` means 100 seconds; with a unit: seconds_per_sample = "10 ms"',
@@ -89,9 +89,9 @@ def test_the_last_exception_that_names_a_rank_counts_first():
             {"ranks": (2, 9), "uplink": "16 bit/s", "seconds_per_sample": "1 ms"},
         ),
     )
-    assert [cluster.of(rank, "uplink") for rank in range(4)] == [8.0, 4.0, 2.0, 8.0]
-    assert [cluster.of(rank, "latency") for rank in range(4)] == [50e-6, 0.5, 0.5, 50e-6]
-    assert [cluster.of(rank, "seconds_per_sample") for rank in (0, 2)] == [100e-6, 1e-3]
+    assert [cluster.machine_value(rank, "uplink") for rank in range(4)] == [8.0, 4.0, 2.0, 8.0]
+    assert [cluster.machine_value(rank, "latency") for rank in range(4)] == [50e-6, 0.5, 0.5, 50e-6]
+    assert [cluster.machine_value(rank, "seconds_per_sample") for rank in (0, 2)] == [100e-6, 1e-3]
 
 
 @given(name=st.sampled_from(["lognormal", "exponential", "uniform"]), seed=st.integers(0, 2**62))
@@ -165,12 +165,12 @@ def test_times_of_encoding_and_messages_are_stored_only_where_they_are_given():
     before = Cluster(node=[{"ranks": [1], "latency": 0.1}]).model_dump(mode="json")
     assert not {"encoding", "overhead"} & {*before, *before["node"][0]}
     given = Cluster(encoding=2, overhead="0.3 ms", node=[{"ranks": [1], "encoding": 5}])
-    assert [given.of(rank, "encoding") for rank in (0, 1)] == [2, 5]
+    assert [given.machine_value(rank, "encoding") for rank in (0, 1)] == [2, 5]
     assert Cluster(**given.model_dump(mode="json")) == given
 
 
 def test_the_ranks_of_an_exception_are_a_tuple_with_a_quick_search():
     one, other = (Cluster(node=[{"ranks": ranks, "uplink": 5e6}]) for ranks in (range(0, 8, 2), [0, 2, 4, 6]))
-    assert [one.of(rank, "uplink") == 5e6 for rank in range(8)] == [True, False] * 4
+    assert [one.machine_value(rank, "uplink") == 5e6 for rank in range(8)] == [True, False] * 4
     assert (one, one.model_dump_json()) == (other, other.model_dump_json())
     assert one.node[0].ranks == (0, 2, 4, 6)

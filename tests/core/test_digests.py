@@ -5,13 +5,13 @@ import hashlib
 import pytest
 import torch
 
-from quorate.core.digests import DIGEST_BYTES, digest_of, digest_of_json
+from quorate.core.digests import DIGEST_BYTES, tensor_digest, digest_of_json
 
 
 def test_a_digest_is_the_sha256_of_dtype_shape_and_bits():
     x = torch.tensor([[1.0, 2.0]])
-    assert digest_of(x) == hashlib.sha256(b"float32[1, 2]" + x.numpy().tobytes()).digest()
-    assert len(digest_of(x[:0])) == DIGEST_BYTES
+    assert tensor_digest(x) == hashlib.sha256(b"float32[1, 2]" + x.numpy().tobytes()).digest()
+    assert len(tensor_digest(x[:0])) == DIGEST_BYTES
 
 
 @pytest.mark.parametrize(
@@ -25,12 +25,12 @@ def test_a_digest_is_the_sha256_of_dtype_shape_and_bits():
     ],
 )
 def test_a_bit_a_shape_or_a_dtype_changes_the_digest(other):
-    assert digest_of(other) != digest_of(torch.tensor([0.0, 1.0]))
+    assert tensor_digest(other) != tensor_digest(torch.tensor([0.0, 1.0]))
 
 
 def test_a_digest_does_not_depend_on_strides():
     x = torch.arange(12.0).reshape(3, 4)
-    assert digest_of(x.T) == digest_of(x.T.contiguous()) != digest_of(x)
+    assert tensor_digest(x.T) == tensor_digest(x.T.contiguous()) != tensor_digest(x)
 
 
 def test_a_json_value_has_one_digest_whatever_the_order_of_its_keys():

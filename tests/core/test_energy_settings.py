@@ -7,7 +7,7 @@ import pytest
 from quorate.core.cluster import Cluster
 from quorate.core.energy_settings import KEYS
 from quorate.core.errors import RecipeError
-from quorate.core.settings import checked
+from quorate.core.settings import validate_settings
 from quorate.runs.recipe.recipe import resolve
 
 WHOLE = {
@@ -42,7 +42,7 @@ def test_a_stored_recipe_gives_them_again(tmp_path):
     first = recipe(given)
     again = parse(first.to_toml(), "energy", tmp_path)
     assert again.cluster == first.cluster
-    assert [again.cluster.of(rank, "pue") for rank in range(4)] == [1.2, 1.2, 1.2, 1.5]
+    assert [again.cluster.machine_value(rank, "pue") for rank in range(4)] == [1.2, 1.2, 1.2, 1.5]
 
 
 @pytest.mark.parametrize(
@@ -59,4 +59,4 @@ def test_a_stored_recipe_gives_them_again(tmp_path):
 )
 def test_mistakes_are_explained(table, problem):
     with pytest.raises(RecipeError, match=problem):
-        checked("cluster", Cluster, table)
+        validate_settings("cluster", Cluster, table)

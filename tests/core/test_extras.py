@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.core.extras import EXTRAS, NAME, install_command, installation
+from quorate.core.extras import EXTRAS, NAME, install_command, package_install_command
 
 PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
 DISTRIBUTIONS = {
@@ -23,11 +23,11 @@ DISTRIBUTIONS = {
 def test_an_extra_installs_the_package_for_which_it_is_named(package):
     needed = PROJECT["optional-dependencies"][EXTRAS[package]]
     assert any(each.startswith(f"{DISTRIBUTIONS.get(package, package)}>") for each in needed)
-    assert installation(package) == install_command(EXTRAS[package])
+    assert package_install_command(package) == install_command(EXTRAS[package])
 
 
 def test_other_packages_are_installed_by_their_names():
-    assert installation("pandas") == "pip install pandas"
+    assert package_install_command("pandas") == "pip install pandas"
 
 
 @pytest.fixture

@@ -12,10 +12,10 @@ from quorate.core import files
 from quorate.core.errors import DataError, RunError
 from quorate.core.files import (
     WriteError,
-    parsed_toml,
+    parse_toml,
     private_folder,
     require_replaceable,
-    typed,
+    quote_path,
     write_atomically,
     write_json,
 )
@@ -72,7 +72,7 @@ def test_a_file_that_can_t_be_written_is_named_and_stays(tmp_path):
 
 
 def test_paths_in_commands_can_be_typed():
-    assert [typed(Path(each)) for each in ("runs/a-1", "Büro/a", "my run")] == ["runs/a-1", "Büro/a", "'my run'"]
+    assert [quote_path(Path(each)) for each in ("runs/a-1", "Büro/a", "my run")] == ["runs/a-1", "Büro/a", "'my run'"]
 
 
 @pytest.mark.parametrize("name", ["mine.toml", "run.json", "parameters.safetensors", "checkpoints/step-1.safetensors"])
@@ -89,7 +89,7 @@ def test_recipes_and_parts_of_runs_are_not_written_over(name, tmp_path):
 @pytest.mark.parametrize("text", ["a = " + "[" * 10_000, ".".join("a" * 100_000) + " = 1", "a = " + "{a=" * 10_000])
 def test_a_text_that_is_nested_too_deeply_is_no_toml(text):
     with pytest.raises(tomllib.TOMLDecodeError):
-        parsed_toml(text)
+        parse_toml(text)
 
 
 def test_a_private_folder_is_closed_to_others_with_what_it_held_before(tmp_path):
@@ -149,10 +149,10 @@ def test_files_of_settings_are_read_up_to_their_limit(tmp_path, monkeypatch):
 )
 def test_toml_beyond_its_limits_is_refused(text, says):
     with pytest.raises(tomllib.TOMLDecodeError, match=says):
-        files.parsed_toml(text)
+        files.parse_toml(text)
 
 
 def test_dots_in_comments_strings_and_numbers_are_no_keys():
     dots = "a." * 200
     text = f"# {dots}\na = '''\n{dots}'''\nb = \"\\\"{dots}\"\nc = [\n{'1.5, ' * 200}]"
-    assert files.parsed_toml(text) == {"a": dots, "b": f'"{dots}', "c": [1.5] * 200}
+    assert files.parse_toml(text) == {"a": dots, "b": f'"{dots}', "c": [1.5] * 200}

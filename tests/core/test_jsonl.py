@@ -7,7 +7,7 @@ from operator import itemgetter
 import pytest
 
 from quorate.core.errors import DataError, QuorateWarning
-from quorate.core.jsonl import Metrics, append_line, parsed_lines, read_lines, read_records, write_lines
+from quorate.core.jsonl import Metrics, append_line, parse_lines, read_lines, read_records, write_lines
 
 
 @pytest.fixture
@@ -93,7 +93,7 @@ def test_damaged_lines_are_skipped_with_a_warning(tmp_path, damaged):
     (tmp_path / "a").write_bytes(content)
     with pytest.warns(QuorateWarning, match="is damaged: skipped line 3, and 1 more"):
         assert read_lines(tmp_path / "a") == [{"a": 1}, {}, {"a": 2}]
-    assert parsed_lines(content.decode(errors="replace")) == [{"a": 1}, {}, {"a": 2}]
+    assert parse_lines(content.decode(errors="replace")) == [{"a": 1}, {}, {"a": 2}]
 
 
 def test_lines_are_written_as_they_are_given(tmp_path):

@@ -27,7 +27,7 @@ class Tied(nn.Module):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_views_of_the_flat_tensor_are_the_parameters(build, dtype):
     module = build(dtype)
-    layout = Layout.of(module)
+    layout = Layout.from_module(module)
     flat = layout.flatten(module)
     assert (flat.shape, flat.dtype) == ((layout.numel,), dtype)
     views, named = layout.views(flat), dict(module.named_parameters())
@@ -38,7 +38,7 @@ def test_views_of_the_flat_tensor_are_the_parameters(build, dtype):
 
 def test_flatten_copies_and_adopt_shares():
     module = mlp()
-    layout = Layout.of(module)
+    layout = Layout.from_module(module)
     flat = layout.flatten(module)
     before = module[0].weight.clone()
     flat.zero_()
@@ -52,27 +52,27 @@ def test_flatten_copies_and_adopt_shares():
 
 
 def test_a_shared_parameter_has_one_place_and_a_frozen_one_has_none():
-    assert [name for name, _, _ in Layout.of(Tied()).places] == ["encode.weight"]
-    assert Layout.of(Tied()).numel == 16
+    assert [name for name, _, _ in Layout.from_module(Tied()).places] == ["encode.weight"]
+    assert Layout.from_module(Tied()).numel == 16
 
 
 def test_refuses_a_model_with_nothing_to_train():
     with pytest.raises(RecipeError, match=r"^the model has no trainable parameter$"):
-        Layout.of(nn.ReLU())
+        Layout.from_module(nn.ReLU())
 
 
 def test_refuses_parameters_of_several_dtypes():
     with pytest.raises(RecipeError) as error:
-        Layout.of(nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double()))
+        Layout.from_module(nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double()))
     assert str(error.value) == (
         "the model's parameters must have one dtype, but have torch.float32, torch.float64"
         "\nhint: convert the model, e.g. by `model.float()`"
     )
 
 
-@given(cut=st.lists(st.integers(0, Layout.of(mlp()).numel), max_size=4))
+@given(cut=st.lists(st.integers(0, Layout.from_module(mlp()).numel), max_size=4))
 def test_ranges_name_the_same_entries(cut):
-    layout = Layout.of(mlp())
+    layout = Layout.from_module(mlp())
     flat, bounds = torch.arange(layout.numel, dtype=torch.float32), sorted([0, *cut, layout.numel])
     seen = {}
     for start, stop in pairwise(bounds):
@@ -94,6 +94,6 @@ def test_ranges_name_the_same_entries(cut):
 
 
 def test_a_range_of_everything_is_the_layout_and_one_of_nothing_is_empty():
-    layout = Layout.of(cnn())
+    layout = Layout.from_module(cnn())
     assert layout.between(0, layout.numel) == layout
     assert layout.between(7, 7) == Layout((), 0, layout.dtype)

@@ -6,16 +6,16 @@ import os
 
 import pytest
 
-from quorate.core.locks import locked
+from quorate.core.locks import lock_file
 
 
 def test_a_lock_excludes_others_until_it_is_released(tmp_path):
-    with locked(tmp_path / "lock"):
-        with pytest.raises(BlockingIOError), locked(tmp_path / "lock", wait=False):
+    with lock_file(tmp_path / "lock"):
+        with pytest.raises(BlockingIOError), lock_file(tmp_path / "lock", wait=False):
             pass
-        with pytest.raises(BlockingIOError), locked(tmp_path / "lock", shared=True, wait=False):
+        with pytest.raises(BlockingIOError), lock_file(tmp_path / "lock", shared=True, wait=False):
             pass
-    with locked(tmp_path / "lock", shared=True), locked(tmp_path / "lock", shared=True, wait=False):
+    with lock_file(tmp_path / "lock", shared=True), lock_file(tmp_path / "lock", shared=True, wait=False):
         pass
 
 
@@ -37,12 +37,12 @@ def without_locks(request, monkeypatch, tmp_path):
 
 
 def test_without_locks_processes_of_one_machine_exclude_each_other(without_locks, recwarn):
-    with locked(without_locks / "lock", wait=False):
-        with pytest.raises(BlockingIOError), locked(without_locks / "lock", wait=False):
+    with lock_file(without_locks / "lock", wait=False):
+        with pytest.raises(BlockingIOError), lock_file(without_locks / "lock", wait=False):
             pass
-        with locked(without_locks / "other", wait=False):
+        with lock_file(without_locks / "other", wait=False):
             pass
-    with locked(without_locks / "lock", wait=False):
+    with lock_file(without_locks / "lock", wait=False):
         pass
     assert "has no locks: don't use this folder on two machines at once" in str(recwarn[0].message)
 
@@ -59,7 +59,7 @@ def test_a_file_is_open_for_reading_and_writing_as_nfs_requires(monkeypatch, tmp
         flock(file, how)
 
     monkeypatch.setattr(fcntl, "flock", as_nfs)
-    with locked(tmp_path / "lock", shared=shared):
+    with lock_file(tmp_path / "lock", shared=shared):
         assert (tmp_path / "lock").exists()
 
 
@@ -68,5 +68,5 @@ def test_other_errors_are_not_taken_for_missing_locks(monkeypatch, tmp_path):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     monkeypatch.setattr(fcntl, "flock", fail)
-    with pytest.raises(OSError, match="Input/output error"), locked(tmp_path / "lock"):
+    with pytest.raises(OSError, match="Input/output error"), lock_file(tmp_path / "lock"):
         pass

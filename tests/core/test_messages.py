@@ -11,9 +11,9 @@ from quorate.core.messages import (
     MessageProperties,
     Ragged,
     Visibility,
-    described,
+    describe_message,
     require,
-    require_carried,
+    validate_ragged,
     size_in_bytes,
 )
 
@@ -51,8 +51,8 @@ def test_a_view_counts_only_its_own_entries():
 
 def test_a_ragged_message_is_described_without_its_rows():
     message = Ragged((torch.zeros(3, 17), torch.zeros(5, dtype=torch.int64)))
-    assert described(message) == "float32[*, 17], int64[*]"
-    assert described(tuple(message)) == "float32[3, 17], int64[5]"
+    assert describe_message(message) == "float32[*, 17], int64[*]"
+    assert describe_message(tuple(message)) == "float32[3, 17], int64[5]"
 
 
 @pytest.mark.parametrize(
@@ -66,6 +66,6 @@ def test_a_ragged_message_is_described_without_its_rows():
 )
 def test_ragged_messages_that_no_engine_carries_are_refused(tensors, tag, expected):
     with pytest.raises(RunError, match=expected):
-        require_carried(Ragged(tensors), tag)
+        validate_ragged(Ragged(tensors), tag)
     if tag == 0:
-        require_carried(tuple(tensors), tag)
+        validate_ragged(tuple(tensors), tag)

@@ -5,7 +5,7 @@ from torch import nn
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum, find_marked, set_marks, without_marks
 
-LAYOUT = Layout.of(nn.Linear(2, 1))
+LAYOUT = Layout.from_module(nn.Linear(2, 1))
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16])

@@ -15,7 +15,7 @@ from types import ModuleType
 import pytest
 
 from quorate.core import moved as table
-from quorate.core.moved import ARGUMENTS, MEMBERS, install, moved
+from quorate.core.moved import ARGUMENTS, MEMBERS, install, find_new_path
 from quorate.exchange.aggregation import combine
 from quorate.exchange.exchange import Exchange
 from quorate.federated.local import Local
@@ -46,9 +46,9 @@ def test_old_members_and_arguments_stand_for_those_of_today(name):
 
 
 def test_paths_below_a_package_that_moved_are_found_below_its_new_path():
-    assert moved("quorate.codecs.int8") == "quorate.exchange.codecs.int8"
-    assert moved("quorate.exchange.codecs.int8") is None
-    assert moved("quorate") is None
+    assert find_new_path("quorate.codecs.int8") == "quorate.exchange.codecs.int8"
+    assert find_new_path("quorate.exchange.codecs.int8") is None
+    assert find_new_path("quorate") is None
 
 
 def test_an_old_path_imports_todays_module_and_warns_once():

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.core.quantities import bytes_of, bytes_per_second, operations_per_second, seconds
+from quorate.core.quantities import parse_size, bytes_per_second, operations_per_second, seconds
 
 
 @pytest.mark.parametrize(
@@ -21,8 +21,8 @@ from quorate.core.quantities import bytes_of, bytes_per_second, operations_per_s
         (bytes_per_second, "10 MB/s", 1e7),
         (bytes_per_second, "1 MiB/s", 2.0**20),
         (bytes_per_second, "1 gbps", 1.25e8),
-        (bytes_of, "2 GiB", 2.0**31),
-        (bytes_of, "2 tb", 2e12),
+        (parse_size, "2 GiB", 2.0**31),
+        (parse_size, "2 tb", 2e12),
         (operations_per_second, "5 GFLOP/s", 5e9),
     ],
 )

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.extras import install_command
-from quorate.core.registry import KINDS, build, fill, find, names, settings, typed
+from quorate.core.registry import KINDS, build, fill, find, names, settings, convert_value
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs.identity import Identity
 
@@ -95,16 +95,16 @@ def test_values_are_of_the_type_that_is_asked_for_or_refused(value):
     for hint in (int, float, bool, str):
         fits = type(value) is hint or (hint is float and type(value) is int)
         if fits:
-            assert typed("x", hint, value) == hint(value)
-            assert type(typed("x", hint, value)) is hint
+            assert convert_value("x", hint, value) == hint(value)
+            assert type(convert_value("x", hint, value)) is hint
         else:
             with pytest.raises(RecipeError, match=r"^x: input should be a valid"):
-                typed("x", hint, value)
+                convert_value("x", hint, value)
 
 
 def test_lists_become_tuples_where_they_are_asked_for():
-    assert typed("x", tuple[int, ...], [1, 2]) == (1, 2)
-    assert typed("x", Path | None, "a/b") == Path("a/b")
+    assert convert_value("x", tuple[int, ...], [1, 2]) == (1, 2)
+    assert convert_value("x", Path | None, "a/b") == Path("a/b")
 
 
 def test_a_function_is_given_its_settings(tmp_path):
@@ -206,7 +206,7 @@ def test_a_component_whose_package_is_missing_names_it(monkeypatch):
 def test_settings_that_a_base_class_declares_elsewhere_are_read(tmp_path):
     (tmp_path / "mine.py").write_text(OWN_SIGN)
     part = find("codec", "mine.py:Mine", tmp_path)
-    assert [(each.name, each.type) for each in registry.explained(part)] == [("block", "int")]
+    assert [(each.name, each.type) for each in registry.describe_settings(part)] == [("block", "int")]
     assert fill("codec", part, {"block": 8}, {}) == {"block": 8}
 
 
@@ -223,4 +223,4 @@ class Mine(Sign):
 
 
 def test_annotations_without_a_hash_are_read():
-    assert typed("`count`", Annotated[int, ["of workers"]], 3) == 3
+    assert convert_value("`count`", Annotated[int, ["of workers"]], 3) == 3

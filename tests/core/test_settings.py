@@ -11,7 +11,7 @@ from quorate.core.settings import (
     ProcessSettings,
     RecordSettings,
     SimulatorSettings,
-    checked,
+    validate_settings,
     table_name,
 )
 
@@ -45,8 +45,8 @@ def test_values_that_mean_nothing_are_refused(model, values):
 
 @pytest.mark.parametrize(("model", "old", "new", "value"), RENAMED)
 def test_a_renamed_setting_is_read_by_its_old_key(model, old, new, value):
-    read = checked("table", model, {old: value})
-    assert read == checked("table", model, {new: value}) == model(**{old: value}) == model(**{new: value})
+    read = validate_settings("table", model, {old: value})
+    assert read == validate_settings("table", model, {new: value}) == model(**{old: value}) == model(**{new: value})
     assert read != model()
     assert read == model().model_copy(update={old: value})
     assert new in read.model_dump()
@@ -58,14 +58,14 @@ def test_a_renamed_setting_is_read_by_its_old_key(model, old, new, value):
 def test_errors_name_the_key_that_the_recipe_has(model, old, new, value):
     for key in (old, new):
         with pytest.raises(RecipeError, match=rf"\[table\] `{key}`"):
-            checked("table", model, {key: [value]})
+            validate_settings("table", model, {key: [value]})
     with pytest.raises(RecipeError, match=f"`{old}` is the old name of `{new}`"):
-        checked("table", model, {old: value, new: value})
+        validate_settings("table", model, {old: value, new: value})
 
 
 def test_unknown_keys_are_refused_with_a_suggestion_of_todays():
     with pytest.raises(RecipeError, match="did you mean `reconnect_grace`"):
-        checked("federation", FederationSettings, {"reconect_grace": 1.0})
+        validate_settings("federation", FederationSettings, {"reconect_grace": 1.0})
 
 
 def test_a_table_has_its_old_name_or_the_new_one():

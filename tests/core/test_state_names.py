@@ -11,7 +11,7 @@ from torch import nn
 from quorate.core import registry
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
-from quorate.core.state_names import copied, joined, misfit, of_newcomer, split
+from quorate.core.state_names import copy_codec_state, join_codec_state, find_state_mismatch, new_worker_state, split
 from quorate.core.trees import flatten, leaves, nest
 from quorate.exchange.codecs import CollectiveCodec
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
@@ -19,7 +19,7 @@ from quorate.exchange.codecs.top_k import TopK
 from tests.exchange.codecs.test_laws import of_name
 from tests.tiny import mlp, randn
 
-LAYOUT = Layout.of(mlp())
+LAYOUT = Layout.from_module(mlp())
 PARAMETERS = {"0.weight", "0.bias", "2.weight", "2.bias"}
 leaf_of = st.sampled_from(["whole", "range", "scalar", "matrix", "count"])
 trees = st.recursive(
@@ -47,9 +47,9 @@ def assert_equal(one, other):
 def test_joined_inverts_split_also_after_saving(tree):
     own = {"exchange": made(tree), "parameters": randn(LAYOUT.numel)}
     after = split(own, LAYOUT)
-    assert_equal(joined(after, LAYOUT), own)
-    assert_equal(joined(nest(flatten(after)), LAYOUT), own)
-    assert_equal(joined(own, LAYOUT), own)
+    assert_equal(join_codec_state(after, LAYOUT), own)
+    assert_equal(join_codec_state(nest(flatten(after)), LAYOUT), own)
+    assert_equal(join_codec_state(own, LAYOUT), own)
     assert after["parameters"] is own["parameters"]
     assert not any(tensor.shape == (LAYOUT.numel,) for _, tensor in leaves(after["exchange"]))
 
@@ -64,26 +64,26 @@ def test_residuals_have_the_names_and_shapes_of_the_parameters():
 
 
 def test_a_model_of_one_parameter_is_no_special_case():
-    layout = Layout.of(nn.Linear(3, 1, bias=False))
+    layout = Layout.from_module(nn.Linear(3, 1, bias=False))
     own = {"exchange": {"residual": randn(3)}}
     assert flatten(split(own, layout))["exchange.residual.weight"].shape == (1, 3)
-    assert_equal(joined(split(own, layout), layout), own)
+    assert_equal(join_codec_state(split(own, layout), layout), own)
 
 
 def test_the_state_of_codecs_is_copied_and_nothing_else():
     own = {"exchange": {"residual": randn(4)}, "parameters": randn(4)}
-    after = copied(own)
+    after = copy_codec_state(own)
     own["exchange"]["residual"].zero_()
     assert torch.equal(after["exchange"]["residual"], randn(4))
     assert after["parameters"] is own["parameters"]
-    again = joined(after, LAYOUT)
+    again = join_codec_state(after, LAYOUT)
     after["exchange"]["residual"].zero_()
     assert torch.equal(again["exchange"]["residual"], randn(4))
 
 
 def test_a_newcomer_does_not_send_another_s_residual_again():
     own = {"exchange": {"0": {"residual": randn(4), "momentum": randn(4), "q": randn(2)}}, "local": randn(4)}
-    after = of_newcomer(own)
+    after = new_worker_state(own)
     assert after["exchange"]["0"]["residual"].tolist() == after["exchange"]["0"]["momentum"].tolist() == [0] * 4
     assert torch.equal(after["exchange"]["0"]["q"], randn(2))
     assert torch.equal(after["local"], randn(4))
@@ -109,7 +109,7 @@ def test_a_newcomer_does_not_send_another_s_residual_again():
     ],
 )
 def test_a_misfit_is_named(given_state, held, expected):
-    found = misfit(given_state, held)
+    found = find_state_mismatch(given_state, held)
     assert (found[0] if found else None) == expected
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from quorate.core import stop_signals
 from quorate.core.errors import RunError
-from quorate.core.stop_signals import handle_signals, uninterrupted
+from quorate.core.stop_signals import handle_signals, defer_signals
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def test_a_signal_waits_for_the_end_of_uninterrupted_work_and_its_copies_are_ign
     done = []
 
     def work():
-        with uninterrupted():
+        with defer_signals():
             for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
                 signal.raise_signal(number)
             done.append(True)
@@ -36,7 +36,7 @@ def test_a_signal_waits_for_the_end_of_uninterrupted_work_and_its_copies_are_ign
 
 def test_a_second_ctrl_c_does_not_wait(monkeypatch):
     monkeypatch.setattr(stop_signals, "_DUPLICATE", -1.0)
-    with handle_signals(), uninterrupted(), pytest.raises(KeyboardInterrupt):
+    with handle_signals(), defer_signals(), pytest.raises(KeyboardInterrupt):
         signal.raise_signal(signal.SIGINT)
 
 

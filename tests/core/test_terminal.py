@@ -1,7 +1,7 @@
 import unicodedata
 
 from quorate.core.errors import DataError, QuorateWarning, format_error, suggestion
-from quorate.core.log import Problem, dated, print_event
+from quorate.core.log import Problem, format_log_line, print_event
 from quorate.core.terminal import escape_controls
 
 HOSTILE, SHOWN = "a\x1b[2J\x9b\r\b\u202eb", r"a\x1b[2J\x9b\r\x08\u202eb"
@@ -17,7 +17,7 @@ def test_exactly_the_controls_of_unicode_are_escaped():
 
 
 def test_an_event_of_a_log_is_one_line():
-    line = dated(Problem(f"{HOSTILE}\n2026-01-01 00:00:00 INFO    forged\nhint: ask"))
+    line = format_log_line(Problem(f"{HOSTILE}\n2026-01-01 00:00:00 INFO    forged\nhint: ask"))
     assert line.endswith(rf"WARNING {SHOWN}\n2026-01-01 00:00:00 INFO    forged; hint: ask")
 
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import RecipeError
-from quorate.core.settings import checked
+from quorate.core.settings import validate_settings
 from quorate.core.tiers import Tiers
 
 BOARD = {"name": "board", "speed": "5 Gflop/s", "uplink": "8 Mbit/s", "round_trip": "2 ms"}
@@ -11,7 +11,7 @@ SERVER = {"name": "server", "measured_factor": 0.5}
 
 
 def test_quantities_have_units():
-    board, server = checked("cluster", Tiers, {"tier": [BOARD, SERVER]}).tier
+    board, server = validate_settings("cluster", Tiers, {"tier": [BOARD, SERVER]}).tier
     assert (board.speed, board.uplink, board.round_trip, board.has_power) == (5e9, 1e6, 2e-3, False)
     assert (server.measured_factor, server.uplink) == (0.5, None)
 
@@ -29,5 +29,5 @@ def test_quantities_have_units():
 )
 def test_tiers_that_can_not_be_are_refused(tiers, problem):
     with pytest.raises(RecipeError) as error:
-        checked("cluster", Tiers, {"tier": tiers})
+        validate_settings("cluster", Tiers, {"tier": tiers})
     assert problem in str(error.value)

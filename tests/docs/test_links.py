@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.core.moved import NAMES, moved
+from quorate.core.moved import NAMES, find_new_path
 
 ROOT = Path(__file__).parents[2]
 PAGES = {
@@ -62,7 +62,7 @@ def test_modules_that_a_page_names_have_their_path_of_today(page):
         source = path if path.is_file() else path / "__init__.py"
         module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
         old = rest and rest[0] in NAMES.get(module.removeprefix("quorate."), {})
-        if moved(each) or old or (rest and not re.search(rf"\b{rest[0]}\b", source.read_text())):
+        if find_new_path(each) or old or (rest and not re.search(rf"\b{rest[0]}\b", source.read_text())):
             wrong.append(each)
     assert wrong == []
 

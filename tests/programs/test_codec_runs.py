@@ -52,7 +52,7 @@ def interrupted(run, size, step):
     """Make a finished run look as if it had been killed after the checkpoint of a step."""
     for later in [each for each in checkpoint.steps(run / "checkpoints", size) if each > step]:
         for writer in range(size):
-            checkpoint.path_of(run / "checkpoints", later, writer, size).unlink()
+            checkpoint.checkpoint_path(run / "checkpoints", later, writer, size).unlink()
     run_folder.update(run, {"status": "running", "result": None})
     return run
 
@@ -127,7 +127,7 @@ def test_real_workers_of_downpour_train_with_a_codec_and_are_resumed(tmp_path):
 def test_a_checkpoint_names_the_parameters_that_a_residual_is_about(tmp_path):
     recipe = recipe_of(tmp_path, "first_run", "momentum")
     runs.simulate(recipe, 2, tmp_path / "run")
-    path = checkpoint.path_of(tmp_path / "run" / "checkpoints", 20, 0, 1)
+    path = checkpoint.checkpoint_path(tmp_path / "run" / "checkpoints", 20, 0, 1)
     with (
         safe_open(path, framework="pt") as file,
         safe_open(tmp_path / "run" / "parameters.safetensors", framework="pt") as end,

@@ -17,7 +17,7 @@ from quorate.core import registry
 from quorate.core.cluster import Cluster
 from quorate.core.prng import Rand
 from quorate.core.settings import TrainingSettings
-from quorate.core.state_names import misfit
+from quorate.core.state_names import find_state_mismatch
 from quorate.core.trees import flatten, nest
 from quorate.engines.simulator.batching import Batching
 from quorate.engines.simulator.simulator import Simulator
@@ -66,7 +66,7 @@ class Memory:
         if self.resumed is None:
             return 0, shared, own
         held = [nest(each) for each in self.resumed.kept[rank, self.step]]
-        assert (misfit(shared, held[0]), misfit(own, held[1])) == (None, None)  # as a run checks its checkpoint
+        assert (find_state_mismatch(shared, held[0]), find_state_mismatch(own, held[1])) == (None, None)  # as a run checks its checkpoint
         return self.step, *held
 
     def should_checkpoint(self, step):

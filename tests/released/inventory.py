@@ -148,7 +148,7 @@ def recipe_keys() -> Iterator[str]:
     for kind in {registry.package(kind): kind for kind in reversed(registry.KINDS)}.values():
         for name in registry.in_recipes(kind):
             part = registry.find(kind, name)
-            keys = {each.name for each in registry.explained(part)} | registry.common_keys(kind, part).keys()
+            keys = {each.name for each in registry.describe_settings(part)} | registry.common_keys(kind, part).keys()
             yield _line(f"{kind} {name}", sorted(keys))
 
 

@@ -18,7 +18,7 @@ import pytest
 
 import quorate
 from quorate.core.errors import QuorateError
-from quorate.core.moved import MODULES, NAMES, moved
+from quorate.core.moved import MODULES, NAMES, find_new_path
 
 HERE = Path(__file__).parent
 
@@ -39,7 +39,7 @@ OPTIONAL = {"cryptography", "flwr", "grpc", "torchft", "triton"}
 
 def imported(name: str) -> ModuleType:
     """Import a module by its path in a release; the path warns once if it is another one today."""
-    new = moved(name) or name
+    new = find_new_path(name) or name
     if new != name:
         sys.modules.pop(name, None)
     with warnings.catch_warnings(record=True) as caught:
@@ -111,7 +111,7 @@ def lost(name: str, new: str, names: set[str]) -> list[str]:
 def missing() -> Iterator[str]:
     """Yield what `quorate/core/old_names.txt` lacks."""
     for name, names in RELEASED.items():
-        new = moved(name) or name
+        new = find_new_path(name) or name
         if not source(new).is_file():
             short = name.removeprefix("quorate.")
             there = "mend" if short in MODULES else "add"

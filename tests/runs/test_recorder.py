@@ -174,7 +174,7 @@ def test_what_codecs_keep_is_saved_as_it_was_when_committed_by_parameter_name(re
 def test_a_checkpoint_of_release_0_3_gets_the_frozen_parameters_that_it_lacks():
     model = torch.nn.ParameterDict({"student": torch.zeros(2), "teacher": torch.full((3,), 7.0)})
     model["teacher"].requires_grad_(False)
-    layout = Layout.of(model, ["teacher"])
+    layout = Layout.from_module(model, ["teacher"])
     saved = Checkpoint(5, {"parameters": torch.ones(2), "optimizer": {"momentum_buffer": torch.ones(2)}}, {}, [])
     step, shared, _ = restored(saved, 0, {"parameters": layout.flatten(model), "optimizer": {}}, {}, layout)
     assert (step, shared["parameters"].tolist()) == (5, [1, 1, 7, 7, 7])

@@ -157,7 +157,7 @@ def test_a_damaged_checkpoint_of_one_worker_is_named_without_a_traceback(monkeyp
     run = run_folder.create(tmp_path / "run", load(write_task(tmp_path, 8)), "processes", 2, None, {})
     for writer in range(2):
         checkpoint.write(run / "checkpoints", 4, writer, 2, {}, {writer: {"a": torch.zeros(9)}}, {})
-    path = checkpoint.path_of(run / "checkpoints", 4, 1, 2)
+    path = checkpoint.checkpoint_path(run / "checkpoints", 4, 1, 2)
     path.write_bytes(path.read_bytes()[:-20])
     assert call(monkeypatch, "resume", run) == 1
     out, err = capfd.readouterr()

@@ -133,7 +133,7 @@ def test_a_finished_run_holds_its_result(recipe, tmp_path):
     where = make(tmp_path / "run", recipe)
     module = torch.nn.Module()
     module.model = torch.nn.Linear(2, 3)
-    layout = Layout.of(module)
+    layout = Layout.from_module(module)
     flat = layout.flatten(module)
     trace = Trace(2)
     trace.sent_bytes, trace.seconds = [5, 5], 2.0

@@ -25,7 +25,7 @@ def test_the_first_comment_names_time_task_and_machines(tmp_path):
     assert second == "# task `digits`, batches of 32, 1 thread."
     assert third == "# By rank: a, b?uplink = 3"
     (tmp_path / "ours.toml").write_text(written)
-    assert load_cluster(tmp_path / "ours.toml", 2).of(1, "uplink") == 1e6
+    assert load_cluster(tmp_path / "ours.toml", 2).machine_value(1, "uplink") == 1e6
 
 
 def test_json_has_seconds_and_bytes_by_rank():

@@ -64,7 +64,7 @@ def test_resnet_has_the_stated_size_and_works_on_flat_parameters(width, paramete
     assert list(model.buffers()) == []
     assert model(task.test.x).shape == (5, 10)
     objective = Objective(model, task.loss, task.l2)
-    layout = Layout.of(objective)
+    layout = Layout.from_module(objective)
     assert layout.numel == parameters
     gradient = Gradient(objective, layout, task.train)
     loss, slope = gradient(layout.flatten(objective), Batch(torch.arange(20), 20, ("forward",), Rand(0)))

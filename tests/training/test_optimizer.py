@@ -26,7 +26,7 @@ SETTINGS = [
 @pytest.mark.parametrize(("name", "settings"), [(name, {}) for name in sorted(torch_optimizers())] + SETTINGS)
 def test_five_steps_have_the_bits_of_torch(name, settings):
     plain = mlp()
-    layout = Layout.of(plain)
+    layout = Layout.from_module(plain)
     choice = Optimizer(name, settings)
     update, step = choice.update(layout), choice.build(list(plain.parameters()))
     parameters, state = layout.flatten(plain), {}
@@ -61,7 +61,7 @@ def test_settings_are_torch_s_own():
 
 
 def test_a_step_writes_to_parameters_and_state_and_leaves_the_gradient():
-    update = Optimizer("sgd", {"lr": 0.1, "momentum": 0.9}).update(Layout.of(mlp()))
+    update = Optimizer("sgd", {"lr": 0.1, "momentum": 0.9}).update(Layout.from_module(mlp()))
     parameters, gradient = randn(update.layout.numel), randn(update.layout.numel, seed=1)
     before = gradient.clone()
     after, state = update(parameters, gradient, {})
@@ -109,7 +109,7 @@ def test_an_unknown_optimizer_without_a_neighbour_lists_all():
 
 @pytest.mark.parametrize("name", sorted(known_optimizers()))
 def test_a_factor_multiplies_the_learning_rate(name):
-    layout = Layout.of(mlp())
+    layout = Layout.from_module(mlp())
     parameters, gradient = randn(layout.numel), randn(layout.numel, seed=1)
     rates = ["lr", "adamw_lr"] if name == "muon" else ["lr"]
     update, halved = (Optimizer(name, dict.fromkeys(rates, lr)).update(layout) for lr in (0.125, 0.0625))

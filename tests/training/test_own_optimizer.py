@@ -32,7 +32,7 @@ def body_only(model):
 @pytest.mark.parametrize("clip", [None, 0.1])
 def test_steps_have_the_bits_of_the_function_s_own(make, settings, interval, clip):
     model = mlp()
-    layout = Layout.of(model)
+    layout = Layout.from_module(model)
     update = OwnOptimizer("own.py:make", settings, clip, make, interval).update(layout)
     parameters, state = layout.flatten(model), {}
     made = make(model if make is not plain else model.parameters(), **settings)
@@ -68,7 +68,7 @@ def test_steps_have_the_bits_of_the_function_s_own(make, settings, interval, cli
     ],
 )
 def test_functions_that_can_t_be_used_are_refused(make, message):
-    layout = Layout.of(mlp())
+    layout = Layout.from_module(mlp())
     update = OwnOptimizer("own.py:make", {}, None, make).update(layout)
     with pytest.raises(RecipeError) as error:
         update(torch.zeros(layout.numel), torch.ones(layout.numel), {"steps": torch.tensor(1)})

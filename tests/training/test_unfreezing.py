@@ -127,7 +127,7 @@ def test_an_optimizer_must_hold_what_is_unfrozen():
 
 def test_a_program_that_does_not_state_its_step_is_refused():
     model = Net()
-    layout = Layout.of(model, (), first_steps(model, {"backbone": 3}))
+    layout = Layout.from_module(model, (), first_steps(model, {"backbone": 3}))
     update, flat = Optimizer("sgd", {"lr": 0.1}).update(layout), layout.flatten(model)
     with pytest.raises(RecipeError, match=r"write `update.at\(step\)`"):
         update(flat, flat, {})

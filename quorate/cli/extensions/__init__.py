@@ -9,4 +9,4 @@ from quorate.core import registry
 
 def extension(flag: str) -> Any:
     """Return the function that implements a flag."""
-    return registry.named(__name__, flag)
+    return registry.load_component(__name__, flag)

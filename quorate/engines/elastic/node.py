@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import RunError
-from quorate.core.state_names import misfit
-from quorate.core.stop_signals import uninterrupted
+from quorate.core.state_names import find_state_mismatch
+from quorate.core.stop_signals import defer_signals
 from quorate.core.trees import Tree, map_tree
 from quorate.engines import PeerError, Recorder, after
 from quorate.engines.elastic.failure_detector import FailureDetector, MembershipView
@@ -217,7 +217,7 @@ class ElasticNode(ProcessNode):
         if self._step == 0:
             return 0, map_tree(Tensor.clone, shared), map_tree(Tensor.clone, own)
         for initial, kept in ((shared, committed.shared), (own, committed.own)):
-            difference = misfit(initial, kept)
+            difference = find_state_mismatch(initial, kept)
             if difference is not None:
                 who = f"rank {self.rank} ({self.host})"
                 raise RunError(
@@ -243,7 +243,7 @@ class ElasticNode(ProcessNode):
             )
         epoch = self._view.epoch
         version = StateVersion(epoch.number, epoch.stamp, step)
-        with uninterrupted():  # a worker that is stopped saves this state
+        with defer_signals():  # a worker that is stopped saves this state
             self.committed.update(version, self._data.samples_used(step), shared, own)
         super().commit(step, loss, {**shared, "cursor": torch.tensor([self.committed.position])}, own, metrics)
         self._on_commit(step)

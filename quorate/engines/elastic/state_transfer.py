@@ -12,7 +12,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from quorate.core.errors import RunError
-from quorate.core.state_names import of_newcomer
+from quorate.core.state_names import new_worker_state
 from quorate.core.trees import Tree, branch, flatten, nest
 from quorate.engines.elastic.node import CommittedState, ElasticNode, StateVersion
 
@@ -67,7 +67,7 @@ def _receive(node: ElasticNode, source: int, version: StateVersion, position: in
         raise RunError(f"rank {source} announces a state of {int(length)} bytes, which should be 1 to {max_bytes}")
     _, (packed,) = node.recv(source, (torch.empty(int(length), dtype=torch.uint8),)).wait()
     shared, own = unpack_state(packed, source)
-    return CommittedState(version, position, shared, of_newcomer(own))
+    return CommittedState(version, position, shared, new_worker_state(own))
 
 
 def unpack_state(packed: Tensor, source: int) -> tuple[Tree, Tree]:

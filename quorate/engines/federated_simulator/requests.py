@@ -16,7 +16,7 @@ from math import inf
 import torch
 from torch import Tensor
 
-from quorate.core.cluster import Cluster, by_machine
+from quorate.core.cluster import Cluster, values_by_machine
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Message, Ragged
 from quorate.core.prng import Rand
@@ -98,8 +98,8 @@ class RequestSimulator:
     ) -> None:
         self._server, self._cluster, self._rand = size, cluster, rand
         self._availability, self._trace, self._cost, self._compute = availability, trace, cost, compute
-        self._coding, self._encoding = coding, by_machine(cluster, size + 1, "encoding")
-        up, down, self._latency = (by_machine(cluster, size + 1, field) for field in ("uplink", "downlink", "latency"))
+        self._coding, self._encoding = coding, values_by_machine(cluster, size + 1, "encoding")
+        up, down, self._latency = (values_by_machine(cluster, size + 1, field) for field in ("uplink", "downlink", "latency"))
         self._network = Network(up, down)
         self._speeds: dict[int, Callable[[int, int], float]] = {}
         self.clock = 0.0

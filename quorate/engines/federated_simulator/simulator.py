@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from quorate.core.cluster import Cluster, by_machine
+from quorate.core.cluster import Cluster, values_by_machine
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, branch, leaf, leaves
@@ -87,7 +87,7 @@ class FederationSimulator:
         self._train, self._check_aliasing = train or clients.train, check_aliasing
         self._recorder: Recorder = recorder or NullRecorder()
         self._trace, self._rounds = trace or Trace(self.size + 1), rounds or RoundLog()
-        self._memory, self._rand = by_machine(cluster, self.size, "memory"), rand
+        self._memory, self._rand = values_by_machine(cluster, self.size, "memory"), rand
         self._on_accept, self._on_leave_out = on_accept, on_leave_out
         self._availability = ClientAvailability(self.size, cluster, rand, availability, on_disconnect == "finishes")
         self._requests = RequestSimulator(

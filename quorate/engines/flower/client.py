@@ -107,5 +107,5 @@ class FlowerClient:
 def _locked_store(folder: Path) -> Iterator[ClientStore]:
     """Open a client's state store under an exclusive file lock."""
     store = ClientStore(folder)
-    with locks.locked(folder / "lock"):
+    with locks.lock_file(folder / "lock"):
         yield store

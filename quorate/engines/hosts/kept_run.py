@@ -60,7 +60,7 @@ class KeptRun:
     def hold(self, rank: int) -> AbstractContextManager[None]:
         """Return the file lock that is held while the worker of a rank is running."""
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return locks.locked(self.folder / f"worker-{rank}")
+        return locks.lock_file(self.folder / f"worker-{rank}")
 
     def note_worker(self, rank: int, worker: str) -> None:
         """Write a description of a rank's process into its lock file, for anyone who finds the lock held."""
@@ -71,7 +71,7 @@ class KeptRun:
         found = []
         for path in sorted(self.folder.glob("worker-*")):
             try:
-                with locks.locked(path, shared=True, wait=False):
+                with locks.lock_file(path, shared=True, wait=False):
                     pass
             except BlockingIOError:
                 found.append(path.read_text())

@@ -21,7 +21,7 @@ from torch.distributed.distributed_c10d import Store
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import no_such_rank
-from quorate.core.messages import Message, Ragged, as_ragged, require_carried, size_in_bytes
+from quorate.core.messages import Message, Ragged, as_ragged, validate_ragged, size_in_bytes
 from quorate.core.node import MAX_FULL_MESH, Departed, Node
 from quorate.engines import PeerError, stopped
 from quorate.engines.processes import one_machine
@@ -164,7 +164,7 @@ class Communication:
     def send(self, dst: int, message: Message, tag: int = GROUP_TAG) -> Work[None]:
         if not 0 <= dst < self.size:  # gloo would crash
             raise no_such_rank(self, "sends to", dst)  # type: ignore[arg-type]
-        require_carried(message, tag)
+        validate_ragged(message, tag)
         if tag != GROUP_TAG:
             self._worker.count_call()
             return self._send_to_peer(dst, message, tag)
@@ -194,7 +194,7 @@ class Communication:
     def recv(self, src: int | None, like: Message, tag: int = GROUP_TAG) -> Work[tuple[int, Message]]:
         if src is not None and not 0 <= src < self.size:
             raise no_such_rank(self, "receives from", src)  # type: ignore[arg-type]
-        require_carried(like, tag)
+        validate_ragged(like, tag)
         if tag != GROUP_TAG:
             return self._receive_from_peer(src, like, tag)
         if src == self.rank:

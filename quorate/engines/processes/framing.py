@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
-from quorate.core.messages import RAGGED_BYTES, RAGGED_TENSORS, Message, Ragged, described
+from quorate.core.messages import RAGGED_BYTES, RAGGED_TENSORS, Message, Ragged, describe_message
 
 _NUMBERS = struct.Struct(f"<{2 + RAGGED_TENSORS}q")  # tag, type signature, and the rows of each tensor if ragged
 _HEADER_CAPACITY = 192  # bytes of tensors
@@ -187,12 +187,12 @@ def announced_framing(rows: Sequence[int], like: Message, src: int) -> tuple[Sha
         return shapes, fixed_framing(shapes)
     rows = rows[: len(like)]
     if not all(0 <= count <= RAGGED_BYTES for count in rows):
-        raise QuorateError(f"rank {src} sent {described(like)} with an invalid number of rows: {rows}")
+        raise QuorateError(f"rank {src} sent {describe_message(like)} with an invalid number of rows: {rows}")
     if not within_limits(rows, like):
         raise too_many_rows(src, rows, like)
     shapes = tuple((dtype, torch.Size((count, *shape[1:]))) for count, (dtype, shape) in zip(rows, shapes, strict=True))
     if sum(_size(*each) for each in shapes) > RAGGED_BYTES:
-        raise QuorateError(f"rank {src} sent {described(like)} with {rows} rows, over {RAGGED_BYTES} bytes")
+        raise QuorateError(f"rank {src} sent {describe_message(like)} with {rows} rows, over {RAGGED_BYTES} bytes")
     return shapes, framing_of(shapes, ragged=True)
 
 
@@ -244,11 +244,11 @@ def require_expected(src: int, message: Message, like: Message) -> None:
 
 def unexpected_message(src: int, message: Message | None, like: Message) -> QuorateError:
     """Build the error for a message with unexpected dtypes or shapes; `message` is None if only its header is known."""
-    received = "other shapes or dtypes" if message is None else described(message)
-    return QuorateError(f"expected {described(like)} from rank {src}, but received {received}")
+    received = "other shapes or dtypes" if message is None else describe_message(message)
+    return QuorateError(f"expected {describe_message(like)} from rank {src}, but received {received}")
 
 
 def too_many_rows(src: int, rows: Sequence[int], like: Message) -> QuorateError:
     """Return the error for a ragged message that has too many rows."""
     limits = [len(tensor) for tensor in like]
-    return QuorateError(f"rank {src} sent {described(like)} with {list(rows)} rows, but at most {limits} are expected")
+    return QuorateError(f"rank {src} sent {describe_message(like)} with {list(rows)} rows, but at most {limits} are expected")

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
-from quorate.core.group_node import GroupNode, named
+from quorate.core.group_node import GroupNode, format_ranks
 from quorate.core.node import Departed
 from quorate.engines.processes.communication import Communication, Worker
 from quorate.engines.processes.detours import detoured
@@ -48,7 +48,7 @@ class ProcessGroupNode(Communication, GroupNode):
         return self._backends.of(device, self._worker.require_alive)
 
     def _departure(self, departed: Departed) -> Departed:
-        return self.renumbered(departed)
+        return self.renumber_departure(departed)
 
     def close(self) -> None:
         """Destroy the process group."""
@@ -117,7 +117,7 @@ class GroupBackends:
             return True
         late = [rank for place, rank in enumerate(self._ranks) if not store.check([str(place)])]
         if late and not self._closed.is_set():
-            raise TimeoutError(f"`among([{named(self._ranks)}])` was not called by rank {' and '.join(map(str, late))}")
+            raise TimeoutError(f"`among([{format_ranks(self._ranks)}])` was not called by rank {' and '.join(map(str, late))}")
         return False
 
     def _gloo(self, store: Store) -> Any:

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.core.messages import RAGGED_BYTES, Message, Ragged, described, size_in_bytes
+from quorate.core.messages import RAGGED_BYTES, Message, Ragged, describe_message, size_in_bytes
 from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.interruptible_wait import SENT_AT_ONCE, wait
 from quorate.engines.processes.unawaited_sends import Sending, UnawaitedSends
@@ -77,7 +77,7 @@ def split(packed: Tensor, like: Message) -> Message:
 
 def type_signature(message: Message) -> int:
     """Return a hash of a message's shapes and dtypes, which the receiver compares with the one that it expects."""
-    return int.from_bytes(blake2b(described(message).encode(), digest_size=8).digest(), "big") >> 1
+    return int.from_bytes(blake2b(describe_message(message).encode(), digest_size=8).digest(), "big") >> 1
 
 
 def signature_tensor(message: Message) -> Tensor:
@@ -157,7 +157,7 @@ class GroupReceive:
             self.src = self._first._source_rank()
         if not torch.equal(self._signature, signature_tensor(self._like)):
             rank = self.src if self._ranks is None else self._ranks[self.src]
-            raise QuorateError(f"expected {described(self._like)} from rank {rank}, but received another message")
+            raise QuorateError(f"expected {describe_message(self._like)} from rank {rank}, but received another message")
         if self._bytes is None:
             self._bytes = self._receive(self._buffer, self.src)
         if self._buffer.nbytes <= SENT_AT_ONCE:
@@ -215,5 +215,5 @@ def _template(message: Ragged, like: Message | None, rank: int, rows: list[int])
     allowed = all(0 <= count <= (limit or count) for count, limit in zip(rows, limits, strict=True))
     if not allowed or size_in_bytes(template) > RAGGED_BYTES:
         limit = f"{limits} are expected" if like is not None else f"{RAGGED_BYTES} bytes are allowed"
-        raise RunError(f"rank {rank} sent {described(message)} with {rows} rows, but at most {limit}")
+        raise RunError(f"rank {rank} sent {describe_message(message)} with {rows} rows, but at most {limit}")
     return template

@@ -12,7 +12,7 @@ import time
 from typing import Protocol
 
 from quorate.core.errors import QuorateError
-from quorate.core.group_node import TAG_STEP, named
+from quorate.core.group_node import TAG_STEP, format_ranks
 from quorate.engines.processes.mailbox import UNEXPECTED_MESSAGES, Mailbox
 
 _PERSISTS = 5.0  # seconds: more than the age of any heartbeat of a rank that counts as alive
@@ -76,7 +76,7 @@ class StandstillCheck:
         if is_full:
             return (
                 f"before it, rank {src} has sent over {UNEXPECTED_MESSAGES} messages that rank {rank} has not received"
-                f" (tags {named(tags)})",
+                f" (tags {format_ranks(tags)})",
                 tags[0],
             )
         blocked = [tag for tag in tags if self._worker.peer_waits_in(src, sending(rank, tag))]

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import RunError
-from quorate.core.group_node import named
+from quorate.core.group_node import format_ranks
 from quorate.core.memory import is_large
-from quorate.core.messages import Ragged, described, size_in_bytes
+from quorate.core.messages import Ragged, describe_message, size_in_bytes
 from quorate.core.missing_gradients import empty_sum
 from quorate.core.node import GatheredMessages
 from quorate.engines.simulator.event_loop import EventLoop, Future
@@ -183,7 +183,7 @@ class CollectiveScheduler:
         alike = first.method == future.method
         called = _call(first.method, collective.inputs[collective.first], alike or first.method == "all_reduce")
         calls = _call(future.method, given, alike or future.method == "all_reduce")
-        group = "" if self._group is None else f" of the group of ranks {named(self._group)}"
+        group = "" if self._group is None else f" of the group of ranks {format_ranks(self._group)}"
         return RunError(
             f"collective {number + 1}{group} differs between ranks:"
             f" rank {self._ranks[rank]} calls {calls} at {future.place},"
@@ -200,7 +200,7 @@ def _alike(first: Any, given: Any) -> bool:
 
 
 def _call(method: str, given: Any, with_sizes: bool) -> str:
-    return f"{method}({described((given,) if isinstance(given, Tensor) else given)})" if with_sizes else method
+    return f"{method}({describe_message((given,) if isinstance(given, Tensor) else given)})" if with_sizes else method
 
 
 def chunk_length(numel: int, element_size: int, size: int) -> int:

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from quorate.core.group_node import GroupNode, no_such_rank
-from quorate.core.messages import Message, Ragged, as_ragged, require_carried
+from quorate.core.messages import Message, Ragged, as_ragged, validate_ragged
 from quorate.core.node import MAX_FULL_MESH, Node
 from quorate.engines.simulator.collectives import CollectiveScheduler
 from quorate.engines.simulator.event_loop import Future
@@ -54,7 +54,7 @@ class SimulatedGroupNode(GroupNode):
     def send(self, dst: int, message: Message, tag: int = 0) -> Awaitable[None]:
         if not 0 <= dst < self.size:
             raise no_such_rank(self, "sends to", dst)
-        require_carried(message, tag)
+        validate_ragged(message, tag)
         future: Future[None] = Future("send", self._unawaited, (self.ranks[dst], tag, self._group.context, self))
         others = int(tag > 0 and dst != self.rank)
         self._begin(self._group.messages.send, self.ranks[self.rank], message, future, messages=others)
@@ -63,7 +63,7 @@ class SimulatedGroupNode(GroupNode):
     def recv(self, src: int | None, like: Message, tag: int = 0) -> Awaitable[tuple[int, Message]]:
         if src is not None and not 0 <= src < self.size:
             raise no_such_rank(self, "receives from", src)
-        require_carried(like, tag)
+        validate_ragged(like, tag)
         source = None if src is None else self.ranks[src]
         call = source, like, tag, self._group.context, self
         future: Future[tuple[int, Message]] = Future("recv", self._unawaited, call)

@@ -18,7 +18,7 @@ from torch import Tensor
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RunError
 from quorate.core.prng import Rand
-from quorate.core.state_names import copied, of_newcomer
+from quorate.core.state_names import copy_codec_state, new_worker_state
 from quorate.core.trees import Tree, branch, leaf, leaves, map_tree
 from quorate.engines import Recorder
 from quorate.engines.fault_schedule import FaultSchedule
@@ -194,13 +194,13 @@ class ElasticSimulator:
             source = sources[number % len(sources)]
             state = last[source]
             size = sum(each.nbytes for tree in (state.shared, state.own) for _, each in leaves(tree))
-            rate = min(self._cluster.of(source, "uplink"), self._cluster.of(machine, "downlink"))
-            latency = self._cluster.of(source, "latency") + self._cluster.of(machine, "latency")
+            rate = min(self._cluster.machine_value(source, "uplink"), self._cluster.machine_value(machine, "downlink"))
+            latency = self._cluster.machine_value(source, "latency") + self._cluster.machine_value(machine, "latency")
             sent = free_at[source] + size / rate
             self._trace.sent(source, machine, size, free_at[source], sent + latency)
             self._trace.busy(source, "sending", free_at[source], sent)
             free_at[source] = sent + latency
-            result[machine] = CommittedState(step, 0.0, nan, state.shared, of_newcomer(state.own))
+            result[machine] = CommittedState(step, 0.0, nan, state.shared, new_worker_state(state.own))
         begin = max(free_at.values())
         return begin, {
             machine: CommittedState(step, begin, each.loss, each.shared, each.own)
@@ -268,7 +268,7 @@ class _Commits:
         """
         epoch = self._epoch
         machine = epoch.members[rank]
-        own = copied(own)
+        own = copy_codec_state(own)
         if self._copying:
             shared, own = map_tree(Tensor.clone, shared), map_tree(Tensor.clone, own)
         self.last[machine], self.ended[machine] = CommittedState(step, now, loss, shared, own), now

@@ -21,7 +21,7 @@ from torch import Tensor
 from quorate.core.cluster import Cluster
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import members
-from quorate.core.messages import Message, Ragged, as_ragged, require_carried
+from quorate.core.messages import Message, Ragged, as_ragged, validate_ragged
 from quorate.core.node import MAX_FULL_MESH, Departed, Node
 from quorate.core.pipeline_pass import PipelinePass
 from quorate.core.prng import Rand
@@ -140,10 +140,10 @@ class SimulatedNode:
         self.environment, self._loop, self._trace = environment, environment.loop, environment.trace
         self._computing, self._collectives = environment.computations, environment.collectives
         self._seconds_per_sample = environment.cluster.speed(machine, environment.rand)
-        self._measured = environment.cluster.of(machine, "seconds_per_sample") == "measured"
+        self._measured = environment.cluster.machine_value(machine, "seconds_per_sample") == "measured"
         self._slowdown = schedule.slowdown(machine)
-        self._encoding = environment.cluster.of(machine, "encoding") or 0.0
-        self._overhead = environment.cluster.of(machine, "overhead") or 0.0
+        self._encoding = environment.cluster.machine_value(machine, "encoding") or 0.0
+        self._overhead = environment.cluster.machine_value(machine, "overhead") or 0.0
         self.step = 0
         """Steps committed."""
         self._computations = 0
@@ -245,7 +245,7 @@ class SimulatedNode:
         return self._groups[chosen]
 
     def send(self, dst: int, message: Message, tag: int = 0) -> Awaitable[None]:
-        require_carried(message, tag)
+        validate_ragged(message, tag)
         future: Future[None] = Future("send", self.unawaited, (dst, tag, 0, None))
         self.begin(
             self.environment.messages.send, self.rank, message, future, messages=int(tag > 0 and dst != self.rank)
@@ -253,7 +253,7 @@ class SimulatedNode:
         return future
 
     def recv(self, src: int | None, like: Message, tag: int = 0) -> Awaitable[tuple[int, Message]]:
-        require_carried(like, tag)
+        validate_ragged(like, tag)
         future: Future[tuple[int, Message]] = Future("recv", self.unawaited, (src, like, tag, 0, None))
         self.begin(self.environment.messages.receive, self.rank, future)
         return future

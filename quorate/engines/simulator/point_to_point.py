@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from quorate.core.errors import RunError
 from quorate.core.group_node import GroupNode
-from quorate.core.messages import Message, described, size_in_bytes
+from quorate.core.messages import Message, describe_message, size_in_bytes
 from quorate.core.node import Departed
 from quorate.engines.simulator.event_loop import EventLoop, Future
 from quorate.engines.simulator.network import Network
@@ -156,10 +156,10 @@ class MessageRouter:
     def _deliver(self, dst: int, src: int, message: Message, future: ReceiveFuture) -> None:
         """Complete a receive with a message; raise if its shapes or dtypes are not the expected ones."""
         _, template, _, _, group = future.arguments
-        if described(message) != described(template):
+        if describe_message(message) != describe_message(template):
             raise RunError(
-                f"rank {dst} expected {described(template)} from rank {src} at {future.place},"
-                f" but was sent {described(message)}"
+                f"rank {dst} expected {describe_message(template)} from rank {src} at {future.place},"
+                f" but was sent {describe_message(message)}"
             )
         if self._checker:
             message = self._checker.received(dst, "recv", message)
@@ -216,7 +216,7 @@ class MessageRouter:
 
 def departure_in(group: GroupNode | None, rank: int, why: str) -> Departed:
     """Build the `Departed` error for a rank, numbered as in `group`, or globally if `group` is None."""
-    return Departed(rank, why) if group is None else group.renumbered(Departed(rank, why))
+    return Departed(rank, why) if group is None else group.renumber_departure(Departed(rank, why))
 
 
 class Rendezvous:

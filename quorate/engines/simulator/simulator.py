@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from quorate.core.cluster import Cluster, sites_among
 from quorate.core.errors import RunError
-from quorate.core.group_node import named
+from quorate.core.group_node import format_ranks
 from quorate.core.prng import Rand
 from quorate.engines import NullRecorder, Recorder
 from quorate.engines.fault_schedule import Absence, FaultSchedule
@@ -74,7 +74,7 @@ class Simulator:
         self.size, self.trace, self.crashed = size, trace or Trace(size), dict[int, Absence]()
         machines = range(size) if epoch is None else epoch.members
         uplinks, downlinks, latencies = (
-            [cluster.of(machine, field) for machine in machines] for field in ("uplink", "downlink", "latency")
+            [cluster.machine_value(machine, field) for machine in machines] for field in ("uplink", "downlink", "latency")
         )
         transport, sites = TRANSPORTS[cluster.transport], sites_among(cluster, machines)
         loop, network = EventLoop(), Network(uplinks, downlinks, latencies, transport, sites)
@@ -154,11 +154,11 @@ def _reason(simulator: Simulator, task: Task) -> str:
         src, _, _, _, group = future.arguments
         has_ended = src is not None and not simulator.nodes[src].tasks
         text += " from any rank" if src is None else f" from rank {src}" + (", which has ended" if has_ended else "")
-        text += "" if group is None else f" in the group of ranks {named(group.ranks)}"
+        text += "" if group is None else f" in the group of ranks {format_ranks(group.ranks)}"
     elif future.method.startswith("all_"):
         missing, group = _missing(simulator, future)
-        text += f" for rank{'s' * (len(missing) > 1)} {named(missing)}"
-        text += "" if group is None else f" of the group of ranks {named(group)}"
+        text += f" for rank{'s' * (len(missing) > 1)} {format_ranks(missing)}"
+        text += "" if group is None else f" of the group of ranks {format_ranks(group)}"
         text += f" (step {task.node.step + 1})"
     return text
 

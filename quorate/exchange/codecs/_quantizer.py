@@ -18,7 +18,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.core.messages import Message, MessageProperties, described, require
+from quorate.core.messages import Message, MessageProperties, describe_message, require
 from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Plain, Side, State
 from quorate.exchange.encoding import bit_packing, kernels
@@ -224,7 +224,7 @@ class Quantizer(Plain, ABC):
         message = (head, *side)
         if [(each.shape, each.dtype) for each in message] != [(each.shape, each.dtype) for each in expected]:
             raise QuorateError(
-                f"{self} expects {described(expected)}, got {described(message)}: the message is damaged"
+                f"{self} expects {describe_message(expected)}, got {describe_message(message)}: the message is damaged"
             )
         (numbers,) = side
         if not torch.isfinite(numbers).all():

@@ -17,7 +17,7 @@ from functools import lru_cache
 from math import sqrt
 from typing import NamedTuple
 
-from quorate.core.cluster import Cluster, by_machine
+from quorate.core.cluster import Cluster, values_by_machine
 from quorate.exchange.collectives._fair_sharing import Kind, Transfer, makespan
 
 _FASTEST = 1e15  # bytes per second, in place of links without a limit
@@ -84,7 +84,7 @@ def plan(cluster: Cluster, ranks: Sequence[int], size: float) -> Plan:
 
 def _links(cluster: Cluster, ranks: Sequence[int]) -> tuple[tuple[float, ...], tuple[float, ...], tuple[float, ...]]:
     """Return each worker's uplink and downlink rates in bytes per second, and its latency."""
-    up, down, latency = (by_machine(cluster, max(ranks) + 1, key) for key in ("uplink", "downlink", "latency"))
+    up, down, latency = (values_by_machine(cluster, max(ranks) + 1, key) for key in ("uplink", "downlink", "latency"))
     return (
         tuple(min(up[rank], _FASTEST) for rank in ranks),
         tuple(min(down[rank], _FASTEST) for rank in ranks),

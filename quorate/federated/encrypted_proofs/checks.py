@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorate.core.errors import RecipeError
-from quorate.core.registry import name_of
+from quorate.core.registry import component_name
 from quorate.core.settings import PrivacySettings
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
@@ -47,7 +47,7 @@ def check_encrypted_proofs(
         raise RecipeError("encrypted proofs check the uploads themselves, without `audits`", "audits = 0")
     if type(settings.algorithm) not in (FedAvg, FedProx, FedSgd):
         raise RecipeError(
-            f"encrypted proofs can't check the clients of `{name_of(settings.algorithm)}`",
+            f"encrypted proofs can't check the clients of `{component_name(settings.algorithm)}`",
             'name = "fed_avg", "fed_prox" or "fed_sgd" in [algorithm]',
         )
     _check_optimizer(settings.optimizer)

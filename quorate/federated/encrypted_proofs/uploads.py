@@ -17,7 +17,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.keys import KEY_BYTES, SIGNATURE_BYTES
 from quorate.core.messages import Message, Ragged
-from quorate.core.registry import name_of
+from quorate.core.registry import component_name
 from quorate.federated import InMemoryReply, Request
 from quorate.federated.encrypted_proofs import key_holder
 from quorate.federated.encrypted_proofs.key_holder import KEYS
@@ -142,7 +142,7 @@ class ProvenUpdates(ProtectedUpdates):
         _commit(table, own)
         witness, adversary = compute_witness(statement, table), self.uplink.adversary
         if adversary is not None and own.number in adversary.byzantine(local.round, local.clients):
-            if name_of(adversary.attack) == "crash" and materialized(update).isnan().all():
+            if component_name(adversary.attack) == "crash" and materialized(update).isnan().all():
                 raise RunError("this client sends nothing, as the attack `crash` demands", "leave out [attack]")
             work = plan_training(self.algorithm, local, parameters)
             honest = parameters - train(self.training.gradient, local.layout, work).parameters

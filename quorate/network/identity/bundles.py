@@ -17,7 +17,7 @@ from typing import Annotated, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from quorate.core.errors import DataError
-from quorate.core.files import read_bounded, require_private, typed, write_atomically
+from quorate.core.files import read_bounded, require_private, quote_path, write_atomically
 from quorate.network.identity import x509
 from quorate.network.identity.client_registry import require_name
 from quorate.network.identity.x509 import KeyPair
@@ -135,7 +135,7 @@ def request(path: Path, name: str) -> tuple[Path, str]:
     sent = path.with_suffix(".csr")
     if sent == path:
         raise DataError(
-            f"`{path}` would hold both the key and the request", f"--out {typed(path.with_suffix('.json'))}"
+            f"`{path}` would hold both the key and the request", f"--out {quote_path(path.with_suffix('.json'))}"
         )
     if sent.exists() and not path.exists():
         raise DataError(f"`{sent}` already exists", "remove it, or name another file with --out")

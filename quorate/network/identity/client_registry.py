@@ -26,7 +26,7 @@ from pydantic import (
 
 from quorate.core import locks
 from quorate.core.errors import DataError, RecipeError
-from quorate.core.files import typed, write_atomically
+from quorate.core.files import quote_path, write_atomically
 
 FILE = "federation.json"
 _MAX_BYTES = 1 << 26  # of a registry
@@ -139,7 +139,7 @@ def read(folder: Path) -> Registry:
     except FileNotFoundError as error:
         raise DataError(
             f"`{folder}` is not the folder of a federation: it has no {FILE}",
-            f"quorate federation init {typed(folder)}",
+            f"quorate federation init {quote_path(folder)}",
         ) from error
     except OSError as error:
         raise DataError(f"`{path}` can't be read: {error.strerror}") from error
@@ -164,7 +164,7 @@ def write(folder: Path, registry: Registry) -> None:
 def locked_registry(folder: Path) -> Iterator[Registry]:
     """Read the registry, and lock it against changes by other commands; a server can still read it."""
     read(folder)
-    with locks.locked(folder / "lock"):
+    with locks.lock_file(folder / "lock"):
         yield read(folder)
 
 

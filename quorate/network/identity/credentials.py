@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from quorate.core.errors import DataError, QuorateError
-from quorate.core.files import typed, write_atomically
+from quorate.core.files import quote_path, write_atomically
 from quorate.network.addresses import parse_address
 from quorate.network.identity import bundles, client_registry, x509
 from quorate.network.identity.client_registry import RegisteredClient, Registry
@@ -52,7 +52,7 @@ class ServerCredentials:
         if expiry <= now():
             raise DataError(
                 f"`{paths[1]}` or its authority expired on {expiry:%Y-%m-%d}",
-                f"quorate federation renew {typed(folder)}",
+                f"quorate federation renew {quote_path(folder)}",
             )
         return credentials
 
@@ -277,4 +277,4 @@ ClientIdentity.cert = _Renewable()  # type: ignore[assignment]  # in place of a 
 
 def by_hand(bundle: Path, name: str) -> str:
     """Return the hint on how to renew a client's certificate manually, when the server can't do it."""
-    return f"type `quorate federation request {name} --out {typed(bundle)}`, and send the request to the operator"
+    return f"type `quorate federation request {name} --out {quote_path(bundle)}`, and send the request to the operator"

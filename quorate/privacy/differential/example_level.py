@@ -24,7 +24,7 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.func import functional_call, grad, vmap
 
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.core.global_generators import seeded
+from quorate.core.global_generators import seed_temporarily
 from quorate.core.normalizer import compute_normalizer
 from quorate.core.prng import Rand
 from quorate.privacy.differential.example_loss import ExampleLoss
@@ -212,7 +212,7 @@ class PrivateGradient:
                 held[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
                 return tensor
 
-            with seeded(0, y.device), saved_tensors_hooks(note, lambda tensor: tensor):
+            with seed_temporarily(0, y.device), saved_tensors_hooks(note, lambda tensor: tensor):
                 loss = functional_call(objective, given, (_part(x, slice(1)), y[:1]))
             _bytes[objective] = max(1, sum(size for place, size in held.items() if place not in shared))
             del loss  # until here, it holds the tensors, so that no two have one place

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.core.normalizer import IGNORED, argument_names, reduction_of
+from quorate.core.normalizer import IGNORED, argument_names, resolve_reduction
 from quorate.training.call_mode import CallMode
 from quorate.training.reductions import DIVISIONS, MEANS, OF_CLASSES, zero_of
 
@@ -39,7 +39,7 @@ class ExampleLoss(CallMode):
         """Run a torch call, giving a cross-entropy a data-independent normaliser and making an empty mean 0."""
         if function in OF_CLASSES:
             options = dict(zip(argument_names(function), args, strict=False)) | dict(named)
-            if reduction_of(options) == "mean" and not options["target"].is_floating_point():
+            if resolve_reduction(options) == "mean" and not options["target"].is_floating_point():
                 return self._compute_cross_entropy(function, options)
         elif function in MEANS and len(args) == 1 and not named and not args[0].numel():
             return zero_of(args[0])

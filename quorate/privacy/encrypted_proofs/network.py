@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
-from quorate.core.global_generators import seeded
+from quorate.core.global_generators import seed_temporarily
 from quorate.tasks import Task
 
 ACTIVATIONS: dict[str, Callable[[Tensor], Tensor]] = {
@@ -127,7 +127,7 @@ def describe_network(task: Task) -> Network:
     Raises:
         RecipeError: if encrypted proofs don't support its model or its loss.
     """
-    with seeded(0, "cpu"), torch.inference_mode(False), torch.enable_grad():
+    with seed_temporarily(0, "cpu"), torch.inference_mode(False), torch.enable_grad():
         model = task.model()
         layers = _find_layers(model)
         if not task.train.in_memory or task.train.y.shape[1:].numel() != 1:

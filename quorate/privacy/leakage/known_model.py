@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call, grad
 
-from quorate.core.global_generators import preserved
+from quorate.core.global_generators import preserve_rng_state
 from quorate.core.layout import Layout
 from quorate.privacy.leakage import Knowledge
 from quorate.training.distance_correlation import MIN_SAMPLES
@@ -117,5 +117,5 @@ def _objective(knowledge: Knowledge) -> Objective:
         return copy.deepcopy(module)
     if module is not None:
         return Objective(copy.deepcopy(module), task.loss, task.l2)
-    with preserved("cpu"):
+    with preserve_rng_state("cpu"):
         return Objective(task.model(), task.loss, task.l2)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from quorate.core.digests import DIGEST_BYTES, digest_of
+from quorate.core.digests import DIGEST_BYTES, tensor_digest
 from quorate.core.errors import RunError
 from quorate.core.messages import Ragged
 from quorate.core.node import Departed, Node
@@ -43,7 +43,7 @@ class Ballot(NamedTuple):
     @property
     def seed(self) -> bytes:
         """A public seed, which nobody knows before all groups have voted."""
-        return derived(digest_of(self.digests), "seed of a vote")
+        return derived(tensor_digest(self.digests), "seed of a vote")
 
 
 async def vote(node: Node, roles: Roles, groups: Sequence[int], message: Tensor | None) -> Ballot:
@@ -172,7 +172,7 @@ async def verify_sum(
     Raises:
         RunError: if the sum is wrong, or a group has no majority.
     """
-    own, received = None, await node.compute(digest_of, total) if node.rank < roles.workers else b""
+    own, received = None, await node.compute(tensor_digest, total) if node.rank < roles.workers else b""
     if keys is not None and words is not None and ballot.own is not None:
         digests = ballot.digests.clone()
         digests[groups.index(keys.group)] = ballot.own
@@ -186,7 +186,7 @@ async def verify_sum(
 
 def _seed(total: bytes, digests: Tensor) -> bytes:
     """Derive the seed of the verification coefficients from the digests of the sum and of the groups' messages."""
-    return derived(total + digest_of(digests), "coefficients")
+    return derived(total + tensor_digest(digests), "coefficients")
 
 
 def _require_sum(products: Tensor, total: Tensor, d: int, seed: bytes, server: int) -> None:

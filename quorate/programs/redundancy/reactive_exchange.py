@@ -25,7 +25,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from quorate.core.digests import DIGEST_BYTES, digest_of
+from quorate.core.digests import DIGEST_BYTES, tensor_digest
 from quorate.core.errors import RunError
 from quorate.core.messages import Message, require
 from quorate.core.node import Node, once_in_simulation
@@ -335,7 +335,7 @@ def _majority(
         votes = {rank: bytes(vote.tolist()) for rank, vote in polled.get(batch, {}).items()}
         for rank, gradient in (*primary.items(), *last.get(batch, {}).items()):
             same = any(same_bits(gradient, each) for each in primary.values())
-            votes[rank] = _AGREES if same else digest_of(gradient)
+            votes[rank] = _AGREES if same else tensor_digest(gradient)
             contents[votes[rank]] = gradient
         winner, count = max(Counter(votes.values()).items(), key=lambda each: each[1], default=(_AGREES, 0))
         if count <= s or winner not in contents:

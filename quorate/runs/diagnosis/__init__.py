@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.runs.diagnosis.evidence import AT_CHANCE, BASELINES, INITIAL, LABELS, POOR
 from quorate.runs.diagnosis.evidence import Evidence as Evidence
 
@@ -118,7 +118,7 @@ def _ask(evidence: Evidence, experiments: Experiments, confirm: Callable[[str], 
         return confirm(f"{cost} {caution}".strip()), caution
     if not is_real and total <= max(AUTOMATIC, evidence.recipe.diagnosis.trials * once):
         return True, ""
-    offer = f"To look for a better setting: quorate diagnose {typed(evidence.where)}"
+    offer = f"To look for a better setting: quorate diagnose {quote_path(evidence.where)}"
     return False, " ".join(filter(None, (cost, caution, offer)))
 
 

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
-from quorate.core.global_generators import preserved
+from quorate.core.global_generators import preserve_rng_state
 from quorate.core.jsonl import read_lines
 from quorate.federated.round_settings import DAY
 from quorate.runs import run_folder
@@ -252,7 +252,7 @@ class Experiments:
             return model
 
         self.samples += round(self._count_gradients(recipe)[1])
-        with warnings.catch_warnings(action="ignore"), preserved("cpu"):
+        with warnings.catch_warnings(action="ignore"), preserve_rng_state("cpu"):
             task, plan = replace(change.task(self._task), model=build), recipe.plan(size)
             training = recipe.poisoned(Training(task, recipe.partition, plan.trainers, recipe.rand), size)
             if plan.federated:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from quorate.core.errors import RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.runs import final_model, run_folder
 from quorate.runs.diagnosis import ENTRY, Evidence, diagnose, find_obstacle
 
@@ -29,7 +29,7 @@ def diagnose_folder(
     facts = run_folder.read(where)
     is_finished = facts["status"] == "finished"
     if not is_finished and not (facts["status"] == "failed" and "finite" in str(facts.get("error"))):
-        raise RunError(f"`{where}` has neither finished nor diverged", f"quorate resume {typed(where)}")
+        raise RunError(f"`{where}` has neither finished nor diverged", f"quorate resume {quote_path(where)}")
     recipe, size = run_folder.recipe_of(where), int(facts["workers"])
     recipe.require_training("a diagnosis")
     data = data or (Path(facts["data"]) if facts["data"] else None)

@@ -207,7 +207,7 @@ def of(name: str) -> Engine:
     known = registry.files(__name__)
     if name not in known:
         raise RunError(f"there is no engine `{name}`", suggestion(name, known))
-    found: Engine = registry.named(__name__, name)()
+    found: Engine = registry.load_component(__name__, name)()
     return found
 
 

@@ -12,7 +12,7 @@ from secrets import token_hex
 from typing import Any
 
 from quorate.core.errors import QuorateError, RecipeError, RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.core.stop_signals import handle_signals
 from quorate.engines.hosts import cluster
 from quorate.engines.hosts.kept_run import NAME
@@ -156,7 +156,7 @@ def _noted(folder: Path, note: HostsNote, hosts: Sequence[cluster.Host]) -> Iter
                 (folder / run_folder.HOSTS_NOTE).unlink()
             else:
                 error.add_note(
-                    f"`quorate resume {typed(folder)} --hosts {','.join(note.hosts)}` continues the run on these"
+                    f"`quorate resume {quote_path(folder)} --hosts {','.join(note.hosts)}` continues the run on these"
                     " machines"
                 )
                 error.add_note(f"on each machine, `{_removal(hosts[0])}` removes its files of the run")

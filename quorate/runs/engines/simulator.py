@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 import torch
 
 from quorate.core import checkpoint
-from quorate.core.cluster import Cluster, by_machine
+from quorate.core.cluster import Cluster, values_by_machine
 from quorate.core.errors import NOT_FINITE, QuorateError
 from quorate.engines import NullRecorder, Recorder
 from quorate.engines.fault_schedule import FaultSchedule
@@ -51,7 +51,7 @@ class Simulator(Engine):
             return training_of(recipe, data)
         training = super().load(recipe, size, data)
         if isinstance(training, Training):
-            memory = enumerate(by_machine(recipe.cluster, size, "memory"))
+            memory = enumerate(values_by_machine(recipe.cluster, size, "memory"))
             training.memory = {rank: bytes for rank, bytes in memory if bytes is not None}
         return training
 

@@ -13,7 +13,7 @@ import torch
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from quorate.core.errors import DataError, Forbidden, RecipeError
-from quorate.core.files import parsed_toml, read_text, typed
+from quorate.core.files import parse_toml, read_text, quote_path
 from quorate.core.keys import Unsealer
 from quorate.core.log import Problem
 from quorate.core.prng import Rand
@@ -67,7 +67,7 @@ def read_clients(path: Path) -> list[AuditedClient]:
         QuorateError: if the file is missing or invalid.
     """
     try:
-        whole = parsed_toml(read_text(path))
+        whole = parse_toml(read_text(path))
     except FileNotFoundError as error:
         raise DataError(f"there is no file `{path}`", f"write {_EXAMPLE}") from error
     except tomllib.TOMLDecodeError as error:
@@ -148,7 +148,7 @@ def _require_named(recipe: Recipe, name: str, key: Unsealer, home: Path, clients
         raise RecipeError(f"`auditors` in [privacy] does not name `{name}`", f"add {entry}, with its `clients`")
     if any(each.key != key.public.hex() for each in own.values()):
         raise RecipeError(
-            f"the key of `{name}` in `auditors` in [privacy] differs from the key in {typed(home)}",
+            f"the key of `{name}` in `auditors` in [privacy] differs from the key in {quote_path(home)}",
             f"name the right folder with --home, or write {entry} in everybody's recipe",
         )
     if (listed := sorted(each.number for each in clients)) != list(own):

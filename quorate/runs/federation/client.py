@@ -125,7 +125,7 @@ def _alone(home: Path) -> Iterator[None]:
     with ExitStack() as held:
         held.enter_context(private_home(home))
         try:
-            held.enter_context(locks.locked(home / "lock", wait=False))
+            held.enter_context(locks.lock_file(home / "lock", wait=False))
         except BlockingIOError as error:
             raise RunError(
                 f"this client is running already: another process uses `{home}`", "end that process first"

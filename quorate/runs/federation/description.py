@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorate.core.log import Problem
-from quorate.core.registry import name_of
+from quorate.core.registry import component_name
 from quorate.exchange.codecs.identity import Identity
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.round_settings import FED_AVG, least_samples
@@ -55,7 +55,7 @@ def expected(recipe: Recipe, training: Training) -> list[str]:
         The notes; those that call for a change by the user are of the type `Problem`.
     """
     found, cautions = effects_of_noise(recipe, training), training.task.cautions
-    if "mean" in cautions and name_of(recipe.program.keywords.get("algorithm", FED_AVG)) not in _EXACT:
+    if "mean" in cautions and component_name(recipe.program.keywords.get("algorithm", FED_AVG)) not in _EXACT:
         found.append(cautions["mean"])
     if "examples" in cautions and recipe.privacy.example_noise_multiplier:
         found.append(Problem(cautions["examples"]))

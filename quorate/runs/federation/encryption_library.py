@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 from quorate.core.extras import install_command
 from quorate.core.log import Problem
-from quorate.core.registry import name_of
+from quorate.core.registry import component_name
 from quorate.federated.private_updates import privacy_of
 from quorate.runs.recipe.recipe import Recipe
 
@@ -52,4 +52,4 @@ def find_protocol(recipe: Recipe) -> Homomorphic | None:
     """Return a recipe's protocol of secure aggregation if it is `homomorphic`."""
     privacy = privacy_of(recipe.exchange)
     protocol = None if privacy is None else privacy.protocol
-    return cast("Homomorphic", protocol) if name_of(protocol) == "homomorphic" else None
+    return cast("Homomorphic", protocol) if component_name(protocol) == "homomorphic" else None

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.engines.grpc.control_plane import ControlHandlers, Status, control_server
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.background import start_task
@@ -119,7 +119,7 @@ async def control_port(
             given = {"address": ports.address, "control": ports.control}
             at = {"identity": str(identity.folder.resolve()), "control": own, "ports": given}
             run_folder.update(where, {**facts, **at})
-            log(f"run: {where}; its status: quorate federation status {typed(where)} --watch")
+            log(f"run: {where}; its status: quorate federation status {quote_path(where)} --watch")
             yield
     finally:
         for task in repeated:

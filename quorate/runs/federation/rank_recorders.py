@@ -169,4 +169,4 @@ def _forget_after(checkpoints: Path, step: int) -> None:
     """Delete the checkpoints after `step`, which may be inconsistent with those of other ranks."""
     for later in checkpoint.steps(checkpoints, 1):
         if later > step:
-            checkpoint.path_of(checkpoints, later, 0, 1).unlink()
+            checkpoint.checkpoint_path(checkpoints, later, 0, 1).unlink()

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.core.prng import Rand
 from quorate.engines.grpc.relay.members import Ranks
 from quorate.network.identity.client_registry import Registry
@@ -58,7 +58,7 @@ def require_registered(ranks: Ranks, registry: Registry, folder: Path) -> None:
         fitting = f"`workers = {known + ranks.hosted}` in the recipe, or " if known else ""
         raise RunError(
             f"the recipe has {ranks.size} workers ({own}), but federation `{registry.federation}` has {known} clients",
-            f"{fitting}invite more: quorate federation invite {typed(folder)} NAME",
+            f"{fitting}invite more: quorate federation invite {quote_path(folder)} NAME",
         )
 
 

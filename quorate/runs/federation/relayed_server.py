@@ -14,7 +14,7 @@ from secrets import token_hex
 from typing import Any
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.engines.grpc.control_plane import ControlHandlers
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.relay.server import RelayServer
@@ -75,7 +75,7 @@ def serve(
 
     def operated(server: RelayServer) -> AbstractAsyncContextManager[None]:
         def stop() -> None:
-            server.fail(Stopped("an operator has stopped the server", f"quorate resume {typed(where)}"))
+            server.fail(Stopped("an operator has stopped the server", f"quorate resume {quote_path(where)}"))
 
         handlers = ControlHandlers(server.status, stop)
         return control_port(where, identity, ports, handlers, partial(_end_revoked, server, identity), log)

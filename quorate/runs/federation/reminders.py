@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.core.log import Problem
 from quorate.network.identity import expiry, x509
 from quorate.network.identity.credentials import ServerIdentity
@@ -29,7 +29,7 @@ def remind(identity: ServerIdentity, reminders: Reminders, invited: bool, log: L
 
 def _due(identity: ServerIdentity, reminders: Reminders, invited: bool) -> Iterator[str]:
     """Return the reminders that are due and were not given yet."""
-    signs, folder = (identity.folder / "ca.key").exists(), typed(identity.folder)
+    signs, folder = (identity.folder / "ca.key").exists(), quote_path(identity.folder)
     where = "" if signs else "on the machine that has `ca.key`, "
     copied = "" if signs else ", and copy `federation.json` to this server"
     own = min((identity.cert, identity.control.cert), key=x509.expires)

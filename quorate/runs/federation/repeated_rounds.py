@@ -73,7 +73,7 @@ def _before(memory: Tree, algorithm: Algorithm, round: int, last: int) -> Tree:
     if branch(memory, "algorithm") and getattr(type(algorithm), "personal", None) is Averaging.personal:
         raise RunError(
             f"the server continues from a backup, at round {round + 1}, but this client has trained up to round"
-            f" {last + 1}: `{registry.name_of(algorithm)}` needs both at the same round",
+            f" {last + 1}: `{registry.component_name(algorithm)}` needs both at the same round",
             "restore the clients' folders from the same time as the backup, or begin a new run",
         ) from LookupError("no later request can succeed")
     return {name: each for name, each in memory.items() if name != "codec"}

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.core.log import Problem
 from quorate.core.memory import release_freed_memory
 from quorate.engines.grpc.auditor_protocol import METHOD as AUDIT
@@ -151,7 +151,7 @@ async def operated_server(
             partitioned=partitioned,
         )
     except Stopped as error:
-        raise Stopped(error.problem, f"quorate resume {typed(where)}") from error
+        raise Stopped(error.problem, f"quorate resume {quote_path(where)}") from error
 
 
 def _disconnect_revoked(server: FederationServer, identity: ServerIdentity) -> None:

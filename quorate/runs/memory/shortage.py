@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from quorate.core import limits, units
-from quorate.core.cluster import by_machine
+from quorate.core.cluster import values_by_machine
 from quorate.core.log import Problem
 from quorate.runs import workloads
 from quorate.runs.memory import estimates
@@ -78,7 +78,7 @@ def list_shortages(recipe: Recipe, found: MemoryForecast) -> list[Problem]:
 
 def find_smallest_machine(recipe: Recipe) -> tuple[float, int] | None:
     """Return the memory and rank of the [cluster] machine with the least memory; None if none specifies it."""
-    sizes = enumerate(by_machine(recipe.cluster, recipe.workers, "memory"))
+    sizes = enumerate(values_by_machine(recipe.cluster, recipe.workers, "memory"))
     return min(((size, rank) for rank, size in sizes if size is not None), default=None)
 
 

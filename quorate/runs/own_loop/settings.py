@@ -12,7 +12,7 @@ from typing import Any
 
 from quorate.core import registry
 from quorate.core.errors import QuorateWarning, RecipeError, suggestion
-from quorate.core.settings import checked
+from quorate.core.settings import validate_settings
 from quorate.core.sites import Sites
 from quorate.engines.own_loop.ddp_hook import with_error_feedback
 from quorate.engines.own_loop.loop_state import RESUMABLE
@@ -59,7 +59,7 @@ class LoopSettings:
             "the codec": _describe(codec),
             "a setting": _describe(settings),
         }
-        self.seed: int = registry.typed("`seed`", int, settings.pop("seed", 0), "seed=0")
+        self.seed: int = registry.convert_value("`seed`", int, settings.pop("seed", 0), "seed=0")
         self.exchange = _build_exchange(codec, {name: settings.pop(name) for name in _OF_EXCHANGE if name in settings})
         self._name = program if isinstance(program, str) else ""
         if program == "auto" or settings.get("load_balancing"):
@@ -152,7 +152,7 @@ def _build_part(kind: str, value: Any) -> Any:
             raise RecipeError(f"`{kind}` is a whole number of steps, at least 1; got {value!r}", f"{kind}=8")
         value = {"name": "every", "tau": value}
     if kind == "sites" and isinstance(value, Mapping):
-        return checked(kind, Sites, value)
+        return validate_settings(kind, Sites, value)
     if kind in schema.OF_LISTS:
         return _build_codec(kind, value)
     if not _is_table(value):

@@ -78,6 +78,6 @@ def division(recipe: Recipe, size: int, training: DividedTraining) -> Division:
         ranks = mesh.ranks(size, Place(0, stage, 0), "data")
         parameters = sum(training.layout_of(units[part]).numel for part in its)
         memory = state * parameters + most_held(actions[stage], keeps.__getitem__)
-        known = [each for each in (recipe.cluster.of(rank, "memory") for rank in ranks) if each is not None]
+        known = [each for each in (recipe.cluster.machine_value(rank, "memory") for rank in ranks) if each is not None]
         found.append(Stage(ranks, its, [units[part] for part in its], parameters, memory, min(known, default=None)))
     return Division(found, actions, holders, units, samples, micro_batches)

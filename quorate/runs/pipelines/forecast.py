@@ -115,7 +115,7 @@ def forecast_evaluation(
         taken.append(lasts(Action(Kind.FORWARD, part, 0)) / division.samples)
         after = holders[part + 1] if part + 1 < len(holders) else 0
         if after != holder:
-            rate = min(cluster.of(holder, "uplink"), cluster.of(after, "downlink"))
+            rate = min(cluster.machine_value(holder, "uplink"), cluster.machine_value(after, "downlink"))
             taken.append(outputs[part] / division.samples / rate)
             sent += outputs[part] / division.samples
     return samples * sum(taken), samples * sent
@@ -184,9 +184,9 @@ def _one_copy(cluster: Cluster, ranks: Sequence[Sequence[int]]) -> Cluster:
     nodes = [
         Exceptional(
             ranks=(stage,),
-            uplink=min(cluster.of(rank, "uplink") for rank in its),
-            downlink=min(cluster.of(rank, "downlink") for rank in its),
-            latency=max(cluster.of(rank, "latency") for rank in its),
+            uplink=min(cluster.machine_value(rank, "uplink") for rank in its),
+            downlink=min(cluster.machine_value(rank, "downlink") for rank in its),
+            latency=max(cluster.machine_value(rank, "latency") for rank in its),
         )
         for stage, its in enumerate(ranks)
     ]

@@ -27,7 +27,7 @@ def require_memory(recipe: Recipe, size: int, training: DividedTraining) -> None
         raise TooLargeError(error.problem, _what_fits(recipe, size, training) or error.hint) from None
     for number, stage in enumerate(found.stages):
         if not stage.fits:
-            smallest = min(stage.ranks, key=lambda rank: recipe.cluster.of(rank, "memory") or inf)
+            smallest = min(stage.ranks, key=lambda rank: recipe.cluster.machine_value(rank, "memory") or inf)
             raise TooLargeError(
                 f"stage {number} of the pipeline takes {units.size(stage.memory)} of memory, but rank {smallest} has"
                 f" {units.size(stage.available)}",
@@ -37,7 +37,7 @@ def require_memory(recipe: Recipe, size: int, training: DividedTraining) -> None
 
 def _what_fits(recipe: Recipe, size: int, training: DividedTraining) -> str | None:
     """Return a hint with the first change that makes every stage fit; None if none does, or memory is unlimited."""
-    if not any(recipe.cluster.of(rank, "memory") for rank in range(size)):
+    if not any(recipe.cluster.machine_value(rank, "memory") for rank in range(size)):
         return None
     for candidate, workers, hint in _variants(recipe, size, len(training.units)):
         try:

@@ -119,6 +119,6 @@ def _seconds(recipe: Recipe, forecast_of: Callable[[Recipe], Forecast]) -> float
 def slowest_links(recipe: Recipe) -> Cluster:
     """Return a uniform cluster with the slowest links of the recipe's, to model the exchange between replicas."""
     cluster, ranks = recipe.cluster, range(recipe.workers)
-    links = {name: min(cluster.of(rank, name) for rank in ranks) for name in ("uplink", "downlink")}
-    latency = max(cluster.of(rank, "latency") for rank in ranks)
+    links = {name: min(cluster.machine_value(rank, name) for rank in ranks) for name in ("uplink", "downlink")}
+    latency = max(cluster.machine_value(rank, "latency") for rank in ranks)
     return cluster.model_copy(update={**links, "latency": latency, "node": ()})

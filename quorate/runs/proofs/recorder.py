@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError, RecipeError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.core.trees import Tree
 from quorate.engines import Recorder
 from quorate.proofs import determinism
@@ -120,7 +120,7 @@ def finish(where: Path, signer: Signer) -> Claim:
     if KEY not in facts:
         raise DataError(f"the run `{where}` has no proof", "quorate proof record")
     if facts["status"] != "finished":
-        raise DataError(f"the run `{where}` has not finished", f"quorate resume {typed(where)}")
+        raise DataError(f"the run `{where}` has not finished", f"quorate resume {quote_path(where)}")
     size, recipe, job = facts["workers"], run_folder.recipe_of(where), Job.model_validate(facts[KEY]["job"])
     is_split = _of_rank(where, 0).exists()
     stores = [_of_rank(where, rank) for rank in range(size)] if is_split else [where / FOLDER / CHECKPOINTS]

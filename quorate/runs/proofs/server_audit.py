@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.core.digests import digest_of
+from quorate.core.digests import tensor_digest
 from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, leaf, map_tree
@@ -178,7 +178,7 @@ def audit(
                 Finding(each.round, client, problem) for client, problem in replay.check(each, discounts, tolerance)
             ]
     if rounds and (run / PARAMETERS).exists():
-        final = digest_of(final_parameters(run, recipe, facts, data)).hex()
+        final = tensor_digest(final_parameters(run, recipe, facts, data)).hex()
         if final != rounds[-1].after:
             findings.append(Finding(rounds[-1].round, None, "its model is not the final model of the run"))
     ordered = sorted(
@@ -313,7 +313,7 @@ class ServerReplay:
             RunError: if the archive of the round is missing or damaged.
         """
         model, archived = self._model, read_round(self._run, committed, self._model.parameters, self._likes)
-        if committed.round == 1 and digest_of(model.parameters).hex() != committed.before:
+        if committed.round == 1 and tensor_digest(model.parameters).hex() != committed.before:
             yield None, "it does not start from the recipe's initial model"
         usable = True
         for reply, entry in zip(archived.replies, committed.replies, strict=True):
@@ -327,9 +327,9 @@ class ServerReplay:
         if usable and archived.replies:
             correct = self._step(before, archived.replies, discounts)
             after = model.state()
-            if digest_of(archived.parameters).hex() != committed.after:
+            if tensor_digest(archived.parameters).hex() != committed.after:
                 yield None, "the archived model is not the one in the commitment"
-            elif digest_of(correct).hex() != committed.after:
+            elif tensor_digest(correct).hex() != committed.after:
                 error_vector = archived.parameters.double() - correct
                 length = float((correct.double() - leaf(before, "parameters")).norm())
                 if float(error_vector.norm()) > tolerance * length:

@@ -129,7 +129,7 @@ def task_function(task: Mapping[str, Any], folder: Path, data: Path | None) -> A
     for name, hint in COMMON_TASK_SETTINGS.items():
         if name in task and (name not in accepted or name == VALIDATION_SHARE):
             example = {WEIGHTS: '"model.safetensors"', SKIP: "true"}.get(name, "0.2")
-            registry.typed(f"[task] `{name}`", hint, task[name], f"{name} = {example}")
+            registry.convert_value(f"[task] `{name}`", hint, task[name], f"{name} = {example}")
             task = {key: value for key, value in task.items() if key != name}
     return partial(registry.build("task", task, given, folder))
 
@@ -298,7 +298,7 @@ def exchange_of(
     collective: Collective = registry.build("collective", tables["collective"], given, folder)
     sparse: SparseCollective = registry.build("sparse_collective", tables["sparse_collective"], folder=folder)
     protects = privacy is not None and privacy != PrivacySettings()
-    protected = registry.named(TABLES, "privacy")(folder, privacy) if protects else None
+    protected = registry.load_component(TABLES, "privacy")(folder, privacy) if protects else None
     codec = codec_of("codec", tables["codec"], folder)
     return Exchange(codec, aggregator, collective, sparse, adversary=adversary, privacy=protected)
 
@@ -356,7 +356,7 @@ def _chained(codecs: Sequence[Codec]) -> Codec:
         from quorate.exchange.codecs.chain import Chain
 
         return Chain(tuple(codecs))
-    disabled = any(registry.name_of(codec) == "adaptive" and not getattr(codec, "enabled", True) for codec in codecs)
+    disabled = any(registry.component_name(codec) == "adaptive" and not getattr(codec, "enabled", True) for codec in codecs)
     return codecs[0] if codecs and not disabled else Identity()
 
 
@@ -386,18 +386,18 @@ def optimizer_of(table: Mapping[str, Any], folder: Path | None = None) -> Optimi
     if not isinstance(table.get("name"), str):
         raise RecipeError("[optimizer] needs `name`, a class of torch.optim", 'name = "sgd"')
     settings = {key: value for key, value in table.items() if key != "name"}
-    clip = registry.typed("[optimizer] `clip_norm`", float | None, settings.pop("clip_norm", None), "clip_norm = 1.0")
+    clip = registry.convert_value("[optimizer] `clip_norm`", float | None, settings.pop("clip_norm", None), "clip_norm = 1.0")
     if ":" in table["name"]:
         from quorate.training.own_optimizer import OwnOptimizer
 
-        interval = registry.typed("[optimizer] `scheduler_interval`", int, settings.pop("scheduler_interval", 1))
+        interval = registry.convert_value("[optimizer] `scheduler_interval`", int, settings.pop("scheduler_interval", 1))
         make = registry.find("optimizer", table["name"], folder)
         return OwnOptimizer(table["name"], settings, clip, make, interval)
     optimizer = optimizer_class(table["name"])
     hints = get_type_hints(optimizer.__init__) if optimizer else {}
     for key, value in table.items():
         if key in hints:
-            registry.typed(f"[optimizer] `{key}`", hints[key], value)
+            registry.convert_value(f"[optimizer] `{key}`", hints[key], value)
     return Optimizer(table["name"], settings, clip)
 
 

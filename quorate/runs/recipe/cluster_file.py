@@ -15,8 +15,8 @@ from typing import Any
 from quorate.core import bundled
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError, suggestion
-from quorate.core.files import parsed_toml, read_text
-from quorate.core.settings import checked
+from quorate.core.files import parse_toml, read_text
+from quorate.core.settings import validate_settings
 from quorate.core.tiers import Tier, Tiers
 from quorate.runs.recipe.sizes import require_cluster
 
@@ -45,7 +45,7 @@ def load_cluster(path: Path, size: int, *, needs_speed: bool = True) -> Cluster:
         raise RecipeError(
             f"cluster file `{path}` describes the tiers of a trained model, not workers", "--cluster mixed"
         )
-    cluster: Cluster = checked("cluster", Cluster, whole)
+    cluster: Cluster = validate_settings("cluster", Cluster, whole)
     require_cluster(cluster)
     for key, example in _NEEDED.items():
         if key in whole or (key == "seconds_per_sample" and not needs_speed):
@@ -73,7 +73,7 @@ def load_tiers(path: Path) -> tuple[Tier, ...]:
         for key in table if isinstance(table, dict) else ():
             if key not in Tier.model_fields:
                 raise RecipeError(f"unknown key `{key}` in [[tier]]", suggestion(key, Tier.model_fields))
-    tiers: Tiers = checked("cluster", Tiers, {_TIERS: whole[_TIERS]})
+    tiers: Tiers = validate_settings("cluster", Tiers, {_TIERS: whole[_TIERS]})
     return tiers.tier
 
 
@@ -81,7 +81,7 @@ def _read(path: Path) -> tuple[Path, dict[str, Any]]:
     """Read a cluster file, or a bundled one by name, and return its path and its settings."""
     path = bundled.file_or_ready("cluster", path)
     try:
-        whole = parsed_toml(read_text(path))
+        whole = parse_toml(read_text(path))
     except FileNotFoundError as error:
         raise RecipeError(f"there is no cluster file `{path}`") from error
     except OSError as error:

@@ -255,7 +255,7 @@ def _name_of(kind: str, part: Any) -> str:
     if kind == "optimizer" and part in vars(torch.optim).values():
         return str(part.__name__).lower()
     module, _, name = str(part.__module__).rpartition(".")
-    if module == registry.package(kind) and registry.named(module, name) is part:
+    if module == registry.package(kind) and registry.load_component(module, name) is part:
         return name
     return _in_module(part) or _kept(kind, part)
 

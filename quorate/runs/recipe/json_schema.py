@@ -179,7 +179,7 @@ def _describe_settings(kind: str, part: Any, definitions: Schema) -> Schema:
     hints = get_type_hints(part.__init__ if is_plain_class else part, include_extras=True)
     properties: Schema = {"name": {}}
     required = []
-    for setting in registry.explained(part):
+    for setting in registry.describe_settings(part):
         if setting.name not in given:
             default = accepted[setting.name].default
             found = _convert(hints.get(setting.name, Any), definitions)

@@ -39,7 +39,7 @@ from quorate.core.settings import (
     StudySettings,
     TrainingSettings,
     UnfreezeSettings,
-    checked,
+    validate_settings,
     old_keys,
     table_name,
 )
@@ -181,7 +181,7 @@ class Recipe:
         """Build the model of a task that `load_any_task` has returned, and partition its data; see `training`."""
         plan = self.plan(size)
         kind = task.workload or ("replicated" if plan.divided and not divided else plan.workload)
-        prepared: PreparedTask = registry.named("quorate.runs.workloads", kind)().load(self, task, size, device)
+        prepared: PreparedTask = registry.load_component("quorate.runs.workloads", kind)().load(self, task, size, device)
         return prepared
 
     @property
@@ -233,7 +233,7 @@ class Recipe:
                 stack.enter_context(use_old_reading(True))
             task = builders.load_task(self.tables["task"], self.tables["program"], self.folder, data, self.base_model)
         builders.require_matching_task(task, self.tables)
-        task = registry.named("quorate.runs.workloads", self.plan(self.workers).workload)().adapt(self, task)
+        task = registry.load_component("quorate.runs.workloads", self.plan(self.workers).workload)().adapt(self, task)
         task, stopping = self._with_validation_data(task)
         if isinstance(task, Task):
             training = task.training if self.gradients == TrainingSettings() else self.gradients
@@ -294,7 +294,7 @@ class Recipe:
         """The function that partitions the data among the workers."""
         table = dict(self.tables["partition"])
         has_own = "seed" in registry.settings(registry.find("partition", table["name"], self.folder))
-        seed = None if has_own or "seed" not in table else registry.typed("[partition] `seed`", Seed, table.pop("seed"))
+        seed = None if has_own or "seed" not in table else registry.convert_value("[partition] `seed`", Seed, table.pop("seed"))
         found: Partition = registry.build("partition", table, folder=self.folder)
         if table["name"] == "natural" and self.tables["program"]["name"] == "regression":
             found = partial(regression_recipe.divide_into_sites, found, self.tables["task"]["owner"])
@@ -322,12 +322,12 @@ class Recipe:
     @property
     def chooses_codec(self) -> bool:
         """Whether the codec is `adaptive`: chosen for the machines of a run."""
-        return registry.name_of(self.exchange.codec) == "adaptive"
+        return registry.component_name(self.exchange.codec) == "adaptive"
 
     @cached_property
     def _adversary(self) -> Adversary | None:
         table = self.tables.get("attack")
-        return None if table is None else registry.named(builders.TABLES, "attack")(self, table)
+        return None if table is None else registry.load_component(builders.TABLES, "attack")(self, table)
 
     def adversary(self, size: int) -> Adversary | None:
         """Return the adversary that carries out the [attack] in a run of `size` ranks; None without an attack.
@@ -355,7 +355,7 @@ class Recipe:
 
     def machines(self, stages: int) -> Any:
         """Return the machines of a pipeline with `stages` stages; see `quorate.programs.cuts.Pipeline`."""
-        return registry.named(builders.TABLES, "machines")(self, stages)
+        return registry.load_component(builders.TABLES, "machines")(self, stages)
 
     def _part(self, kind: str) -> Any:
         """Build the component of one kind that the program takes as an argument, from its table."""
@@ -365,7 +365,7 @@ class Recipe:
 
             return {"optimizer": NoOptimizer(), "learning_rate": constant}[kind]
         if kind in registry.files(builders.TABLES):
-            return registry.named(builders.TABLES, kind)(self, self.tables[kind])
+            return registry.load_component(builders.TABLES, kind)(self, self.tables[kind])
         return builders.part_of(kind, self.tables[kind], self.folder)
 
     def plan(self, size: int) -> Plan:
@@ -505,7 +505,7 @@ def read_text(path: Path) -> tuple[Path, str]:
         raise RecipeError(f"there is no recipe `{path}`", similar or "`quorate list` shows the ready ones") from error
     except OSError as error:
         is_run = (path / "run.json").is_file()
-        hint = f"it is the folder of a run: quorate resume {files.typed(path)}" if is_run else None
+        hint = f"it is the folder of a run: quorate resume {files.quote_path(path)}" if is_run else None
         raise RecipeError(f"recipe `{path}` can't be read: {error}", hint) from error
 
 
@@ -521,7 +521,7 @@ def parse_tables(text: str, name: str) -> dict[str, Any]:
         RecipeError: if it is not valid TOML.
     """
     try:
-        return files.parsed_toml(text)
+        return files.parse_toml(text)
     except tomllib.TOMLDecodeError as error:
         curly = "type straight quotation marks" if set(text) & set("\u2018\u2019\u201c\u201d\u201e") else None
         raise RecipeError(f"recipe `{name}` is not valid TOML: {error}", curly) from error
@@ -533,8 +533,8 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     for key in whole:
         if key not in known and key not in OLD_TABLES.values():
             raise RecipeError(f"unknown key `{key}` in recipe `{name}`", suggestion(key, known))
-    seed = registry.typed("`seed`", Seed, whole.get("seed", 0))
-    workers = registry.typed("`workers`", int, whole.get("workers", 8))
+    seed = registry.convert_value("`seed`", Seed, whole.get("seed", 0))
+    workers = registry.convert_value("`workers`", int, whole.get("workers", 8))
     if workers < 1:
         raise RecipeError(f"a run needs at least one worker, got workers = {workers}", "workers = 8")
     sizes.require_workers(workers)
@@ -568,7 +568,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     for key, kind in parts_of(program).items():
         default = registry.settings(program)[key].default
         if kind not in whole and kind in tables and kind not in OF_LISTS and is_dataclass(default):
-            tables[kind] = {"name": registry.name_of(default)}
+            tables[kind] = {"name": registry.component_name(default)}
     for kind in set(OF_PROGRAM) - set(used):
         if kind in whole:
             raise RecipeError(f"program `{tables['program']['name']}` has no use for [{kind}]", f"leave out [{kind}]")
@@ -580,7 +580,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     if written["adversary"] in whole and "attack" not in tables:
         raise RecipeError(f"[{written['adversary']}] needs an [attack]", '[attack]\nname = "sign_flip"')
     settings = {
-        _FIELDS.get(key, key): checked(written[key], model, whole.get(written[key], {}))
+        _FIELDS.get(key, key): validate_settings(written[key], model, whole.get(written[key], {}))
         for key, model in SETTINGS.items()
     }
     if whole.get("early_stopping") == {}:  # so that it is noticed, as one with other keys than `metric` is
@@ -629,7 +629,7 @@ def _in_epochs(program: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
     """Return the program's table without `epochs`, and the number of epochs; `steps` is 1 until it is known."""
     if "steps" in program:
         raise RecipeError("[program] has `steps` and `epochs`", "leave out one of them")
-    epochs = registry.typed("[program] `epochs`", int, program["epochs"], "epochs = 10")
+    epochs = registry.convert_value("[program] `epochs`", int, program["epochs"], "epochs = 10")
     if epochs < 1:
         raise RecipeError(f"`epochs` is a number of passes over the training data; got {epochs}", "epochs = 10")
     return {key: value for key, value in program.items() if key != "epochs"} | {"steps": 1}, epochs

@@ -19,7 +19,7 @@ def slowest(cluster: Cluster, size: int, rand: Rand) -> list[tuple[int, ...]]:
     A set never has more than half of all machines.
     """
     computing = _outliers(mean_speeds(cluster, size, rand))
-    links = _outliers([1 / min(cluster.of(rank, "uplink"), cluster.of(rank, "downlink")) for rank in range(size)])
+    links = _outliers([1 / min(cluster.machine_value(rank, "uplink"), cluster.machine_value(rank, "downlink")) for rank in range(size)])
     sets = dict.fromkeys(tuple(sorted(each)) for each in (computing, links, computing | links))
     return [each for each in sets if 0 < len(each) <= size / 2]
 
@@ -40,7 +40,7 @@ def without(cluster: Cluster, size: int, left_out: Sequence[int], rand: Rand) ->
     kept, groups = [rank for rank in range(size) if rank not in left_out], dict[str, list[int]]()
     nodes = dict[str, dict[str, object]]()
     for place, rank in enumerate(kept):
-        values = {name: cluster.of(rank, name) for name in _PER_MACHINE}
+        values = {name: cluster.machine_value(rank, name) for name in _PER_MACHINE}
         speed = values["seconds_per_sample"]
         if isinstance(speed, Distribution) and speed.drawn == "node":
             values["seconds_per_sample"] = cluster.speed(rank, rand)(0, 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from quorate.core.cluster import without_units
+from quorate.core.cluster import find_missing_units
 from quorate.exchange.aggregators import configured_f, is_robust, name_of
 from quorate.exchange.cost_model import route
 from quorate.runs import workloads
@@ -47,7 +47,7 @@ def summary(recipe: Recipe) -> list[tuple[str, str]]:
         lines.append(("unfrozen", f"{name}, after {first} steps{never}"))
     for layer, weight in recipe.distance_correlation.weights.items():
         lines.append(("NoPeek", f"distance correlation of inputs and layer {layer}, weight {weight:g} in the loss"))
-    lines += [("warning", each) for each in (*_of_script(recipe), *without_units(recipe.cluster))]
+    lines += [("warning", each) for each in (*_of_script(recipe), *find_missing_units(recipe.cluster))]
     lines += _faults(recipe)
     if not plan.trains:
         return lines + kind.described(recipe, "readers")

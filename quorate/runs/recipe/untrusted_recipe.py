@@ -10,7 +10,7 @@ from typing import Any
 
 from quorate.core import registry
 from quorate.core.errors import RecipeError, RunError
-from quorate.core.files import parsed_toml
+from quorate.core.files import parse_toml
 from quorate.runs.recipe.builders import WEIGHTS
 
 _HINT = "if you trust it, ask for the recipe and its files, and add --recipe FILE"
@@ -34,7 +34,7 @@ def require_harmless(text: str) -> None:
         RunError: naming the setting.
     """
     try:
-        whole = parsed_toml(text)
+        whole = parse_toml(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise RunError(f"the recipe is not valid TOML: {error}") from error
     for place, value in own_code(whole):

@@ -93,7 +93,7 @@ def isolate(
     generators = global_generators.states()
     device = next((each.device for each in module.parameters() if not each.is_meta), "cpu")
     try:
-        with global_generators.seeded(seed, device), warnings.catch_warnings():
+        with global_generators.seed_temporarily(seed, device), warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the training gives them
             np.random.seed(seed % 2**32)
             random.seed(seed)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import QuorateWarning
-from quorate.core.files import parsed_toml, typed
+from quorate.core.files import parse_toml, quote_path
 from quorate.core.jsonl import read_lines, read_tail
 from quorate.core.registry import short
 from quorate.runs.trackers import Status, TrackedRun, Tracker
@@ -118,7 +118,7 @@ class Follower:
         """Warn that the tracker has a problem, at most once per run."""
         if not self._has_warned:
             self._has_warned = True
-            later = "the same command" if self._group else f"`quorate resume {typed(self._given)} --track {self._name}`"
+            later = "the same command" if self._group else f"`quorate resume {quote_path(self._given)} --track {self._name}`"
             warn(
                 f"the tracker `{self._name}` {problem}. Training is not affected; later, {later} sends what is missing"
             )
@@ -161,7 +161,7 @@ class Follower:
         is_client = "rank" in facts and facts["engine"] != "processes"
         if is_client or facts.get("rank") or facts["status"] == self._sent.status == "finished":
             return False
-        settings = parsed_toml((self._folder / "recipe.toml").read_text(encoding="utf-8"))
+        settings = parse_toml((self._folder / "recipe.toml").read_text(encoding="utf-8"))
         parameters = flatten_settings(settings | {key: facts[key] for key in ("recipe", "engine", "workers")})
         found = tracker.start(TrackedRun(self._folder.name, self._folder, parameters, self._group, self._sent.id))
         self._engine, self._answered = facts["engine"], time.monotonic()

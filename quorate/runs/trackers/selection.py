@@ -70,7 +70,7 @@ def _find_tracker(given: object) -> tuple[str, Callable[[], Tracker]]:
     if given not in LIBRARIES:
         raise RecipeError(f"unknown tracker `{given}`", suggestion(given, LIBRARIES))
     extras.require(f"runs that are tracked by {LIBRARIES[given]}", given)
-    return given, lambda: registry.named(__package__, given)()
+    return given, lambda: registry.load_component(__package__, given)()
 
 
 @contextmanager

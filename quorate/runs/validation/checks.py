@@ -12,7 +12,7 @@ from torch import Tensor
 
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
-from quorate.core.registry import name_of
+from quorate.core.registry import component_name
 from quorate.core.settings import StudySettings
 from quorate.federated.algorithms import Averaging
 from quorate.federated.encrypted_proofs.checks import find_proofs
@@ -75,7 +75,7 @@ def _list_conflicts(recipe: Recipe) -> list[tuple[str, bool, str]]:
     return [
         *found,
         (f"`{name}`", name != "federated", 'name = "federated" in [program]'),
-        (f"the personal models of `{name_of(algorithm)}`", is_personal, 'name = "fed_avg" in [algorithm]'),
+        (f"the personal models of `{component_name(algorithm)}`", is_personal, 'name = "fed_avg" in [algorithm]'),
         ("running statistics that clients keep", recipe.buffers.name == "local", 'name = "average" in [buffers]'),
         ('late = "buffer"', program.get("late") == "buffer", 'late = "drop" in [program]'),
         ("`audits`", bool(program.get("audits")), f"leave out `audits`, or {_WITHOUT}"),

@@ -254,7 +254,7 @@ def named(name: str) -> Workload:
     """
     if name not in registry.files(__name__):
         raise RunError(f"there is no workload `{name}`", suggestion(name, registry.files(__name__)))
-    found: Workload = registry.named(__name__, name)()
+    found: Workload = registry.load_component(__name__, name)()
     return found
 
 

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from quorate.core import checkpoint
 from quorate.core.errors import RecipeError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.core.torchrun import under_torchrun
 from quorate.federated.client import client_of
 from quorate.runs.federation import description, live_table
@@ -40,7 +40,7 @@ class Federated(Replicated):
         Raises:
             RecipeError: for engines with collective communication.
         """
-        again = f"quorate run {typed(recipe.folder / f'{recipe.name}.toml')} --workers {recipe.workers}"
+        again = f"quorate run {quote_path(recipe.folder / f'{recipe.name}.toml')} --workers {recipe.workers}"
         if asked == "elastic":
             raise RecipeError(
                 "--elastic is not for federations, whose clients can always disconnect and reconnect", again

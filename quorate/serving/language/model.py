@@ -9,7 +9,7 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 
 from quorate.core.errors import DataError, RecipeError, RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.runs import final_model, run_folder
 from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.rows import Held
@@ -49,7 +49,7 @@ def load_part(run: Path, held: Held) -> LanguageModel:
         QuorateError: if the run has not finished, or its parameters don't fit the model.
     """
     if run_folder.read(run)["status"] != "finished":
-        raise RunError(f"`{run}` has not finished, so its model can't be divided yet", f"quorate resume {typed(run)}")
+        raise RunError(f"`{run}` has not finished, so its model can't be divided yet", f"quorate resume {quote_path(run)}")
     build: Any = run_folder.recipe_of(run).task(None).model
     model: LanguageModel = build(held=held)
     state, path = model.state_dict(), run / PARAMETERS
@@ -70,7 +70,7 @@ def require_divisible(run: Path, part: LanguageModel) -> None:
     if not part.blocks:
         raise RecipeError(
             f"the model of `{run}` can't be divided: block by block, it does not give the logits of `transformers`",
-            f"quorate serve {typed(run)}, on one machine",
+            f"quorate serve {quote_path(run)}, on one machine",
         )
 
 

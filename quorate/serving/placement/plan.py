@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from quorate.core.errors import DataError
-from quorate.core.files import read_bounded, typed, write_json
+from quorate.core.files import read_bounded, quote_path, write_json
 
 FILE = "placement.json"
 _MOST = 1 << 24  # bytes
@@ -111,7 +111,7 @@ def read(run: Path) -> Placement:
     """
     path = run / FILE
     if not path.exists():
-        raise DataError(f"`{run}` has no `{FILE}`", f"quorate place {typed(run)} --cluster home")
+        raise DataError(f"`{run}` has no `{FILE}`", f"quorate place {quote_path(run)} --cluster home")
     try:
         return Placement.model_validate_json(read_bounded(path, _MOST, "placement"), strict=True)
     except ValidationError as error:
@@ -119,5 +119,5 @@ def read(run: Path) -> Placement:
         where = ".".join(map(str, first["loc"]))
         what = f"`{where}`: {first['msg']}" if where else first["msg"].removeprefix("Value error, ")
         raise DataError(
-            f"`{path}` is not a placement of format 1: {what}", f"quorate place {typed(run)} --cluster home"
+            f"`{path}` is not a placement of format 1: {what}", f"quorate place {quote_path(run)} --cluster home"
         ) from error

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.core.settings import FederationSettings, RecordSettings
 from quorate.engines import NullRecorder
 from quorate.engines.grpc.connection import ClientRejected
@@ -97,7 +97,7 @@ async def relay_once(
     if known < ranks:
         raise RunError(
             f"a {protocol} prediction has {ranks} participants, but `{identity.federation}` has {known} clients",
-            f"quorate federation invite {typed(identity.folder)} NAME"
+            f"quorate federation invite {quote_path(identity.folder)} NAME"
             + (f", or --protocol {_TWO}" if known >= _TWO.ranks else ""),
         )
     settings = settings or FederationSettings()

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import QuorateError
-from quorate.core.files import parsed_toml
+from quorate.core.files import parse_toml
 from quorate.core.jsonl import read_lines
-from quorate.core.settings import PrivacySettings, checked
+from quorate.core.settings import PrivacySettings, validate_settings
 from quorate.sites.site.exit_gate import SECURE_AGGREGATION
 from quorate.sites.site.site import MASKS, STATISTICS, Site, Training
 
@@ -81,8 +81,8 @@ class Processing:
     def privacy(self) -> PrivacySettings | None:
         """The recipe's [privacy] settings; None if the recipe can't be read."""
         try:
-            whole = parsed_toml(Site(self.home).recipe(self.training.id).read_text(encoding="utf-8"))
-            settings: PrivacySettings = checked("privacy", PrivacySettings, whole.get("privacy", {}))
+            whole = parse_toml(Site(self.home).recipe(self.training.id).read_text(encoding="utf-8"))
+            settings: PrivacySettings = validate_settings("privacy", PrivacySettings, whole.get("privacy", {}))
             return settings
         except (QuorateError, OSError, ValueError):
             return None

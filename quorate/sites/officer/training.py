@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from markupsafe import Markup
 
 from quorate.core import units
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.runs.federation.expected_privacy import strength
 from quorate.sites.officer import page
 from quorate.sites.officer.page import number
@@ -232,9 +232,9 @@ def _measured(data: str, found: Processing) -> Iterator[str]:
             + (" This command does, on this machine; afterwards, create this page again:" if found.model else "")
         )
         if found.model is not None and found.folder is not None:
-            given = f" --data {typed(data)}" if data else ""
+            given = f" --data {quote_path(data)}" if data else ""
             yield page.commands(
-                [f"quorate audit {typed(found.model.absolute())}{given} --out {typed(found.folder.absolute() / AUDIT)}"]
+                [f"quorate audit {quote_path(found.model.absolute())}{given} --out {quote_path(found.folder.absolute() / AUDIT)}"]
             )
         return
     rows = [("By guessing", _percent(_GUESSING))]

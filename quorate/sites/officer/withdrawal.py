@@ -8,7 +8,7 @@ from pathlib import Path
 
 from quorate.core import units
 from quorate.core.errors import DataError, QuorateError
-from quorate.core.files import sha256_of, typed
+from quorate.core.files import file_sha256, quote_path
 from quorate.runs.report.page import written
 from quorate.sites.officer import page
 from quorate.sites.officer.page import number
@@ -88,7 +88,7 @@ def _places(path: Path, person: str, column: str) -> list[str]:
 def _contained(found: Processing, rows: Mapping[str, Sequence[str]]) -> str:
     """Return whether a training run used a person's rows: "yes", "no" or "unknown"."""
     files = found.training.files
-    unchanged = [name for name, digest in files.items() if name in rows and digest and sha256_of(Path(name)) == digest]
+    unchanged = [name for name, digest in files.items() if name in rows and digest and file_sha256(Path(name)) == digest]
     if any(rows[name] for name in unchanged):
         return "yes"
     return "no" if files and len(unchanged) == len(files) else "unknown"
@@ -150,7 +150,7 @@ def _stop(site: Site, affected: Sequence[Processing], rows: Mapping[str, Sequenc
                 "If the whole site withdraws, end the process quorate federation attend for good, and let the server's"
                 " operator revoke this site:"
             )
-            + page.commands([f"quorate federation revoke FEDERATION {typed(site.setup.client or 'NAME')}"])
+            + page.commands([f"quorate federation revoke FEDERATION {quote_path(site.setup.client or 'NAME')}"])
         )
     return [page.listed(steps)]
 
@@ -224,7 +224,7 @@ def _anew(learnt: Sequence[Processing]) -> list[str]:
             [
                 page.escaped("First complete step 2, at each site that has data of this person."),
                 page.escaped("The operator of the server repeats the trainings. They begin without the old models:")
-                + page.commands([f"quorate federation repeat QUEUE {typed(name)}" for name in names]),
+                + page.commands([f"quorate federation repeat QUEUE {quote_path(name)}" for name in names]),
                 page.escaped(
                     "Then the operator and all sites delete the old models: the folders of step 3, those of the old"
                     " trainings at the server, and all copies."

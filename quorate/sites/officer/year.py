@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from quorate.core import units
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.sites.officer import page
 from quorate.sites.officer.page import Cell, number
 from quorate.sites.officer.processing import Processing, bytes_of, is_of, moment
@@ -54,11 +54,11 @@ def _register(subject: Subject, took_part: Sequence[Processing]) -> list[str]:
     heads = ("Training", "When", "Data", "Server can read", "Sent", "Epsilon at most", "State")
     names = Counter(each.training.name for each in took_part)
     unique = [each.training.name if names[each.training.name] == 1 else each.training.id for each in took_part]
-    command = f"quorate federation report {typed(subject.site.home.absolute())} --training"
+    command = f"quorate federation report {quote_path(subject.site.home.absolute())} --training"
     return [
         page.table(heads, [_row(each, subject.compute_epsilon(each.training.id)) for each in took_part], "small"),
         page.paragraph("These commands write a page with the details of each training:"),
-        page.commands([f"{command} {typed(each)}" for each in unique]),
+        page.commands([f"{command} {quote_path(each)}" for each in unique]),
         subject.unrecorded(_UNRECORDED),
     ]
 

@@ -9,7 +9,7 @@ from os import SEEK_END
 from pathlib import Path
 from typing import Any
 
-from quorate.core.jsonl import parsed_lines
+from quorate.core.jsonl import parse_lines
 
 _EVENTS, _PROBLEMS = 100, 10  # that are kept
 
@@ -37,7 +37,7 @@ class Followed:
                     file.seek(self._read)
                     complete = file.read().rpartition(b"\n")
                 self._read += len(complete[0]) + len(complete[1])
-                for line in parsed_lines(complete[0].decode(errors="replace")):
+                for line in parse_lines(complete[0].decode(errors="replace")):
                     self._each(line)
                     self._last.append(line)
             return list(self._last)[::-1]

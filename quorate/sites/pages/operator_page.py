@@ -13,7 +13,7 @@ from typing import Any
 from markupsafe import Markup
 
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.core.files import parsed_toml, read_text, typed
+from quorate.core.files import parse_toml, read_text, quote_path
 from quorate.core.jsonl import read_lines
 from quorate.core.version import VERSION
 from quorate.federated.round_log import FILE as ROUNDS
@@ -96,7 +96,7 @@ class _View:
             events=events[:_EVENTS],
             problems=problems,
             undecided=_undecided(entries, sites),
-            folder=typed(self.queue.folder),
+            folder=quote_path(self.queue.folder),
         )
 
     def act(self, form: Mapping[str, str]) -> str:
@@ -157,7 +157,7 @@ class _View:
             yield f"The training {training} {what} {named(names)}: {why}"
         if away := [site["name"] for site in sites if site["state"] == "away"]:
             yield f"Not connected: {named(away)}. `quorate federation attend` has to run there."
-        folder = typed(self.identity.folder)
+        folder = quote_path(self.identity.folder)
         for site in sites:
             if site["state"] != "revoked":
                 command = f"`quorate federation invite {folder} {site['name']} --renew`, and give the file to the site"
@@ -194,7 +194,7 @@ def progress(where: Path, started: str) -> Progress:
         started: ISO timestamp of the training run's start.
     """
     try:
-        recipe = parsed_toml(read_text(where / "recipe.toml"))
+        recipe = parse_toml(read_text(where / "recipe.toml"))
     except (OSError, ValueError, QuorateError):  # it is missing, or damaged
         since = time.time() - datetime.fromisoformat(started).timestamp()
         return Progress(still=since if since > _STILL else 0.0)

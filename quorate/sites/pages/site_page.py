@@ -10,7 +10,7 @@ from typing import Any
 from markupsafe import Markup
 
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.client import COUNTS
@@ -142,7 +142,7 @@ class _View:
             rules_file=self.rules,
             events=events[:_EVENTS],
             problems=problems,
-            home=typed(self.site.home),
+            home=quote_path(self.site.home),
         )
 
     def act(self, form: Mapping[str, str]) -> str:

@@ -29,7 +29,7 @@ from pydantic import BaseModel, ConfigDict
 
 from quorate.core import locks
 from quorate.core.errors import DataError, QuorateWarning, RecipeError, RunError, suggestion
-from quorate.core.files import parsed_toml, read_bounded, read_text, to_json, typed, write_atomically
+from quorate.core.files import parse_toml, read_bounded, read_text, to_json, quote_path, write_atomically
 from quorate.core.jsonl import append_line, read_lines
 from quorate.core.log import Problem
 
@@ -123,7 +123,7 @@ class Queue:
 
     def command(self, verb: str, name: str) -> str:
         """Return the command line `quorate federation VERB FOLDER NAME` for a training run of this queue."""
-        return f"quorate federation {verb} {typed(self.folder)} {typed(name)}"
+        return f"quorate federation {verb} {quote_path(self.folder)} {quote_path(name)}"
 
     def refresh(self) -> list[Entry]:
         """Scan the folder for new, changed and deleted recipes, update the queue, and return all its entries."""
@@ -314,7 +314,7 @@ class Queue:
         with ExitStack() as held:
             try:
                 with self._locked():  # `is_served` takes the server's lock for a moment
-                    held.enter_context(locks.locked(self.folder / "serving", wait=False))
+                    held.enter_context(locks.lock_file(self.folder / "serving", wait=False))
             except BlockingIOError as error:
                 raise RunError(f"another process serves `{self.folder}`", "end that process first") from error
             yield
@@ -322,7 +322,7 @@ class Queue:
     def is_served(self) -> bool:
         """Return whether a server currently holds the queue's server lock."""
         try:
-            with self._locked(shared=True), locks.locked(self.folder / "serving", shared=True, wait=False):
+            with self._locked(shared=True), locks.lock_file(self.folder / "serving", shared=True, wait=False):
                 return False
         except BlockingIOError:
             return True
@@ -330,7 +330,7 @@ class Queue:
     @contextmanager
     def _locked(self, shared: bool = False) -> Iterator[None]:
         """Hold the lock that guards `queue.json` while the context is open."""
-        with locks.locked(self.folder / "lock", shared=shared):
+        with locks.lock_file(self.folder / "lock", shared=shared):
             yield
 
     def _read(self) -> list[Entry]:
@@ -375,6 +375,6 @@ def read_recipe(path: Path) -> tuple[str, dict[str, Any]]:
     _read_bytes(path)  # which refuses a pipe, on which the server would block
     text = read_text(path)
     try:
-        return text, parsed_toml(text)
+        return text, parse_toml(text)
     except tomllib.TOMLDecodeError as error:
         raise RecipeError(f"`{path}` is not valid TOML: {error}") from error

@@ -9,7 +9,7 @@ from typing import Any
 
 from quorate.core import registry
 from quorate.core.errors import RecipeError
-from quorate.core.files import parsed_toml
+from quorate.core.files import parse_toml
 from quorate.runs.federation.common_task import counting, is_settled
 from quorate.runs.federation.handshake import require_federated
 from quorate.runs.recipe import recipe as recipes
@@ -40,7 +40,7 @@ def resolved(path: Path, name: str, clients: int) -> Recipe:
     whole["workers"] = max(1, clients)
     folder = path.parent.resolve()
     if "cohort" in registry.settings(registry.find("program", program.get("name"), folder)):
-        program["cohort"] = min(registry.typed("`cohort`", int, program.get("cohort", clients)), clients)
+        program["cohort"] = min(registry.convert_value("`cohort`", int, program.get("cohort", clients)), clients)
     whole |= {"program": program}
     recipe = recipes.resolve(whole, name, folder)
     require_federated(recipe)
@@ -78,7 +78,7 @@ def least_for_round(recipe: Recipe) -> int:
 
 def with_cohort(recipe: Recipe, cohort: int) -> Recipe:
     """Return a copy of the recipe with `cohort` replies per round."""
-    whole = parsed_toml(recipe.to_toml())
+    whole = parse_toml(recipe.to_toml())
     whole["program"]["cohort"] = cohort
     return recipes.resolve(whole, recipe.name, recipe.folder)
 

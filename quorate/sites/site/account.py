@@ -175,7 +175,7 @@ class Account:
 
     def add(self, entries: Entries) -> bool:
         """Merge entries into all copies, and return whether the copy in the home folder has changed."""
-        with locks.locked(self._lock):
+        with locks.lock_file(self._lock):
             before = parse(self.path.read_bytes()) if self.path.exists() else {}
             after = merge(self.read(), entries)
             if after:
@@ -188,7 +188,7 @@ class Account:
         Args:
             check: Receives the account with the new costs; if it raises, nothing is added.
         """
-        with locks.locked(self._lock):
+        with locks.lock_file(self._lock):
             entries = self.read()
             for entry in new:
                 key = f"{self._writer}-{_kind(entry)}"

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import DataError, Forbidden, QuorateError
-from quorate.core.files import parsed_toml
+from quorate.core.files import parse_toml
 from quorate.federated.client import client_of
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.common_task import is_settled
@@ -88,7 +88,7 @@ def _check_text(place: Place, rules: Rules, training: Training) -> dict[str, Any
     if rules.until is not None and date.today() > rules.until:
         raise RuleBroken(violations.describe_expiry(rules))
     try:
-        whole = parsed_toml(place.site.recipe(training.id).read_text(encoding="utf-8"))
+        whole = parse_toml(place.site.recipe(training.id).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         raise DataError("its copy of the recipe is missing or damaged", "ask the operator to repeat it") from error
     task, federation = (each if isinstance(each, dict) else {} for each in map(whole.get, ("task", "federation")))

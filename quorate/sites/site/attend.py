@@ -11,7 +11,7 @@ from pathlib import Path
 from quorate.core import locks
 from quorate.core.devices import check_options, describe_unused_gpu, resolve_device
 from quorate.core.errors import QuorateError, RunError
-from quorate.core.files import typed, write_atomically
+from quorate.core.files import quote_path, write_atomically
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.core.version import VERSION
@@ -107,7 +107,7 @@ class Attendant:
             held.enter_context(private_home(self.site.home))
             self.site.create()
             try:
-                held.enter_context(locks.locked(self.site.home / "attending", wait=False))
+                held.enter_context(locks.lock_file(self.site.home / "attending", wait=False))
             except BlockingIOError as error:
                 raise RunError(
                     f"another process attends with `{self.site.home}` already", "end that process first"
@@ -387,7 +387,7 @@ class Attendant:
 
     def _log_question(self, training: Training) -> None:
         """Log that a training run is waiting for manual approval, with the command that approves it."""
-        command = f"quorate federation approve {typed(self.site.home)} {typed(training.name)}"
+        command = f"quorate federation approve {quote_path(self.site.home)} {quote_path(training.name)}"
         self._log(Problem(f"waits for you: {command}"), training)
 
     async def _train(self, training: Training, rules: Rules) -> None:

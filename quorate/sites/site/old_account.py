@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import QuorateError
-from quorate.core.files import parsed_toml
-from quorate.core.settings import PrivacySettings, checked
+from quorate.core.files import parse_toml
+from quorate.core.settings import PrivacySettings, validate_settings
 from quorate.federated.private_updates import steps_of
 from quorate.privacy.differential.accounting import Release
 from quorate.privacy.differential.ledger import Charge
@@ -45,7 +45,7 @@ def _rebuild(recipe: Path, training: Training, messages: Sequence[_Message]) -> 
     last = max([began, *(_parse_day(str(each.get("time"))) for each in messages)])
     floor = [Entry(training=training.id, day=began, at_least=training.epsilon)] if training.epsilon else []
     try:
-        whole = parsed_toml(recipe.read_text(encoding="utf-8"))
+        whole = parse_toml(recipe.read_text(encoding="utf-8"))
         found = list(_list_costs(whole, training, messages))
     except (QuorateError, OSError, ValueError, LookupError, TypeError):
         found = []
@@ -58,7 +58,7 @@ def _list_costs(
     whole: Mapping[str, Any], training: Training, messages: Sequence[_Message]
 ) -> Iterator[tuple[costs.Cost, int]]:
     """Yield each cost of a training, with the number of updates that it pays for."""
-    privacy: PrivacySettings = checked("privacy", PrivacySettings, whole.get("privacy", {}))
+    privacy: PrivacySettings = validate_settings("privacy", PrivacySettings, whole.get("privacy", {}))
     program = whole["program"]
     updates = [each["numbers"] for each in messages if each.get("kind") == "train"]
     if privacy.noise_multiplier and updates:

@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_valida
 
 from quorate.core.devices import NAMES
 from quorate.core.errors import DataError, Forbidden, RecipeError, suggestion
-from quorate.core.files import parsed_toml, read_text
+from quorate.core.files import parse_toml, read_text
 from quorate.core.hours import Hours
 from quorate.core.limits import THREADS
 from quorate.core.quantities import bytes_per_second
@@ -190,7 +190,7 @@ def load(path: Path) -> Rules:
         QuorateError: if the file is missing or empty, has an unknown key or an invalid value, or allows no task.
     """
     try:
-        table = parsed_toml(read_text(path))
+        table = parse_toml(read_text(path))
     except FileNotFoundError as error:
         raise DataError(
             f"there is no file `{path}`", 'begin with the lines tasks = ["table"] and approve = "ask"'

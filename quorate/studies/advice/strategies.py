@@ -77,7 +77,7 @@ def require_replaceable(recipe: Recipe) -> None:
         raise RecipeError(
             "strategies can't be compared on a cluster whose machines join or leave", "leave out [[cluster.event]]"
         )
-    measured = [rank for rank in range(recipe.workers) if recipe.cluster.of(rank, "seconds_per_sample") == "measured"]
+    measured = [rank for rank in range(recipe.workers) if recipe.cluster.machine_value(rank, "seconds_per_sample") == "measured"]
     if measured:
         raise RecipeError(
             'the compute time must be a fixed value, not "measured"', 'seconds_per_sample = "1 ms" in [cluster]'
@@ -192,7 +192,7 @@ def _common(recipe: Recipe) -> dict[str, Any]:
 
 
 def _unequal(cluster: Cluster, size: int) -> bool:
-    return any(len({cluster.of(rank, link) for rank in range(size)}) > 1 for link in ("uplink", "downlink"))
+    return any(len({cluster.machine_value(rank, link) for rank in range(size)}) > 1 for link in ("uplink", "downlink"))
 
 
 def _with_top_k(tables: Tables) -> Tables:

@@ -91,7 +91,7 @@ class _Observer(IntervalRecorder):
         parameters = parameters_of(shared, own)
         if self._model is not None:
             states = self._committed.setdefault(step, {})
-            states[rank] = state_names.copied(own)
+            states[rank] = state_names.copy_codec_state(own)
             if len(states) < self._recipe.workers:
                 return
             parameters = self._model(step, shared, self._committed.pop(step))

@@ -22,7 +22,7 @@ from quorate.core import processors
 from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.core.files import WriteError
 from quorate.core.jsonl import read_lines
-from quorate.core.locks import locked
+from quorate.core.locks import lock_file
 from quorate.runs import run, run_folder
 from quorate.runs.recipe.recipe import Recipe, parse
 from quorate.runs.trackers.selection import send_run, use_trackers
@@ -175,7 +175,7 @@ def _run_trial(trial: _Trial) -> Outcome:
         _CACHE.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise WriteError(_CACHE, error) from error
-    with locked(_CACHE / f"{trial.stem}.lock"), warnings.catch_warnings():
+    with lock_file(_CACHE / f"{trial.stem}.lock"), warnings.catch_warnings():
         warnings.simplefilter("ignore", QuorateWarning)  # the first process has shown them
         folder = _find_folder(trial)
         if _is_done(folder):

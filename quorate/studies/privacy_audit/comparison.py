@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 from quorate.core.errors import RunError
-from quorate.core.files import typed
+from quorate.core.files import quote_path
 from quorate.runs import run_folder
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
@@ -103,7 +103,7 @@ def subject_of(path: Path, seed: int | None, data: Path | None) -> Subject:
         raise RunError(f"`{path}` is a finished run, whose seed is {facts.get('seed')}", "leave out --seed")
     if facts["status"] != "finished":
         raise RunError(
-            f"`{path}` has not finished, so it has no model yet", f"quorate audit {typed(path / 'recipe.toml')}"
+            f"`{path}` has not finished, so it has no model yet", f"quorate audit {quote_path(path / 'recipe.toml')}"
         )
     recipe = replace(run_folder.recipe_of(path), workers=int(facts["workers"]))
     return Subject(recipe, data or (Path(facts["data"]) if facts["data"] else None), path)

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from quorate.core.errors import DataError
-from quorate.core.files import parsed_toml, read_text
-from quorate.core.settings import checked
+from quorate.core.files import parse_toml, read_text
+from quorate.core.settings import validate_settings
 from quorate.tasks.columns import normal
 from quorate.tasks.columns.settings import ColumnSettings
 from quorate.tasks.data_gate.column_rules import SITE
@@ -31,13 +31,13 @@ def read_site_file(path: Path) -> dict[str, ColumnSettings]:
     if not path.is_file():
         return {}
     try:
-        whole = parsed_toml(read_text(path))
+        whole = parse_toml(read_text(path))
     except tomllib.TOMLDecodeError as error:
         raise DataError(f"`{path}` is not valid TOML: {error}") from error
     columns = whole.get("columns", {})
     if not isinstance(columns, Mapping):
         raise DataError(f"`{path}`: `columns` must be a table", "[columns.age]")
-    found = {each: checked(f"columns.{each}", ColumnSettings, table) for each, table in columns.items()}
+    found = {each: validate_settings(f"columns.{each}", ColumnSettings, table) for each, table in columns.items()}
     return _name_columns(path, whole["header"], found) if "header" in whole else found
 
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError, QuorateError
-from quorate.core.files import sha256_of
+from quorate.core.files import file_sha256
 from quorate.tasks.data_gate.column_rules import SITE, ColumnRules
 from quorate.tasks.data_gate.people import UNKNOWN, count_distinct, count_most_frequent, fold_person, join_origins
 from quorate.tasks.data_gate.rules import DataRefused, DataRules, fold_name, fold_names, resolve_path
@@ -212,7 +212,7 @@ class DataGate:
                     self.require_no_column_rules(path)
                 self._plain_files.add(version)
             if self._versions.get(real) != version:
-                self.files[str(real)], self._versions[real] = sha256_of(real), version
+                self.files[str(real)], self._versions[real] = file_sha256(real), version
 
     @contextmanager
     def reading(self, path: Path, *, by_columns: bool = False) -> Iterator[None]:

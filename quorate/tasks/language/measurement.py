@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from quorate.core.global_generators import seeded
+from quorate.core.global_generators import seed_temporarily
 from quorate.core.memory import release_freed_memory
 
 _COLUMNS = 256  # logits of each position that are compared
@@ -82,7 +82,7 @@ def measure(model: Any, function: Callable[[], _T]) -> _T:
     """
 
     def run() -> _T:
-        with _evaluation_mode(model), torch.no_grad(), seeded(0, next(model.parameters()).device):
+        with _evaluation_mode(model), torch.no_grad(), seed_temporarily(0, next(model.parameters()).device):
             return function()
 
     with ThreadPoolExecutor(1, "measurement") as thread:

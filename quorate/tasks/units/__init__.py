@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from quorate.core.errors import RecipeError
-from quorate.core.global_generators import preserved
+from quorate.core.global_generators import preserve_rng_state
 from quorate.core.prng import Rand
 
 
@@ -44,7 +44,7 @@ class Units:
     def build(self, names: Collection[str]) -> dict[str, nn.Module]:
         """Build the named units, each with its own seed, without tying their parameters."""
         seed, found = Rand(torch.initial_seed()), dict[str, nn.Module]()
-        with preserved("cpu"):
+        with preserve_rng_state("cpu"):
             for name in names:
                 torch.default_generator.manual_seed(seed.fold("unit", name).seed)
                 found[name] = self.builders[name]()

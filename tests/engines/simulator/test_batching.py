@@ -213,7 +213,7 @@ SETTINGS = [
 @pytest.mark.parametrize("at_once", [1 << 22, 100])
 def test_updates_together_have_the_bits_of_one_by_one(name, settings, at_once, monkeypatch):
     monkeypatch.setattr("quorate.engines.simulator.batching._CACHED", at_once)
-    layout = Layout.of(small_model())
+    layout = Layout.from_module(small_model())
     update = Optimizer(name, settings).update(layout)
     own = [randn(layout.numel, seed=k) for k in range(5)]
     alone = [(parameters.clone(), {}) for parameters in own]
@@ -237,7 +237,7 @@ def test_updates_together_have_the_bits_of_one_by_one(name, settings, at_once, m
 @pytest.mark.parametrize("name", ["sgd", "adam", "adagrad"])
 def test_updates_together_have_the_bits_of_one_by_one_at_any_length(name, d, n, seed):
     """Where a row starts in the stack decides which entries a vector register holds together."""
-    update = Optimizer(name).update(Layout.of(nn.Linear(d, 1, bias=False)))
+    update = Optimizer(name).update(Layout.from_module(nn.Linear(d, 1, bias=False)))
     rows, slopes = randn(n, d, seed=seed), randn(n, d, seed=seed + 1)
     requests = [Request(update, (row.clone(), slope, {}), True) for row, slope in zip(rows, slopes, strict=True)]
     for (parameters, _), row, slope in zip(Batching(exact=True).run(requests), rows, slopes, strict=True):
@@ -251,7 +251,7 @@ def test_workers_without_parameters_have_updates_of_none():
 
 
 def test_equal_updates_are_computed_once_and_donated_tensors_are_not_written_to():
-    update = Optimizer("sgd", {"lr": 0.5}).update(Layout.of(nn.Linear(3, 1, bias=False)))
+    update = Optimizer("sgd", {"lr": 0.5}).update(Layout.from_module(nn.Linear(3, 1, bias=False)))
     parameters, gradient = torch.ones(3), torch.ones(3)
     results = Batching(exact=True).run([Request(update, (parameters, gradient, {}), True)] * 4)
     assert all(after is results[0][0] for after, _ in results)

@@ -72,7 +72,7 @@ def test_importing_a_codec_imports_no_other(name):
 
 
 def test_a_codec_with_a_layout_keeps_its_name():
-    layout = Layout.of(classes().model())
+    layout = Layout.from_module(classes().model())
     assert str(PowerSgd(rank=2).laid_out(layout)) == "power_sgd(rank=2)"
 
 

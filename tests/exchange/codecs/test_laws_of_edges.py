@@ -65,7 +65,7 @@ def test_an_update_may_have_any_offset_in_memory(name, d, dtype, seed, number):
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "identity"])
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
 def test_infinite_entries_are_refused_naming_step_rank_and_parameter(name, value):
-    layout = Layout.of(mlp())
+    layout = Layout.from_module(mlp())
     (wrong, _, place) = layout.places[2]
 
     async def program(node):

@@ -22,7 +22,7 @@ from quorate.exchange.exchange import Exchange
 from tests.tiny import randn, simulate
 
 MODEL = nn.Sequential(nn.Conv2d(3, 8, 3), nn.Conv2d(8, 16, 3), nn.Linear(20, 30), nn.Linear(30, 20), nn.Linear(20, 30))
-LAYOUT = Layout.of(MODEL)
+LAYOUT = Layout.from_module(MODEL)
 
 
 def run(codec, updates, weights=None, states=None, first=0, collective=None, **simulator):

@@ -28,7 +28,7 @@ every_collective = pytest.mark.parametrize("name", NAMES)
 
 
 def made(name, **settings_of_links):
-    known = {each.name for each in registry.explained(registry.find("collective", name))}
+    known = {each.name for each in registry.describe_settings(registry.find("collective", name))}
     return registry.build(
         "collective", {"name": name} | {key: value for key, value in settings_of_links.items() if key in known}
     )

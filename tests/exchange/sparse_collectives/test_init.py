@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.core.errors import QuorateError
-from quorate.core.messages import Ragged, require_carried, size_in_bytes
+from quorate.core.messages import Ragged, validate_ragged, size_in_bytes
 from quorate.core.node import GatheredMessages
 from quorate.exchange.sparse_collectives import (
     TAGS,
@@ -73,7 +73,7 @@ def test_damaged_entries_are_refused_or_stay_within_the_vector(values, coded, le
 
 def test_a_vector_too_long_to_be_declared_has_no_declared_limit():
     for length in (10, 1 << 27, 1 << 31):
-        require_carried(like_entries(torch.ones(1), length), TAGS[0])
+        validate_ragged(like_entries(torch.ones(1), length), TAGS[0])
 
 
 def test_tags_repeat_in_a_cycle_and_are_the_same_on_all_workers():

@@ -61,7 +61,7 @@ def test_the_folder_is_found():
 
 @law
 def test_it_is_a_frozen_value_that_a_recipe_can_state(algorithm):
-    assert registry.name_of(algorithm) in NAMES
+    assert registry.component_name(algorithm) in NAMES
     assert replace(algorithm) == algorithm
     assert hash(algorithm) == hash(replace(algorithm))
     with pytest.raises(FrozenInstanceError):
@@ -69,7 +69,7 @@ def test_it_is_a_frozen_value_that_a_recipe_can_state(algorithm):
     table = {field.name: getattr(algorithm, field.name) for field in fields(algorithm)}
     stated = {name: list(value) if isinstance(value, tuple) else value for name, value in table.items()}
     stated = {name: value for name, value in stated.items() if value is not None}
-    assert registry.build("algorithm", {"name": registry.name_of(algorithm)} | stated) == algorithm
+    assert registry.build("algorithm", {"name": registry.component_name(algorithm)} | stated) == algorithm
 
 
 @law
@@ -201,7 +201,7 @@ def test_random_streams_differ_by_client_and_round_and_the_global_one_is_unused(
     later = ClientTask(asked.client, asked.memory, replace(asked.request, round=asked.request.round + 1), asked.shard)
     ((memory, other),) = made.answers([later])
     assert torch.equal(torch.get_rng_state(), before)
-    assert answer.numbers["loss"] != other.numbers["loss"] or registry.name_of(algorithm) == "fed_sgd"
+    assert answer.numbers["loss"] != other.numbers["loss"] or registry.component_name(algorithm) == "fed_sgd"
     assert memory is not asked.memory
 
 

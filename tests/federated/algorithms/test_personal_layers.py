@@ -13,7 +13,7 @@ from quorate.federated.algorithms.fed_per import FedPer
 from tests.tiny import randn
 
 NET = nn.Sequential(nn.Linear(2, 3), nn.Tanh(), nn.Linear(3, 3), nn.Linear(3, 1))  # 9, 12 and 4 parameters
-LAYOUT = Layout.of(NET)
+LAYOUT = Layout.from_module(NET)
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_layers_are_named_by_prefixes(named, shared, personal):
 
 
 def test_a_prefix_ends_where_a_name_does():
-    layout = Layout.of(nn.Sequential(*(nn.Linear(1, 1) for _ in range(12))))
+    layout = Layout.from_module(nn.Sequential(*(nn.Linear(1, 1) for _ in range(12))))
     assert FedPer(("1",)).places(layout)[1] == (slice(2, 4),)
 
 

@@ -19,7 +19,7 @@ X, Y = torch.randn(20, 3, generator=Rand(1).generator()), torch.arange(20) % 2
 
 def gradient_of(model, l2=0.0, loss=nn.functional.cross_entropy):
     objective = Objective(model, loss, l2)
-    return Gradient(objective, Layout.of(objective), Data(X, Y))
+    return Gradient(objective, Layout.from_module(objective), Data(X, Y))
 
 
 def small_model():
@@ -122,7 +122,7 @@ def summed(dataset, collate, indices):
     model = nn.Sequential(nn.AdaptiveAvgPool1d(3), small_model())
     nn.init.zeros_(model[1][0].bias)
     objective = Objective(model, nn.functional.cross_entropy, 0.0)
-    gradient = Gradient(objective, Layout.of(objective), Samples(dataset, collate))
+    gradient = Gradient(objective, Layout.from_module(objective), Samples(dataset, collate))
     private = PrivateGradient(gradient, 0.1, 0.0, 1, stream_of(bytes(32)))
     (marked,) = private.marked([torch.tensor(indices, dtype=torch.int64)])
     return private(gradient.layout.flatten(objective), Batch(marked, len(marked), (), Rand(0)))[1]

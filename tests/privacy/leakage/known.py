@@ -47,7 +47,7 @@ def known(task, lr=LR, batch=None, epochs=1):
     with torch.random.fork_rng():
         torch.manual_seed(0)
         objective = Objective(task.model(), task.loss, task.l2)
-    layout = Layout.of(objective)
+    layout = Layout.from_module(objective)
     return Knowledge(task, layout, lr, batch, epochs), layout.flatten(objective)
 
 

@@ -4,7 +4,7 @@ from functools import cache
 
 import torch
 
-from quorate.core.messages import Ragged, described
+from quorate.core.messages import Ragged, describe_message
 from quorate.privacy.secure_aggregation import KINDS, Refused, Upload
 from quorate.privacy.secure_aggregation.homomorphic import Homomorphic
 from tests.privacy.secure_aggregation.protocols import participants
@@ -81,7 +81,7 @@ def require_like(messages, like):
     assert messages.keys() == like.keys()
     for name, message in messages.items():
         assert isinstance(message, Ragged) == isinstance(like[name], Ragged)
-        assert described(message) == described(like[name])
+        assert describe_message(message) == describe_message(like[name])
         assert all(len(tensor) <= len(most) for tensor, most in zip(message, like[name], strict=True))
 
 

@@ -14,7 +14,7 @@ from scipy.stats import hypergeom
 
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.keys import Signer
-from quorate.core.messages import Ragged, described, size_in_bytes
+from quorate.core.messages import Ragged, describe_message, size_in_bytes
 from quorate.privacy.secure_aggregation import InvalidUploads, NotRecoverable, Refused, pairwise
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
 from tests.privacy.secure_aggregation.protocols import participants, run, uploads_of
@@ -132,7 +132,7 @@ def test_messages_have_the_declared_shapes():
                 assert found.keys() == expected.keys()
                 for name, message in found.items():
                     assert isinstance(message, Ragged) == isinstance(expected[name], Ragged)
-                    assert described(message) == described(expected[name])
+                    assert describe_message(message) == describe_message(expected[name])
                     assert size_in_bytes(message) <= size_in_bytes(expected[name])
             seen.add(kind)
             return reply
@@ -140,7 +140,7 @@ def test_messages_have_the_declared_shapes():
     clients = participants(9)
     able, announcement = run(protocol.prepare(0, range(9), 9), Checked(4), like, clients)
     uploads = uploads_of(protocol, {client: words(client) for client in able}, announcement, clients)
-    assert described(uploads[0].message()) == described(protocol.protected_like(like, 9))
+    assert describe_message(uploads[0].message()) == describe_message(protocol.protected_like(like, 9))
     assert announcement.keys() == protocol.announcement_like(9).keys()
     run(protocol.recover(uploads[1:], like, 9), Checked(4), like, clients)
     assert seen == {"keys", "shares", "survivors", "sum"}

@@ -23,7 +23,7 @@ def test_two_processes_can_not_use_the_state_of_one_client(tmp_path):
     create_identities(tmp_path, 1)
     (tmp_path / "c0-home").mkdir()
     with (
-        locks.locked(tmp_path / "c0-home" / "lock"),
+        locks.lock_file(tmp_path / "c0-home" / "lock"),
         pytest.raises(
             RunError, match=r"this client is running already: another process uses .*c0-home`\nhint: end that"
         ),

@@ -30,8 +30,8 @@ def refusal(tmp_path, text, size=3):
 def test_reads_what_a_recipe_s_table_would_hold(tmp_path):
     (tmp_path / "cluster.toml").write_text(WHOLE)
     cluster = load_cluster(tmp_path / "cluster.toml", 3)
-    assert [cluster.of(rank, "uplink") for rank in range(3)] == [12.5e6, 12.5e6, 0.125e6]
-    assert (cluster.of(2, "downlink"), cluster.of(0, "latency")) == (6.25e6, 1e-3)
+    assert [cluster.machine_value(rank, "uplink") for rank in range(3)] == [12.5e6, 12.5e6, 0.125e6]
+    assert (cluster.machine_value(2, "downlink"), cluster.machine_value(0, "latency")) == (6.25e6, 1e-3)
 
 
 def test_the_keys_may_stand_below_cluster_as_in_a_recipe(tmp_path):
@@ -43,7 +43,7 @@ def test_the_keys_may_stand_below_cluster_as_in_a_recipe(tmp_path):
 def test_links_may_be_given_node_by_node(tmp_path):
     text = WHOLE.replace('uplink = "100 Mbit/s"\n', "") + '[[node]]\nranks = [0, 1]\nuplink = "2 Mbit/s"\n'
     (tmp_path / "cluster.toml").write_text(text)
-    assert load_cluster(tmp_path / "cluster.toml", 3).of(0, "uplink") == 0.25e6
+    assert load_cluster(tmp_path / "cluster.toml", 3).machine_value(0, "uplink") == 0.25e6
 
 
 def test_missing_links_are_refused(tmp_path):
@@ -66,7 +66,7 @@ def test_what_is_no_cluster_is_refused(tmp_path):
 def test_tiers_stand_beside_what_a_simulation_reads(tmp_path):
     path = tmp_path / "cluster.toml"
     path.write_text(WHOLE + '\n[[tier]]\nname = "device"\nspeed = "5 Gflop/s"\n')
-    assert load_cluster(path, 3).of(0, "latency") == 1e-3
+    assert load_cluster(path, 3).machine_value(0, "latency") == 1e-3
     assert [tier.name for tier in load_tiers(path)] == ["device"]
 
 

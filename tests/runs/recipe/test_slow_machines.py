@@ -29,4 +29,4 @@ def test_the_other_machines_keep_their_speeds_and_links(left_out, drawn):
     for place, rank in enumerate(kept):
         assert fewer.speed(place, rand)(0, 0) == cluster.speed(rank, rand)(0, 0)
         for field in ("uplink", "downlink", "latency", "watts", "price"):
-            assert fewer.of(place, field) == cluster.of(rank, field)
+            assert fewer.machine_value(place, field) == cluster.machine_value(rank, field)

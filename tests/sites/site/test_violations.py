@@ -6,7 +6,7 @@ import hashlib
 
 import pytest
 
-from quorate.core.files import parsed_toml
+from quorate.core.files import parse_toml
 from quorate.runs.recipe.recipe import parse
 from quorate.sites.site import violations
 from quorate.sites.site.rules import Rules
@@ -46,7 +46,7 @@ purpose = "readmission"
 
 def broken(tmp_path, text, spent=Spent(), code=None, **rules):  # noqa: B008
     chosen = Rules(**RULES | rules)
-    found = list(violations.of_text(parsed_toml(text), chosen, code))
+    found = list(violations.of_text(parse_toml(text), chosen, code))
     return found or list(violations.of_recipe(parse(text, "recipe", tmp_path), chosen, spent))
 
 
@@ -96,11 +96,11 @@ def test_own_code_runs_only_if_all_files_beside_it_are_listed(tmp_path):
     recipe = RECIPE.replace('target = "readmitted"', 'target = "readmitted"\nmodel = "net.py:Net"')
     (tmp_path / "net.py").write_text("def Net(inputs, outputs): ...")
     digest = hashlib.sha256((tmp_path / "net.py").read_bytes()).hexdigest()
-    assert list(violations.of_text(parsed_toml(recipe), Rules(**RULES | {"code": (digest,)}), tmp_path)) == []
+    assert list(violations.of_text(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), tmp_path)) == []
     (tmp_path / "other.py").write_text("")
-    (sentence,) = violations.of_text(parsed_toml(recipe), Rules(**RULES | {"code": (digest,)}), tmp_path)
+    (sentence,) = violations.of_text(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), tmp_path)
     assert "`other.py`" in sentence
-    (sentence,) = violations.of_text(parsed_toml(recipe), Rules(**RULES | {"code": (digest,)}), None)
+    (sentence,) = violations.of_text(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), None)
     assert "no copy" in sentence
 
 

@@ -85,7 +85,7 @@ def test_a_run_that_was_interrupted_is_not_continued_after_a_file_that_it_read_h
 
 @pytest.mark.integration
 def test_a_command_waits_for_a_run_of_another_one_and_reuses_it(monkeypatch):
-    lock, simulate, waits, futures = trials.locked, trials._simulate, threading.Event(), []
+    lock, simulate, waits, futures = trials.lock_file, trials._simulate, threading.Event(), []
 
     def announce(path):
         if threading.current_thread() is not threading.main_thread():
@@ -97,7 +97,7 @@ def test_a_command_waits_for_a_run_of_another_one_and_reuses_it(monkeypatch):
         assert waits.wait(60)
         simulate(trial, folder)
 
-    monkeypatch.setattr(trials, "locked", announce)
+    monkeypatch.setattr(trials, "lock_file", announce)
     monkeypatch.setattr(trials, "_simulate", start_other)
     with ThreadPoolExecutor(1) as pool:
         (first,) = carry_out(recipes(0), processes=1)

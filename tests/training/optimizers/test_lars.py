@@ -45,7 +45,7 @@ def test_agrees_with_the_definition():
 @pytest.mark.parametrize("name", ["lars", "lamb"])
 def test_the_length_of_a_gradient_does_not_matter(name):
     """Without weight decay: what a layer-wise rate is for."""
-    layout = Layout.of(mlp())
+    layout = Layout.from_module(mlp())
     settings = {"lr": 0.1, "weight_decay": 0.0} | ({"eps": 0.0} if name == "lamb" else {})
     update = Optimizer(name, settings).update(layout)
     assert not update.elementwise

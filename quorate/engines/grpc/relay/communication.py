@@ -14,7 +14,7 @@ from typing import Protocol, TypeVar
 from torch import Tensor
 
 from quorate.core.group_node import GroupNode, no_such_rank
-from quorate.core.messages import Message, Ragged, as_ragged, require_carried
+from quorate.core.messages import Message, Ragged, as_ragged, validate_ragged
 from quorate.core.node import MAX_FULL_MESH, Departed, Node
 from quorate.engines.grpc.relay.endpoint import Endpoint
 from quorate.engines.processes.coroutines import OrderedCompletion, Work
@@ -61,7 +61,7 @@ class RelayCommunication:
     def send(self, dst: int, message: Message, tag: int = 0) -> Work[None]:
         if not 0 <= dst < self.size:
             raise no_such_rank(self, "sends to", dst)  # type: ignore[arg-type]
-        require_carried(message, tag)
+        validate_ragged(message, tag)
         peer = self._members[dst]
         sent = self._worker.endpoint.send(peer, message, tag + self._tag_offset)
         return self._pending(f"send to rank {peer} (tag {tag})", sent, lambda _: None)
@@ -69,7 +69,7 @@ class RelayCommunication:
     def recv(self, src: int | None, like: Message, tag: int = 0) -> Work[tuple[int, Message]]:
         if src is not None and not 0 <= src < self.size:
             raise no_such_rank(self, "receives from", src)  # type: ignore[arg-type]
-        require_carried(like, tag)
+        validate_ragged(like, tag)
         peer = None if src is None else self._members[src]
         who = "any rank" if peer is None else f"rank {peer}"
         received = self._worker.endpoint.receive(peer, like, tag + self._tag_offset, self._members)
@@ -148,4 +148,4 @@ class RelayGroupNode(RelayCommunication, GroupNode):
         self._communicate(worker, ranks, tag_offset)
 
     def _departure(self, departed: Departed) -> Departed:
-        return self.renumbered(departed)
+        return self.renumber_departure(departed)

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError, RunError
-from quorate.core.messages import RAGGED_BYTES, Message, Ragged, described
+from quorate.core.messages import RAGGED_BYTES, Message, Ragged, describe_message
 from quorate.core.node import Departed
 from quorate.engines.grpc.relay.encryption import PairCipher
 from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
@@ -93,7 +93,7 @@ class _Call:
             return
         sent = ", ".join(f"{dtype}{list(shape)}" for dtype, shape in spec.tensors)
         raise MalformedMessage(
-            f"{sent or 'an empty message'} instead of {described(self.like)} (tag {self.tag})",
+            f"{sent or 'an empty message'} instead of {describe_message(self.like)} (tag {self.tag})",
             "run all ranks with the same recipe, on data of the same form",
         )
 

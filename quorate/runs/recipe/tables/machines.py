@@ -55,8 +55,8 @@ def stage_machines(settings: Mapping[str, Any], cluster: Cluster, rand: Rand, st
         found.append(
             Machine(
                 max(speeds[rank] for rank in ranks),
-                min(cluster.of(rank, link) for rank in ranks for link in ("uplink", "downlink")) / sent,
-                min(cluster.of(rank, "memory") or inf for rank in ranks),
+                min(cluster.machine_value(rank, link) for rank in ranks for link in ("uplink", "downlink")) / sent,
+                min(cluster.machine_value(rank, "memory") or inf for rank in ranks),
                 state,
                 held * -(-batch // micro_batches),
             )
@@ -89,7 +89,7 @@ def bytes_of_parameter(optimizer: Optimizer, local_steps: int) -> float:
     With local steps, the last average is kept, too.
     """
     side = 8
-    layout = Layout.of(nn.Linear(side, side, bias=False))
+    layout = Layout.from_module(nn.Linear(side, side, bias=False))
     parameters = torch.zeros(layout.numel)
     _, state = optimizer.without_clipping.update(layout)(parameters, torch.zeros_like(parameters), {})
     entries = sum(tensor.numel() for _, tensor in leaves(state) if tensor.numel() >= side) / layout.numel

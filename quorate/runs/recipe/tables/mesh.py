@@ -10,14 +10,14 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
 from quorate.core.mesh import Mesh
 from quorate.core.prng import Rand
-from quorate.core.settings import checked
+from quorate.core.settings import validate_settings
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.tables.machines import mean_speeds
 
 
 def mesh(recipe: Recipe, table: Mapping[str, Any]) -> Mesh:
     """Return the mesh of a recipe's workers."""
-    return with_speeds(checked("mesh", Mesh, table), recipe.cluster, recipe.workers, recipe.rand)
+    return with_speeds(validate_settings("mesh", Mesh, table), recipe.cluster, recipe.workers, recipe.rand)
 
 
 def with_speeds(mesh: Mesh, cluster: Cluster, size: int, rand: Rand) -> Mesh:

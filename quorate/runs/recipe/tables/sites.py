@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from quorate.core.errors import RecipeError
-from quorate.core.settings import checked
+from quorate.core.settings import validate_settings
 from quorate.core.sites import Sites
 from quorate.runs.recipe.recipe import Recipe
 
@@ -17,7 +17,7 @@ def sites(recipe: Recipe, table: Mapping[str, Any]) -> Sites:
     Raises:
         RecipeError: if neither table names them.
     """
-    found: Sites = checked("sites", Sites, table)
+    found: Sites = validate_settings("sites", Sites, table)
     if not found.ranks:
         found = Sites(ranks=tuple(site.ranks for site in recipe.cluster.site or ()))
     if not found.ranks:
