@@ -24,7 +24,7 @@ from quorate.core.normalizer import compute_normalizer
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, own_loss
 from quorate.tasks.data.validation import choose_table_rows
-from quorate.training.evaluation import output_of, outputs_on
+from quorate.training.evaluation import compute_output, outputs_on
 from quorate.training.gradient import TaskError
 from quorate.training.measurement import LOSS, measure_pieces
 from quorate.training.training import Training
@@ -212,7 +212,7 @@ class ClientEvaluator:
         """Whether the model's output can be indexed by samples; a loss may also need several tensors, or an object."""
         training, initial = self._training, self._training.initial()
         training.gradient.adopt(initial)
-        return isinstance(output_of(training.gradient.objective, training.train.x[:1], device=training.device), Tensor)
+        return isinstance(compute_output(training.gradient.objective, training.train.x[:1], device=training.device), Tensor)
 
     def _one_by_one(self, parameters: Tensor, owns: Sequence[ClientTestData]) -> list[float | None]:
         """Evaluate a model on each client's test data separately, for lazily read data or models that need the targets.

@@ -389,7 +389,7 @@ def _take_steps(
         for place in frozen:
             slope[place] = 0
         before = [parameters[place].clone() for place in frozen]
-        parameters, state = update(parameters, slope, update.scheduled(state, step_number), work.factor)
+        parameters, state = update(parameters, slope, update.state_at_step(state, step_number), work.factor)
         for place, values in zip(frozen, before, strict=True):
             parameters[place] = values  # weight decay or momentum may have changed them
         losses.append(loss)

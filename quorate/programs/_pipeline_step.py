@@ -18,7 +18,7 @@ from quorate.core.node import Node
 from quorate.programs._activation_channel import ActivationChannel
 from quorate.programs._part_passes import PartPasses
 from quorate.programs.schedules import Action, Kind
-from quorate.training.activations import Activations, differentiable, each_of, of_each
+from quorate.training.activations import Activations, differentiable, activation_tensors, map_activations
 from quorate.training.divided_training import DividedTraining
 from quorate.training.gradient import Batch
 from quorate.training.model_stage import GradientSum, ModelStage
@@ -106,7 +106,7 @@ class StageWorker:
                 done = await passes.forward(part, parameters, x, y, share, piece, divided, shared[part], samples=cost)
                 under_way[key] = done
                 if part == last:
-                    loss = (0.0 if loss != loss else loss) + float(each_of(done.output)[0]) * share
+                    loss = (0.0 if loss != loss else loss) + float(activation_tensors(done.output)[0]) * share
                 else:
                     self._send(part + 1, done.output, of, _ACTIVATIONS)
                 del x, y, done
@@ -125,7 +125,7 @@ class StageWorker:
             else:
                 back = await passes.input_gradient(under_way[key], derivative, samples=cost)
             if part:
-                zeros = of_each(torch.zeros_like, self._like(part - 1, piece.size)) if back is None else back
+                zeros = map_activations(torch.zeros_like, self._like(part - 1, piece.size)) if back is None else back
                 self._send(part - 1, zeros, of, _DERIVATIVES)
             await self._send_tied(part, number == micro_batches - 1)  # after the derivative, which is received first
         stage.buffer_changes(parameters, total)
@@ -146,14 +146,14 @@ class StageWorker:
         """Return uninitialised tensors with the shapes and dtypes of a part's output for this number of samples."""
         output = self.training.outputs_like(samples)[self._ends[part]]
         contiguous = torch.contiguous_format
-        return of_each(partial(torch.empty_like, device=self.training.device, memory_format=contiguous), output)
+        return map_activations(partial(torch.empty_like, device=self.training.device, memory_format=contiguous), output)
 
     def _send(self, part: int, given: Activations, of: int, kind: int) -> None:
         """Send activations or derivatives to the worker that holds a part, or queue them if that is this worker."""
         if self.holders[part] == self.line.rank:
             self._local.setdefault((kind, part), deque()).append(given)
             return
-        for tag, tensor in zip(count(kind + part, _ALL_TAGS), each_of(given), strict=False):
+        for tag, tensor in zip(count(kind + part, _ALL_TAGS), activation_tensors(given), strict=False):
             if tensor.is_floating_point():
                 self._sending.append(self.channel.send(self.holders[part], tensor, of, tag))
             else:
@@ -164,7 +164,7 @@ class StageWorker:
         if self.holders[src] == self.line.rank:
             return self._local[kind, part].popleft()
         found = list[Tensor]()
-        for tag, each in zip(count(kind + part, _ALL_TAGS), each_of(like), strict=False):
+        for tag, each in zip(count(kind + part, _ALL_TAGS), activation_tensors(like), strict=False):
             if each.is_floating_point():
                 found.append(await self.channel.receive(self.holders[src], each, of, tag))
             else:
@@ -197,7 +197,7 @@ class StageWorker:
         """Send the gradients of a part's copies of tied weights to the parts that own the originals."""
         for number, (alias, _, late, early) in enumerate(self._ties):
             if part == late and (self.exact_ties or is_last):
-                gradient = self.stage.taken(alias)
+                gradient = self.stage.pop_alias_gradient(alias)
                 if self.holders[early] == self.line.rank:
                     self._local.setdefault((_TIED, number), deque()).append(gradient)
                 else:
@@ -238,13 +238,13 @@ class StageWorker:
                 if part != last:
                     self._send(part + 1, output, step, _TEST)
                 elif node.rank:
-                    self._sending.append(node.send(0, each_of(of_each(Tensor.contiguous, output)), _OUTPUTS))
+                    self._sending.append(node.send(0, activation_tensors(map_activations(Tensor.contiguous, output)), _OUTPUTS))
                 else:
-                    outputs.extend(each_of(output))
+                    outputs.extend(activation_tensors(output))
             if not node.rank:
                 if self.holders[last]:
                     outputs.append(
-                        (await node.recv(self.holders[last], each_of(self._like(last, len(y))), _OUTPUTS))[1][0]
+                        (await node.recv(self.holders[last], activation_tensors(self._like(last, len(y))), _OUTPUTS))[1][0]
                     )
                 targets.append(y)
             await self._sent()

@@ -189,7 +189,7 @@ class ShardedModel:
             whole = await gather(node, shares[number], self.sizes[number], owner)
             for name, each in part.layout.views(whole).items() if whole is not None else ():
                 views[name].copy_(each)
-        untrained = {name: tensor for part in mine for name, tensor in part.untrained().items()}
+        untrained = {name: tensor for part in mine for name, tensor in part.untrained_state().items()}
         return PartOfModel(layout, parameters, untrained)
 
 

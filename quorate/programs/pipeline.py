@@ -199,7 +199,7 @@ async def pipeline(
             kept |= {} if average is None else {"average": average}
         node.commit(step + 1, whole.scale_loss(loss, samples), {}, state_names.split_by_parameter(kept, stage.layout), measures)
     stage.adopt(parameters)
-    return PartOfModel(stage.layout, parameters, stage.untrained(), pipe.passes.entries())
+    return PartOfModel(stage.layout, parameters, stage.untrained_state(), pipe.passes.entries())
 
 
 def _stepped(update: Update, parameters: Tensor, total: GradientSum, state: Tree, factor: float) -> tuple[Tensor, Tree]:

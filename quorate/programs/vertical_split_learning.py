@@ -146,7 +146,7 @@ async def vertical_split_learning(
             if node.evaluates(step + 1) or step + 1 == steps:
                 measures = await party.evaluate(parameters, step)
             node.commit(step + 1, loss, {}, {"part": parameters, "optimizer": optimizer_state}, measures)
-    return parts.joined(dict(zip(held, parameters.split([parts[each].layout.numel for each in held]), strict=True)))
+    return parts.concatenate_parameters(dict(zip(held, parameters.split([parts[each].layout.numel for each in held]), strict=True)))
 
 
 def _tables(training: Training, size: int) -> PartyTables:

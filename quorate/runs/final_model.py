@@ -133,7 +133,7 @@ def _load(
     training.gradient.adopt(parameters)
     module = training.gradient.objective.model
     held = _read(run / "parameters.safetensors")
-    untrained = {name: held[name] for name in training.untrained(parameters) if name in held}
+    untrained = {name: held[name] for name in training.untrained_state(parameters) if name in held}
     module.load_state_dict(untrained, strict=False)
     return Final(module.eval(), training.task, run, client)
 
@@ -180,7 +180,7 @@ def flat_parameters(path: Path, training: Training) -> Tensor:
         view.copy_(given)
     # Runs of adapters before 0.3 hold the frozen model, too.
     frozen = dict(training.gradient.objective.model.named_parameters(remove_duplicate=False))
-    unknown = held.keys() - training.untrained(flat).keys() - frozen.keys()
+    unknown = held.keys() - training.untrained_state(flat).keys() - frozen.keys()
     if unknown:
         raise DataError(
             f"`{path}` holds `{min(unknown)}`, which the task's model does not have", "was the task changed?"

@@ -345,7 +345,7 @@ class RunRecorder:
         """Save the program's result, evaluate it unless the program has done so, and write the last line."""
         if self._writer == 0 and not isinstance(parameters, PartOfModel):
             run_folder.save_parameters(
-                self._folder, parameters, self._training.layout, self._training.untrained(parameters)
+                self._folder, parameters, self._training.layout, self._training.untrained_state(parameters)
             )
         evaluated = self._measured(parameters) if self._writer == 0 and evaluates else {}
         self.end(evaluated)

@@ -62,16 +62,16 @@ class Accuracy:
             with LossCalls() as recorded:
                 self.loss(output, y)
             calls = recorded.calls
-        found = [self._predict(_scores(call, output), call.target, kept) for call in select_class_calls(calls)]
+        found = [self._predict(_select_scores(call, output), call.target, kept) for call in select_class_calls(calls)]
         none = torch.empty(0, dtype=torch.int64)
         return torch.cat([none, *(each for each, _ in found)]), torch.cat([none, *(each for _, each in found)])
 
     def list_labels(self, y: Tensor) -> Tensor:
         """Return the true classes (k,) that are not ignored; only valid if `loss` is None."""
-        labels, kept = self._label(y, self.threshold is None and y.is_floating_point())
+        labels, kept = self._labels_and_mask(y, self.threshold is None and y.is_floating_point())
         return labels[kept]
 
-    def _label(self, y: Tensor, is_soft: bool) -> tuple[Tensor, Tensor]:
+    def _labels_and_mask(self, y: Tensor, is_soft: bool) -> tuple[Tensor, Tensor]:
         """Convert targets to class indices, and return them with a mask of those that are not ignored."""
         y = y.argmax(dim=self.dimension if y.dim() > 1 else 0) if is_soft else y
         y = y[..., 1:] if self.shift else y
@@ -87,7 +87,7 @@ class Accuracy:
             predicted = (scores > self.threshold).long()
         predicted = predicted if is_soft else predicted.reshape(y.shape)
         predicted = predicted[..., :-1] if self.shift else predicted
-        labels, kept = self._label(y, is_soft)
+        labels, kept = self._labels_and_mask(y, is_soft)
         if counted is not None:
             kept &= counted.reshape(*kept.shape, -1).any(dim=-1)
         return predicted[kept], labels[kept]
@@ -135,7 +135,7 @@ def select_class_calls(calls: Sequence[LossCall]) -> list[LossCall]:
     return [call for call in found if call.function is not functional.kl_div] or found
 
 
-def _scores(call: LossCall, output: Any) -> Tensor:
+def _select_scores(call: LossCall, output: Any) -> Tensor:
     """Return the scores to predict from: the call's, or the model's output if the loss only adds a margin or prior."""
     if call.function not in OF_CLASSES or not isinstance(output, Tensor) or output.shape != call.scores.shape:
         return call.scores

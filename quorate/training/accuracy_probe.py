@@ -46,7 +46,7 @@ def resolve_accuracy(task: Task, objective: Objective) -> Task:
     if not names or task.train.of_parties:  # a party can't apply the model, or even count the rows, by itself
         return task
     data = task.test if len(task.test) else task.train
-    if data.absent or not len(data) or _is_plain(task, data):
+    if data.absent or not len(data) or _is_default_cross_entropy(task, data):
         return task
     try:
         found, note = _probe(objective, data)
@@ -58,7 +58,7 @@ def resolve_accuracy(task: Task, objective: Objective) -> Task:
     return replace(task, metrics={**task.metrics, **dict.fromkeys(names, found)}, notes=[*task.notes, note])
 
 
-def _is_plain(task: Task, data: Data) -> bool:
+def _is_default_cross_entropy(task: Task, data: Data) -> bool:
     """Return whether the loss is torch's default cross-entropy or NLL on class indices, which needs no probing."""
     function, options = unwrap_loss(task.loss) or (None, {})
     if function not in (functional.cross_entropy, functional.nll_loss):
@@ -129,7 +129,7 @@ def _are_distributions(targets: Sequence[Tensor], dimension: int = 1) -> bool:
     )
 
 
-def _rule_of(call: LossCall, targets: Sequence[Tensor]) -> Accuracy:
+def _infer_rule(call: LossCall, targets: Sequence[Tensor]) -> Accuracy:
     """Return the `Accuracy` rule (threshold, class dimension, ignored label) implied by one call of a torch loss."""
     if call.function in OF_CLASSES:
         is_soft = call.target.shape == call.scores.shape
@@ -153,14 +153,14 @@ def _follow_loss(
     targets: Sequence[Tensor],
 ) -> Accuracy:
     """Infer the `Accuracy` for a loss function from the torch losses that it calls."""
-    rules = {_rule_of(call, targets) for call in calls}
-    rule = _rule_of(calls[0], targets)
+    rules = {_infer_rule(call, targets) for call in calls}
+    rule = _infer_rule(calls[0], targets)
     if unwrap_loss(loss) is not None:
         return rule
     labels = sum(call.target.numel() for call in calls)
     if len(rules) > 1 or (len(calls) > 1 and labels > y.numel()):
         # Auxiliary heads, or several terms for the same scores: the model's first output is its prediction.
-        if (found := _align(calls[0], rule, output, y)) is None:
+        if (found := _match_rule_to_output(calls[0], rule, output, y)) is None:
             raise _NoAccuracy("the loss compares several outputs with labels; name a metric of your own")
         return found
     is_masked = False
@@ -193,14 +193,14 @@ def _match_own_loss(calls: Sequence[LossCall], output: Any, y: Tensor, targets: 
         call = each._replace(scores=each.scores.cpu(), target=each.target.cpu())
         if resolve_reduction(call.options) == "none" and y.dim() > 1:
             raise _NoAccuracy("the model may mask some labels in its loss; name a metric of your own")
-        if (found := _align(call, _rule_of(call, targets), output, y)) is not None:
+        if (found := _match_rule_to_output(call, _infer_rule(call, targets), output, y)) is not None:
             return found
     raise _NoAccuracy(
         "the model's loss is not computed directly from its `logits` and the labels; name a metric of your own"
     )
 
 
-def _align(call: LossCall, rule: Accuracy, output: Any, y: Tensor) -> Accuracy | None:
+def _match_rule_to_output(call: LossCall, rule: Accuracy, output: Any, y: Tensor) -> Accuracy | None:
     """Find an `Accuracy` on the model's output that reproduces a rule's predictions on a loss call; None if none."""
     expected = rule.predict(call.scores, call.target)
     thresholds = [None] if rule.threshold is None else [rule.threshold, 0.5 - rule.threshold]

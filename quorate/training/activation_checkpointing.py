@@ -56,7 +56,7 @@ class ActivationCheckpoints:
         is_first = verify and is_weighted not in self._verified
         before = [(module, vars(module).get("forward")) for module in self.modules.values()]
         for name, module in self.modules.items():
-            vars(module)["forward"] = partial(self._call, name, module.forward, is_first)
+            vars(module)["forward"] = partial(self._call_checkpointed, name, module.forward, is_first)
         try:
             yield
             if is_first:
@@ -76,7 +76,7 @@ class ActivationCheckpoints:
                 _NAME_OTHERS,
             )
 
-    def _call(self, name: str, forward: Callable[..., Any], compare: bool, /, *args: Any, **named: Any) -> Any:
+    def _call_checkpointed(self, name: str, forward: Callable[..., Any], compare: bool, /, *args: Any, **named: Any) -> Any:
         """Run a module's `forward` under torch's `checkpoint`; if `compare`, record a recomputation that differs."""
         from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
@@ -129,7 +129,7 @@ def _find_blocks(model: nn.Module) -> dict[str, nn.Module]:
         found = {
             name: each
             for name, each in model.named_modules()
-            if id(each) in entries and _is_called(each) and any(True for _ in each.children())
+            if id(each) in entries and _has_forward(each) and any(True for _ in each.children())
         }
         if found:
             return _keep_outermost(found)
@@ -148,7 +148,7 @@ def _find_named(model: nn.Module, keys: Sequence[str]) -> dict[str, nn.Module]:
             name: each
             for outer in matching
             for name, each in modules[outer].named_modules(prefix=outer)
-            if _is_called(each)
+            if _has_forward(each)
         }
         if not inner:
             known = {*modules, *(type(each).__name__ for each in modules.values())}
@@ -157,7 +157,7 @@ def _find_named(model: nn.Module, keys: Sequence[str]) -> dict[str, nn.Module]:
     return _keep_outermost(found)
 
 
-def _is_called(module: nn.Module) -> bool:
+def _has_forward(module: nn.Module) -> bool:
     """Return whether a module has a forward pass, unlike a container."""
     return type(module).forward is not nn.Module.forward
 

@@ -9,12 +9,12 @@ from torch import Tensor
 Activations = Tensor | tuple[Tensor, ...]
 
 
-def each_of(activations: Activations) -> tuple[Tensor, ...]:
+def activation_tensors(activations: Activations) -> tuple[Tensor, ...]:
     """Return activations as a tuple of tensors, wrapping a single tensor."""
     return activations if isinstance(activations, tuple) else (activations,)
 
 
-def of_each(function: Callable[[Tensor], Tensor], activations: Activations) -> Activations:
+def map_activations(function: Callable[[Tensor], Tensor], activations: Activations) -> Activations:
     """Apply a function to each tensor."""
     return tuple(map(function, activations)) if isinstance(activations, tuple) else function(activations)
 
@@ -26,6 +26,6 @@ def differentiable(activations: Activations) -> Activations:
     return activations
 
 
-def size_of(activations: Activations) -> int:
+def activation_bytes(activations: Activations) -> int:
     """Return the total size of the activations in bytes."""
-    return sum(each.numel() * each.element_size() for each in each_of(activations))
+    return sum(each.numel() * each.element_size() for each in activation_tensors(activations))

@@ -64,9 +64,9 @@ class DataShards:
             raise RecipeError(
                 f'`batch` is the number of samples per worker and step, at least 1, or "full"; got {size}', "batch = 32"
             )
-        return self.shards[rank] if size == "full" else self.following(rank, step * size, size)
+        return self.shards[rank] if size == "full" else self.next_indices(rank, step * size, size)
 
-    def following(self, rank: int, drawn: int, size: int) -> Tensor:
+    def next_indices(self, rank: int, drawn: int, size: int) -> Tensor:
         """Return the indices (b,) of a worker's next samples; see `indices`.
 
         Args:
@@ -81,12 +81,12 @@ class DataShards:
         pieces = []
         while first < last:
             epoch, offset = divmod(first, samples)
-            piece = self._order(rank, epoch)[offset : offset + last - first]
+            piece = self._shuffled_shard(rank, epoch)[offset : offset + last - first]
             pieces.append(piece)
             first += piece.shape[0]
         return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
 
-    def _order(self, rank: int, epoch: int) -> Tensor:
+    def _shuffled_shard(self, rank: int, epoch: int) -> Tensor:
         """Return a worker's sample indices in the random order of an epoch; the latest epoch is cached."""
         cached = self._epochs.get(rank)
         if cached is None or cached[0] != epoch:

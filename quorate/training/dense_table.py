@@ -52,7 +52,7 @@ class DenseTable:
 
     def read(self, ids: Tensor) -> Tensor:
         """Return the rows (k, width) of ids, using initial values for untouched rows without storing them."""
-        records = self._records.take(self._place(ids).numpy())
+        records = self._records.take(self._storage_positions(ids).numpy())
         rows, missing = self._unpack(records)[0], torch.from_numpy(np.flatnonzero(self._is_untouched(records)))
         if len(missing):
             rows[missing] = self._initial(ids[missing])
@@ -60,7 +60,7 @@ class DenseTable:
 
     def touch(self, ids: Tensor) -> Tensor:
         """Return the storage positions (k,) of distinct ids (k,), initialising the rows that were untouched."""
-        places = self._place(ids)
+        places = self._storage_positions(ids)
         new = np.flatnonzero(self._is_untouched(self._records.take(places.numpy())))
         if len(new):
             state = [tensor.expand(len(new), -1) for tensor in self._initial_state.values()]
@@ -84,10 +84,10 @@ class DenseTable:
     def snapshot(self) -> Tree:
         """Return all touched rows and their state, as copies."""
         ids = self.ids
-        rows, state = self.at(self._place(ids))
+        rows, state = self.at(self._storage_positions(ids))
         return {"ids": ids, "rows": rows, "state": state}
 
-    def _place(self, ids: Tensor) -> Tensor:
+    def _storage_positions(self, ids: Tensor) -> Tensor:
         return ids if self._range.step == 1 else ids // self._range.step
 
     def _is_untouched(self, records: np.ndarray) -> np.ndarray:

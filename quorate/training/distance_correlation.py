@@ -89,18 +89,18 @@ class DistanceCorrelationLoss:
         """Run `forward(x)` while capturing the layers' outputs; return its result and the distance correlation loss."""
         outputs = dict[str, Any]()
 
-        def keep(name: str) -> Callable[..., None]:
+        def _make_capture_hook(name: str) -> Callable[..., None]:
             return lambda module, args, output: outputs.update({name: output})
 
-        hooks = [layer.register_forward_hook(keep(name)) for name, layer in self._layers.items()]
+        hooks = [layer.register_forward_hook(_make_capture_hook(name)) for name, layer in self._layers.items()]
         try:
             result = forward(x)
         finally:
             for hook in hooks:
                 hook.remove()
-        return result, sum((self.of_layer(name, x, outputs.get(name)) for name in self.weights), torch.zeros(()))
+        return result, sum((self.layer_loss(name, x, outputs.get(name)) for name in self.weights), torch.zeros(()))
 
-    def of_layer(self, name: str, x: Any, output: Any) -> Tensor:
+    def layer_loss(self, name: str, x: Any, output: Any) -> Tensor:
         """Return one layer's weight times the distance correlation between the input and the layer's output.
 
         Raises:

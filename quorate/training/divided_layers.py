@@ -58,12 +58,12 @@ class DividedLayers:
         self.rules, self.segments = dict[str, Rule](), list[Segment]()
         self._pieces = dict[str, list[nn.Module]]()
         whole = set[str]()
-        self._divide(whole)
-        while differently := self._tied_differently():
+        self._find_segments(whole)
+        while differently := self._find_tie_conflicts():
             whole |= differently
-            self._divide(whole)
+            self._find_segments(whole)
 
-    def _divide(self, whole: set[str]) -> None:
+    def _find_segments(self, whole: set[str]) -> None:
         """Choose the sharding rule of each unit, and group the units into sharded and replicated segments.
 
         Args:
@@ -95,14 +95,14 @@ class DividedLayers:
                 end += 1
             pair = names[: end + 1]
             if 1 < end < len(names) and type(units[names[end]]) is nn.Linear and not whole & set(pair):
-                rules = _rules_of_pair(pair, first.out_features)
-                if self._fit(rules):
+                rules = _linear_pair_rules(pair, first.out_features)
+                if self._try_rules(rules):
                     return rules
-        rule = _rule_of(first)
+        rule = _find_sharding_rule(first)
         alone = {} if rule is None or names[0] in whole else {names[0]: rule}
-        return alone if alone and self._fit(alone) else {}
+        return alone if alone and self._try_rules(alone) else {}
 
-    def _fit(self, rules: Mapping[str, Rule]) -> bool:
+    def _try_rules(self, rules: Mapping[str, Rule]) -> bool:
         """Apply sharding rules to copies of units; keep the shards and return True if they split and none is empty."""
         pieces = {
             name: [rule(copy.deepcopy(self.training.units[name]), share) for share in self.shares]
@@ -114,7 +114,7 @@ class DividedLayers:
         self._pieces |= pieces
         return True
 
-    def _tied_differently(self) -> set[str]:
+    def _find_tie_conflicts(self) -> set[str]:
         """Return the units that share a tied parameter but would shard it differently."""
         found, owner = set[str](), self.training.unit_of
         for alias, original in self.training.tied.items():
@@ -124,7 +124,7 @@ class DividedLayers:
                 found |= pair
         return found
 
-    def _held(self, unit: str, share: Share) -> dict[str, Tensor]:
+    def _shard_parameters(self, unit: str, share: Share) -> dict[str, Tensor]:
         """Return a worker's parameters of a sharded unit by name, as meta tensors."""
         named = self._pieces[unit][share.rank].named_parameters(remove_duplicate=False)
         return {f"{unit}.{name}": each for name, each in named}
@@ -132,12 +132,12 @@ class DividedLayers:
     def holds(self, parameter: str, share: Share) -> bool:
         """Return whether a worker holds a parameter, in whole or in part."""
         unit = self.training.unit_of[parameter]
-        return unit not in self.rules or parameter in self._held(unit, share)
+        return unit not in self.rules or parameter in self._shard_parameters(unit, share)
 
     def entries(self, parameter: str, share: Share) -> Entries | None:
         """Return the slice of a parameter that a worker holds; None if it holds all of it or nothing."""
         unit = self.training.unit_of[parameter]
-        held = self._held(unit, share) if unit in self.rules else {}
+        held = self._shard_parameters(unit, share) if unit in self.rules else {}
         return entries_of(held[parameter]) if parameter in held else None
 
     def work(self, segment: Segment, share: Share) -> float:
@@ -184,7 +184,7 @@ class ShareOfModel:
     def build(self, names: Collection[str]) -> Chain:
         """Build this worker's shards of the named units; with `Units`, only one full unit is in memory at a time."""
         if not self._layers.rules.keys() & set(names):
-            return self._tied_within(self._whole.build(names))
+            return self._tie_within_parts(self._whole.build(names))
         task, held = self._whole.task, dict[str, nn.Module]()
         one_by_one = isinstance(task.model, Units) and task.weights is None
         for group in [[name] for name in names] if one_by_one else [names]:
@@ -192,7 +192,7 @@ class ShareOfModel:
             for name in group:
                 unit, rule = whole.get_submodule(name), self._layers.rules.get(name)
                 held[name] = unit if rule is None else rule(unit, self._share).train(unit.training)
-        return self._tied_within(named(held)).to(self._whole.device)
+        return self._tie_within_parts(named(held)).to(self._whole.device)
 
     def unit(self, part: Chain, name: str) -> nn.Module:
         """Return the named unit from a chain that `build` has returned."""
@@ -203,7 +203,7 @@ class ShareOfModel:
         """The unit of each parameter and buffer, by its name in the state dict."""
         return self._whole.unit_of
 
-    def _tied_within(self, units: Chain) -> Chain:
+    def _tie_within_parts(self, units: Chain) -> Chain:
         """Tie the shared parameters within each pipeline part, since `ModelStage` only knows its segments."""
         held = dict(units.named_parameters(remove_duplicate=False))
         for alias, original in self._whole.tied.items():
@@ -229,40 +229,40 @@ class ShareOfModel:
         return Layout(tuple(places), offset, whole.dtype, buffers)
 
 
-def _rules_of_pair(names: Sequence[str], hidden: int) -> dict[str, Rule]:
+def _linear_pair_rules(names: Sequence[str], hidden: int) -> dict[str, Rule]:
     """Return the rules that shard two linear layers, and the elementwise ones between, along the hidden dimension."""
-    found = dict[str, Rule](dict.fromkeys(names, partial(_elementwise, hidden)))
-    return found | {names[0]: _first_of_pair, names[-1]: partial(_last_of_pair, hidden)}
+    found = dict[str, Rule](dict.fromkeys(names, partial(_shard_elementwise, hidden)))
+    return found | {names[0]: _shard_linear_outputs, names[-1]: partial(_shard_linear_inputs, hidden)}
 
 
-def _first_of_pair(layer: nn.Linear, share: Share) -> nn.Module:
+def _shard_linear_outputs(layer: nn.Linear, share: Share) -> nn.Module:
     """Keep only a worker's output features of the first linear layer of a pair."""
     keep_outputs(layer, share.of(layer.out_features))
     return layer
 
 
-def _last_of_pair(hidden: int, layer: nn.Linear, share: Share) -> nn.Module:
+def _shard_linear_inputs(hidden: int, layer: nn.Linear, share: Share) -> nn.Module:
     """Keep only a worker's input features of the second linear layer of a pair."""
     keep_inputs(layer, share, share.of(hidden))
     return layer
 
 
-def _elementwise(hidden: int, unit: nn.Module, share: Share) -> nn.Module:
+def _shard_elementwise(hidden: int, unit: nn.Module, share: Share) -> nn.Module:
     """Adapt a dropout layer to a worker's slice of the hidden features; return other layers unchanged."""
     return DropoutOfShare(unit, hidden, share.of(hidden)) if isinstance(unit, nn.Dropout) else unit
 
 
-def _rule_of(unit: nn.Module) -> Rule | None:
+def _find_sharding_rule(unit: nn.Module) -> Rule | None:
     """Return the rule for sharding a unit on its own; None if it can't be sharded."""
     if isinstance(unit, Divisible):
-        return _own_rule
+        return _shard_by_keep_share
     if type(unit) is nn.Linear:
         return OutputsOfLinear
     plain = type(unit) is nn.Embedding and unit.max_norm is None and not unit.scale_grad_by_freq and not unit.sparse
     return RowsOfEmbedding if plain else None
 
 
-def _own_rule(unit: Any, share: Share) -> nn.Module:
+def _shard_by_keep_share(unit: Any, share: Share) -> nn.Module:
     """Shard a unit by calling its own `keep_share` method."""
     try:
         unit.keep_share(share)

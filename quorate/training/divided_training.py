@@ -22,10 +22,10 @@ from quorate.core.global_generators import seed_temporarily
 from quorate.core.layout import Layout
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, FoundUnits, Units, named
-from quorate.training.activations import Activations, of_each
+from quorate.training.activations import Activations, map_activations
 from quorate.training.call_mode import find_tensors
 from quorate.training.frozen_state import UndoneWrites, frozen_parameters
-from quorate.training.gradient import Batch, Objective, apply, describe_exception, made, report_failure
+from quorate.training.gradient import Batch, Objective, apply, describe_exception, build_model, report_failure
 from quorate.training.initial_weights import load_weights
 from quorate.training.loss_weights import LossWeights, Observer, combine_counts
 from quorate.training.model_graph import trace
@@ -47,16 +47,16 @@ class DividedTraining(Training):
     pretrained_units: FoundUnits | None = None
     """The units of a pretrained language model, which the model identifies itself while its weights are loaded."""
 
-    def _model(self, device: torch.device | str) -> nn.Module:
+    def _build_model(self, device: torch.device | str) -> nn.Module:
         _require_divisible(self)
         with suppress(Exception), torch.device(META):  # a model that reads its weights from a file can't be made there
             model = self.task.model()
             if not hasattr(model, "find_units"):
-                return _without_memory(model)
-        model = made(self.task.model)
+                return _move_to_meta(model)
+        model = build_model(self.task.model)
         if hasattr(model, "find_units"):
             self.pretrained_units = cast(Any, model).find_units()
-        return _without_memory(model)
+        return _move_to_meta(model)
 
     def move_to(self, device: torch.device | str, *, model_only: bool = False) -> None:
         """Set the device on which model parts are built from now on; the whole model stays on the "meta" device."""
@@ -82,7 +82,7 @@ class DividedTraining(Training):
         if before.keys() - found or frozen:
             objective.resume_training()
             with suppress(Exception), writes:  # a model that can't be followed is refused when its units are looked for
-                apply(objective.model, self._example(2))
+                apply(objective.model, self._meta_inputs(2))
         if writes.written:
             raise RecipeError(
                 f"the model changes its frozen parameter `{min(writes.written)}` in the forward pass, which is not"
@@ -95,7 +95,7 @@ class DividedTraining(Training):
     def _whole(self) -> nn.Module:
         return self.gradient.objective.model
 
-    def _example(self, samples: int) -> Any:
+    def _meta_inputs(self, samples: int) -> Any:
         """Return example inputs for the given number of samples, as meta tensors."""
         indices = torch.arange(samples) % max(1, len(self.train))
         return to_device(self.train.take(indices, self.rand, ("trial",))[0], META)
@@ -111,7 +111,7 @@ class DividedTraining(Training):
             return {name: self._whole.get_submodule(name) for name in self._whole.order}
         if self._graph is not None:
             return {name: self._graph.unit(self._whole, name) for name in self._graph.names}
-        return dict(_flattened(self._whole))
+        return dict(_flatten_sequential(self._whole))
 
     @cached_property
     def _graph(self) -> FoundUnits | None:
@@ -123,7 +123,7 @@ class DividedTraining(Training):
         trained = {name.removeprefix("model.") for name, _, _ in self.layout.places}
         shared = {name for name, _ in self._whole.named_parameters(remove_duplicate=False)}
         return trace(
-            self._whole, self._example(2), trained | (shared - {name for name, _ in self._whole.named_parameters()})
+            self._whole, self._meta_inputs(2), trained | (shared - {name for name, _ in self._whole.named_parameters()})
         )
 
     def unit(self, part: Chain, name: str) -> nn.Module:
@@ -134,7 +134,7 @@ class DividedTraining(Training):
     def unit_of(self) -> Mapping[str, str]:
         """The unit of each parameter and buffer, by its name in the state dict."""
         prefixes = {unit: f"{unit}." if self._graph is None else "" for unit in self.units}
-        return {prefixes[unit] + name: unit for unit, module in self.units.items() for name in _names(module)}
+        return {prefixes[unit] + name: unit for unit, module in self.units.items() for name in _state_names(module)}
 
     @cached_property
     def tied(self) -> Mapping[str, str]:
@@ -150,7 +150,7 @@ class DividedTraining(Training):
     @cached_property
     def costs(self) -> Mapping[str, float]:
         """The number of multiplications by parameters in each unit's forward pass, per sample."""
-        x, found = self._example(1), dict[str, float]()
+        x, found = self._meta_inputs(1), dict[str, float]()
         self._whole.eval()
         for name, unit in self.units.items():
             x, found[name] = multiplications(unit, x)
@@ -159,11 +159,11 @@ class DividedTraining(Training):
     @cached_property
     def saved_bytes(self) -> Mapping[str, float]:
         """The bytes of activations that each unit saves for its backward pass, per sample."""
-        x, found = self._example(2), dict[str, float]()  # batch normalisation needs two samples
+        x, found = self._meta_inputs(2), dict[str, float]()  # batch normalisation needs two samples
         self.gradient.objective.resume_training()
         for name, unit in self.units.items():
             if found:  # no leaves, which a layer that works in place would refuse
-                x = of_each(lambda each: each.detach().requires_grad_(each.is_floating_point()).clone(), x)
+                x = map_activations(lambda each: each.detach().requires_grad_(each.is_floating_point()).clone(), x)
             x, held = saved_bytes(unit, x)
             found[name] = held / 2
         return found
@@ -171,7 +171,7 @@ class DividedTraining(Training):
     def outputs_like(self, samples: int) -> Sequence[Activations]:
         """Return each unit's output for a batch of the given size, as meta tensors."""
         if samples not in self._outputs:
-            x, found = self._example(samples), list[Activations]()
+            x, found = self._meta_inputs(samples), list[Activations]()
             self._whole.eval()
             with torch.no_grad():
                 for name, unit in self.units.items():
@@ -198,9 +198,9 @@ class DividedTraining(Training):
             if isinstance(self.task.model, Units):
                 chain = named(self.task.model.build(names))
             elif self._graph is not None:
-                chain = self._graph.part(made(self.task.model), names)
+                chain = self._graph.part(build_model(self.task.model), names)
             else:
-                whole = dict(_flattened(made(self.task.model)))
+                whole = dict(_flatten_sequential(build_model(self.task.model)))
                 chain = named({name: whole[name] for name in names})
                 del whole
         if self.task.weights is not None:
@@ -255,8 +255,8 @@ class DividedTraining(Training):
         inputs = next(find_tensors(x))
         like = self.outputs_like(len(inputs))[-1]
         with seed_temporarily(0, self.device), observer or nullcontext():
-            output = of_each(lambda each: inputs.new_full(each.shape, _ANY_OUTPUT, dtype=each.dtype), like)
-            output = of_each(lambda each: each.requires_grad_(each.is_floating_point()), output)
+            output = map_activations(lambda each: inputs.new_full(each.shape, _ANY_OUTPUT, dtype=each.dtype), like)
+            output = map_activations(lambda each: each.requires_grad_(each.is_floating_point()), output)
             loss = self.task.loss(cast(Tensor, output), y)
         if observer is not None:
             observer.finish(loss, output)
@@ -286,7 +286,7 @@ class DividedTraining(Training):
         raise RecipeError("the model is divided among workers, and none has all parameters")
 
 
-def _without_memory(model: nn.Module) -> nn.Module:
+def _move_to_meta(model: nn.Module) -> nn.Module:
     """Move a model to the "meta" device, keeping tied parameters tied."""
     first = dict[int, str]()
     named = list(model.named_parameters(remove_duplicate=False))
@@ -315,16 +315,16 @@ def _require_divisible(training: Training) -> None:
             raise RecipeError(f"{what} is not possible if a model is divided among workers", instead)
 
 
-def _flattened(module: nn.Module, prefix: str = "") -> list[tuple[str, nn.Module]]:
+def _flatten_sequential(module: nn.Module, prefix: str = "") -> list[tuple[str, nn.Module]]:
     """Return (dotted name, module) for the layers of nested `nn.Sequential`s, in order."""
     found = list[tuple[str, nn.Module]]()
     for name, child in module.named_children():
         nested = isinstance(child, nn.Sequential) and len(child) > 0
-        found += _flattened(child, f"{prefix}{name}.") if nested else [(prefix + name, child)]
+        found += _flatten_sequential(child, f"{prefix}{name}.") if nested else [(prefix + name, child)]
     return found
 
 
-def _names(module: nn.Module) -> list[str]:
+def _state_names(module: nn.Module) -> list[str]:
     """Return the names of a module's parameters and buffers, including tied duplicates."""
     named = [*module.named_parameters(remove_duplicate=False), *module.named_buffers(remove_duplicate=False)]
     return [name for name, _ in named]

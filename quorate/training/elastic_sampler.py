@@ -141,9 +141,9 @@ class ElasticTraining(Training):
                 "pass the setting `batch` to `training.batch`",
             )
         self.last_batch = step
-        return self._batch_of(rank, step, size)
+        return self._make_batch(rank, step, size)
 
-    def _batch_of(self, rank: int, step: int, size: int | Literal["full"]) -> Batch:
+    def _make_batch(self, rank: int, step: int, size: int | Literal["full"]) -> Batch:
         return Batch(self.cursor.slice(rank, step), self._sizes[rank], ("forward", rank, step), self.rand)
 
     def _batch_size(self, rank: int, size: int | Literal["full"]) -> int:

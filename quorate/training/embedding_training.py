@@ -91,7 +91,7 @@ class SparseTraining:
         """Compute gradients on a device, to which only the rows of a batch move; the table stays on the CPU."""
         self.device = torch.device(device)
 
-    def untrained(self, parameters: Rows) -> dict[str, Tensor]:
+    def untrained_state(self, parameters: Rows) -> dict[str, Tensor]:
         """Return {}, since an embedding table has no state besides its trained rows."""
         return {}
 

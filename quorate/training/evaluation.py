@@ -15,7 +15,7 @@ from quorate.core.prng import Rand
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data import to_device
 from quorate.training.gradient import Objective, TaskError, apply, describe_exception
-from quorate.training.joined_outputs import bytes_of, joined, on_cpu, shapes_of
+from quorate.training.joined_outputs import output_bytes, concatenate_outputs, on_cpu, output_shapes
 from quorate.training.loss_calls import LossCalls
 
 MOST_SAMPLES = 2_000
@@ -31,7 +31,7 @@ class Piece(tuple[Any, Tensor]):
 
 
 @torch.no_grad()
-def output_of(objective: Objective, x: Any, y: Any = None, device: torch.device | str = "cpu") -> Any:
+def compute_output(objective: Objective, x: Any, y: Any = None, device: torch.device | str = "cpu") -> Any:
     """Run a model in evaluation mode on a batch, and return its output with the tensors on the CPU.
 
     Args:
@@ -56,7 +56,7 @@ def samples_at_once(objective: Objective, test: Data, device: torch.device | str
     try:
         with preserve_rng_state(device):
             x, y = test.take(torch.arange(1), Rand(0), ("trial",))
-            size = bytes_of(output_of(objective, x, y, device))
+            size = output_bytes(compute_output(objective, x, y, device))
     except Exception:  # raised again by the evaluation, with its place
         return MOST_SAMPLES
     return count_samples_at_once(size)
@@ -86,8 +86,8 @@ def outputs_on(
     for x, y in batches:
         piece = _compute_piece(objective, x, y, device)
         held.append(piece)
-        shapes.add((shapes_of(piece[0]), y.shape[1:]))
-        total += bytes_of(piece[0])
+        shapes.add((output_shapes(piece[0]), y.shape[1:]))
+        total += output_bytes(piece[0])
         if len(shapes) > 1 or not fits_in_memory(total):
             yield from held
             held.clear()
@@ -96,7 +96,7 @@ def outputs_on(
     elif held:
         outputs, targets = zip(*held, strict=True)
         weights = [len(each[1]) if each.normalizer is None else each.normalizer for each in held]
-        yield joined(outputs, weights), torch.cat(targets)
+        yield concatenate_outputs(outputs, weights), torch.cat(targets)
 
 
 def fits_in_memory(size: float) -> bool:
@@ -107,9 +107,9 @@ def fits_in_memory(size: float) -> bool:
 def _compute_piece(objective: Objective, x: Any, y: Tensor, device: torch.device | str) -> Piece:
     """Compute a batch's output and targets, plus the loss's denominator if the model computes its own loss."""
     if objective.loss is not own_loss:
-        return Piece((output_of(objective, x, y, device), y))
+        return Piece((compute_output(objective, x, y, device), y))
     with LossCalls() as recorded:
-        piece = Piece((output_of(objective, x, y, device), y))
+        piece = Piece((compute_output(objective, x, y, device), y))
     piece.normalizer = recorded.compute_normalizer()
     if piece.normalizer is None and y[:1].numel() == 1 and not (y.double() == IGNORED).any():
         piece.normalizer = len(y)  # one label for each sample

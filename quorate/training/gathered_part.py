@@ -71,7 +71,7 @@ class GatheredPart:
             y: the targets, for the last part.
         """
         self._stage.adopt(parameters)
-        with self._attached(parameters, tied), saved_tensors_hooks(self._pack, self._unpack):
+        with self._attach_parameters(parameters, tied), saved_tensors_hooks(self._pack, self._unpack):
             return self._stage.forward(self._number, parameters, x, y, 1.0, batch)
 
     def backward(
@@ -91,7 +91,7 @@ class GatheredPart:
             of_later: gradients of this part's parameters from later parts that use them, by name.
         """
         self._stage.attach(parameters)
-        with self._attached(parameters, tied):
+        with self._attach_parameters(parameters, tied):
             total = GradientSum(self.layout, parameters)
             by_input = self._stage.backward(done, derivative, total)
             for name, gradient in of_later.items():
@@ -99,20 +99,20 @@ class GatheredPart:
             if self.layout.buffers:
                 self._stage.buffer_changes(parameters, total)
                 total.flat[-self.layout.buffers :].mul_(self._training.buffer_factor(batch))
-            return by_input, total.flat, {alias: self._stage.taken(alias) for alias in self.tied}
+            return by_input, total.flat, {alias: self._stage.pop_alias_gradient(alias) for alias in self.tied}
 
     def outputs(self, parameters: Tensor, tied: Mapping[str, Tensor], x: Any) -> Activations:
         """Run the part's forward pass for an evaluation, and return its output."""
         self._stage.adopt(parameters)
-        with self._attached(parameters, tied):
+        with self._attach_parameters(parameters, tied):
             return self._stage.outputs(self._number, parameters, x)
 
-    def untrained(self) -> dict[str, Tensor]:
+    def untrained_state(self) -> dict[str, Tensor]:
         """Return the state dict entries of these units that are not trained parameters, by name."""
-        return self._stage.untrained()
+        return self._stage.untrained_state()
 
     @contextmanager
-    def _attached(self, parameters: Tensor, tied: Mapping[str, Tensor]) -> Iterator[None]:
+    def _attach_parameters(self, parameters: Tensor, tied: Mapping[str, Tensor]) -> Iterator[None]:
         """Attach the tied parameters to the module within the context, and release all parameters on exit."""
         self._present = {"": parameters, **tied}
         for alias, each in tied.items():

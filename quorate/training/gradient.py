@@ -131,7 +131,7 @@ class Objective(nn.Module):
             if self.no_peek is None:
                 output = apply(self.model, x, **targets)
                 if not isinstance(output, Tensor):
-                    self._require_own_loss(output)
+                    self._reject_torch_loss(output)
             else:
                 output, leakage = self.no_peek.apply(partial(apply, self.model, **targets), x)
             value = self.loss(output, y)
@@ -143,7 +143,7 @@ class Objective(nn.Module):
             value = value + self.l2 / 2 * sum(parameter.square().sum() for parameter in self.model.parameters())
         return value
 
-    def _require_own_loss(self, output: Any) -> None:
+    def _reject_torch_loss(self, output: Any) -> None:
         """Raise an error if the loss is a torch function, since that can't take the model's non-tensor output."""
         if getattr(self.loss, "__module__", "") == nn.functional.__name__:
             raise TaskError(
@@ -220,13 +220,13 @@ class Gradient:
             return self._compute_first(parameters, batch)
         if not self.stochastic:
             return self._compute(parameters, batch)[:2]
-        with self.seeded(batch.seed):
+        with self.seed_temporarily(batch.seed):
             return self._compute(parameters, batch)[:2]
 
     def _compute_first(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
         """Compute the first gradient, and do the checks of `probe` in the same pass to save an extra one."""
         buffers = self._copy_constant_buffers()
-        with self.seeded(batch.seed) as drawn:
+        with self.seed_temporarily(batch.seed) as drawn:
             loss, gradient, unused = self._compute(parameters, batch)
             self.stochastic = drawn()
         self._require_unchanged(buffers)
@@ -247,7 +247,7 @@ class Gradient:
             TaskError: in the same cases as `__call__`; the parameters are then unchanged.
         """
         self.probe(parameters, batch)
-        with self.seeded(batch.seed) if self.stochastic else nullcontext():
+        with self.seed_temporarily(batch.seed) if self.stochastic else nullcontext():
             loss, pieces, unused = self._pieces_and_unused(parameters, batch)
         views, trained = parameters.split([each.numel() for each in pieces]), len(self._parameters)
         for place, (view, piece) in enumerate(zip(views, pieces, strict=True)):
@@ -257,7 +257,7 @@ class Gradient:
                 view.add_(piece.add(view, alpha=decay) if decay else piece, alpha=-lr)
         return loss
 
-    def seeded(self, seed: int) -> AbstractContextManager[Drawn]:
+    def seed_temporarily(self, seed: int) -> AbstractContextManager[Drawn]:
         """Return a context that seeds torch's generators for the model's device, and restores them on exit."""
         return seed_temporarily(seed, self._parameters[0].device)
 
@@ -272,7 +272,7 @@ class Gradient:
             return
         buffers = self._copy_constant_buffers()
         self.adopt(parameters)
-        with self.seeded(batch.seed) as drawn, UndoneWrites(self._trained) as writes:
+        with self.seed_temporarily(batch.seed) as drawn, UndoneWrites(self._trained) as writes:
             _, _, unused = self._pieces_and_unused(parameters, batch)
             self.stochastic = drawn()
         if untrained := writes.written & unused:
@@ -309,9 +309,9 @@ class Gradient:
         weights, counts, kept = self.loss_weights, list[list[float]](), 0
         if weights.need_forward:
             self._prepare(parameters, batch)
-        with self.seeded(batch.seed) if weights.need_forward else nullcontext():  # it may draw its mask
+        with self.seed_temporarily(batch.seed) if weights.need_forward else nullcontext():  # it may draw its mask
             for indices, stream in self.divide(batch):
-                x, y = self._take(indices, batch.rand, stream)
+                x, y = self._load_samples(indices, batch.rand, stream)
                 kept += sum(each.nbytes for each in find_tensors((x, y)))
                 if keep and kept <= _KEPT and not self.data.in_memory and not weights.need_forward:
                     self._taken[stream] = indices, x, y
@@ -375,7 +375,7 @@ class Gradient:
     def _pieces_and_unused(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor], frozenset[str]]:
         """Return the loss, one flat gradient per layout entry, and the names of the parameters without a gradient."""
         self._backward_pass.begin_batch()
-        loss, pieces = self._in_pieces(parameters, batch)
+        loss, pieces = self._compute_pieces(parameters, batch)
         return loss, pieces, self._backward_pass.end_batch(parameters)
 
     def _prepare(self, parameters: Tensor, batch: Batch) -> None:
@@ -386,7 +386,7 @@ class Gradient:
         if not self.objective.training:
             self.objective.resume_training()
 
-    def _in_pieces(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
+    def _compute_pieces(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
         """Return a batch's loss, and its gradient as one flat tensor for each parameter and buffer of the layout."""
         self._prepare(parameters, batch)
         frozen, whole = self._frozen.read(), batch.normalizers
@@ -395,7 +395,7 @@ class Gradient:
         try:
             total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
         except TaskError as error:  # the mean over no labels is NaN
-            if whole is not None or (whole := self._without_labels(parameters, batch)) is None:
+            if whole is not None or (whole := self._normalizers_if_empty(parameters, batch)) is None:
                 raise
             try:
                 total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
@@ -414,7 +414,7 @@ class Gradient:
             )
         return total, [*gradients, *self._buffer_changes(parameters, batch)]
 
-    def _without_labels(self, parameters: Tensor, batch: Batch) -> Normalizers | None:
+    def _normalizers_if_empty(self, parameters: Tensor, batch: Batch) -> Normalizers | None:
         """Return a batch's normalisers if one of them is 0, i.e. a loss term has no labels; otherwise None."""
         try:
             whole = self.normalize(parameters, [batch])
@@ -432,12 +432,12 @@ class Gradient:
         self._backward_pass.begin_sum()
         for indices, stream in parts:
             share = len(indices) / len(batch.indices) if len(parts) > 1 else 1.0
-            x, y = self._take(indices, batch.rand, stream)
+            x, y = self._load_samples(indices, batch.rand, stream)
             weighting = None if whole is None else Weighting(self.loss_weights.terms, y, len(indices), whole)
             try:
                 value, found = self._backward(x, y, share, weighting)
             except TaskError as error:
-                raise _with_sample(error, x, y, indices) from error.__cause__
+                raise _blame_non_finite_sample(error, x, y, indices) from error.__cause__
             total, is_neutral = total + value * share, is_neutral and (weighting is None or weighting.is_neutral)
             is_sum = not gradients or self._backward_pass.is_adding
             gradients = found if is_sum else [each + new for each, new in zip(gradients, found, strict=True)]
@@ -461,7 +461,7 @@ class Gradient:
         for indices, stream in self.divide(batch):
             self.data.expect(indices, batch.rand, stream)
 
-    def _take(self, indices: Tensor, rand: Rand, stream: tuple[str | int, ...]) -> tuple[Any, Any]:
+    def _load_samples(self, indices: Tensor, rand: Rand, stream: tuple[str | int, ...]) -> tuple[Any, Any]:
         """Return the inputs and targets of samples, from the cache that `count` fills or from the training data."""
         if (kept := self._taken.pop(stream, None)) is not None and torch.equal(kept[0], indices):
             return kept[1:]
@@ -475,18 +475,18 @@ class Gradient:
     def _backward(self, x: Any, y: Any, share: float, weighting: Weighting | None) -> tuple[float, list[Tensor]]:
         """Return the loss, and each parameter's flat gradient times `share`; with float16, retry after an overflow."""
         if self.settings.precision != "float16":
-            return self._scaled(x, y, share, 1.0, weighting)
+            return self._forward_backward(x, y, share, 1.0, weighting)
         held = [*self.objective.buffers(), *self._buffers.values()]
         scale, buffers = self.settings.loss_scale, [buffer.clone() for buffer in held]
         while True:
-            value, gradients = self._scaled(x, y, share, scale, weighting)
+            value, gradients = self._forward_backward(x, y, share, scale, weighting)
             if scale < 1 or all(bool(each.isfinite().all()) for each in gradients):
                 return value, gradients
             scale /= 2
             for buffer, before in zip(held, buffers, strict=True):
                 buffer.copy_(before)
 
-    def _scaled(
+    def _forward_backward(
         self, x: Any, y: Any, share: float, scale: float, weighting: Weighting | None
     ) -> tuple[float, list[Tensor]]:
         """Run one forward and backward pass with a loss scale; return the loss and the unscaled gradients times
@@ -620,7 +620,7 @@ def _trial_pass(objective: Objective, data: Data, rand: Rand, samples: int) -> f
                 buffer.copy_(before[name])
 
 
-def _with_sample(error: TaskError, x: Any, y: Any, indices: Tensor) -> TaskError:
+def _blame_non_finite_sample(error: TaskError, x: Any, y: Any, indices: Tensor) -> TaskError:
     """Extend an error by the index of a non-finite sample in the batch; return it unchanged if there is none."""
     found = first_not_finite((x, y))
     if found is None:
@@ -652,7 +652,7 @@ _TOO_LARGE = (
 )  # in PyTorch's errors
 
 
-def made(model: Callable[[], Any]) -> nn.Module:
+def build_model(model: Callable[[], Any]) -> nn.Module:
     """Call a task's model factory, and return the new model.
 
     Raises:

@@ -15,7 +15,7 @@ from quorate.core.prng import Rand
 from quorate.core.settings import BufferSettings, TrainingSettings
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
-from quorate.training.activations import Activations, each_of
+from quorate.training.activations import Activations, activation_tensors
 from quorate.training.divided_training import META, DividedTraining
 from quorate.training.gradient import apply, describe_exception
 
@@ -93,4 +93,4 @@ class InferenceUnits:
             start: the unit's index; pass the number of units to get the model's output.
         """
         outputs = self._divided.outputs_like(samples)
-        return each_of(outputs[start - 1]) if start else (self._input.expand(samples, *self._input.shape[1:]),)
+        return activation_tensors(outputs[start - 1]) if start else (self._input.expand(samples, *self._input.shape[1:]),)

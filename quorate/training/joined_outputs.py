@@ -27,24 +27,24 @@ def on_cpu(output: Any) -> Any:
     if isinstance(output, Tensor):
         return output.cpu()
     if isinstance(output, Mapping):
-        return _like(output, {name: on_cpu(each) for name, each in output.items()})
+        return _rebuild_container(output, {name: on_cpu(each) for name, each in output.items()})
     if isinstance(output, tuple | list):
-        return _like(output, map(on_cpu, output))
+        return _rebuild_container(output, map(on_cpu, output))
     held = getattr(output, "__dict__", {})
     return on_cpu(Fields(held)) if any(isinstance(each, Tensor) for each in held.values()) else None
 
 
-def bytes_of(output: Any) -> int:
+def output_bytes(output: Any) -> int:
     """Return the total bytes of the tensors in a nested model output."""
     return sum(each.numel() * each.element_size() for each in _tensors(output))
 
 
-def shapes_of(output: Any) -> tuple[torch.Size, ...]:
+def output_shapes(output: Any) -> tuple[torch.Size, ...]:
     """Return the shapes of the tensors in a nested model output, without the batch dimension."""
     return tuple(each.shape[1:] for each in _tensors(output))
 
 
-def joined(outputs: Sequence[Any], samples: Sequence[float], padding: float | None = None) -> Any:
+def concatenate_outputs(outputs: Sequence[Any], samples: Sequence[float], padding: float | None = None) -> Any:
     """Concatenate the outputs of several batches; scalars, such as losses, become weighted means.
 
     Args:
@@ -63,9 +63,9 @@ def joined(outputs: Sequence[Any], samples: Sequence[float], padding: float | No
         weighted = [each * count for each, count in zip(outputs, samples, strict=True) if count]
         return sum(weighted) / sum(samples) if weighted else first
     if isinstance(first, Mapping):
-        return _like(first, {name: joined([each[name] for each in outputs], samples, padding) for name in first})
+        return _rebuild_container(first, {name: concatenate_outputs([each[name] for each in outputs], samples, padding) for name in first})
     if isinstance(first, tuple | list):
-        return _like(first, (joined(each, samples, padding) for each in zip(*outputs, strict=True)))
+        return _rebuild_container(first, (concatenate_outputs(each, samples, padding) for each in zip(*outputs, strict=True)))
     return None
 
 
@@ -83,8 +83,8 @@ def take_rows(output: Any, rows: slice) -> Any:
     if isinstance(output, Tensor):
         return output[rows] if output.dim() else output
     if isinstance(output, Mapping):
-        return _like(output, {name: take_rows(each, rows) for name, each in output.items()})
-    return _like(output, (take_rows(each, rows) for each in output)) if isinstance(output, tuple | list) else None
+        return _rebuild_container(output, {name: take_rows(each, rows) for name, each in output.items()})
+    return _rebuild_container(output, (take_rows(each, rows) for each in output)) if isinstance(output, tuple | list) else None
 
 
 def _tensors(output: Any) -> list[Tensor]:
@@ -94,7 +94,7 @@ def _tensors(output: Any) -> list[Tensor]:
     return [tensor for part in parts for tensor in _tensors(part)]
 
 
-def _like(output: Any, parts: Any) -> Any:
+def _rebuild_container(output: Any, parts: Any) -> Any:
     """Build a container of the same type as `output` from the given members."""
     kind = type(output)
     if isinstance(output, Mapping):

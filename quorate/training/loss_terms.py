@@ -121,7 +121,7 @@ class Trial(ReductionMode):
         found: _Origin = self._origins.get(value, _Origin()) if isinstance(value, Tensor) else _Origin()
         return found
 
-    def called(self, function: Callable[..., Any], arguments: Any, result: Any) -> None:
+    def on_call(self, function: Callable[..., Any], arguments: Any, result: Any) -> None:
         """Propagate provenance from the arguments of a torch call to its result."""
         given = list(find_tensors(arguments))
         origins = [self._origin(each) for each in given]
@@ -147,7 +147,7 @@ class Trial(ReductionMode):
             self.may_branch |= selected.length == 0 and _From.TARGETS in selected.selection
             self._origins[tensor] = selected._replace(values=values)
 
-    def reduced(self, reduction: Reduction, value: Tensor) -> Tensor:
+    def on_reduction(self, reduction: Reduction, value: Tensor) -> Tensor:
         """Record a reduction with its provenance, and return a copy of its value."""
         operand, target = self._origin(reduction.operand), self._origin(reduction.options.get("target"))
         count = operand.selection
@@ -214,7 +214,7 @@ def _classify(first: Trial, second: Trial, site: Site) -> Term | None:
     options: dict[str, Any] = {name: reduction.options.get(name) for name in ("weight", "ignore_index")}
     ignored, varies = options["ignore_index"], varies or options["weight"] is not None
     if not one.count and one.target == _From.TARGETS:
-        for labels in _arrangements(ignored):
+        for labels in _label_transforms(ignored):
             if all(_are_labels(labels, trial, site) for trial in (first, second)):
                 count = partial(_count_labels, reduction.function, labels, options)
                 return Term(site, count=count, varies=varies, ignored=ignored)
@@ -225,7 +225,7 @@ def _classify(first: Trial, second: Trial, site: Site) -> Term | None:
     return Term(site, varies=varies, ignored=ignored, of_outputs=of_outputs or (varies and _From.INPUTS in one.target))
 
 
-def _arrangements(ignored: int) -> Iterator[Callable[[Tensor], Tensor]]:
+def _label_transforms(ignored: int) -> Iterator[Callable[[Tensor], Tensor]]:
     """Yield the usual functions from targets to labels: identity, and the shifts of causal language models."""
     yield lambda y: y
     yield lambda y: y[..., 1:]

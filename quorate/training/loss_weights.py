@@ -28,7 +28,7 @@ from quorate.core.prng import Rand
 from quorate.tasks import Data
 from quorate.training.call_mode import find_tensors
 from quorate.training.loss_terms import Term, Trial, known_terms, observed_terms
-from quorate.training.reductions import Reduction, ReductionMode, zero_of
+from quorate.training.reductions import Reduction, ReductionMode, attached_zero
 
 _TRIALS = ((0.0, 0.5), (0.25, 0.75, 0.999))  # places in the data of the samples of the two trial batches
 _ATTEMPTS, _SHIFT = 8, 0.382  # for each of them, and the distance between their places
@@ -113,7 +113,7 @@ class Weighting(ReductionMode):
         if None not in self._numbers:
             super().__exit__(*details)
 
-    def reduced(self, reduction: Reduction, value: Tensor) -> Tensor:
+    def on_reduction(self, reduction: Reduction, value: Tensor) -> Tensor:
         """If a reduction is a term of the loss, record its count and return its weighted value."""
         number = self._numbers.get(reduction.site)
         if number is None:
@@ -126,7 +126,7 @@ class Weighting(ReductionMode):
         if None not in self._numbers or not isinstance(loss, Tensor) or loss.dim():
             return loss
         if not self._terms[0].is_sum and not self.counts[0]:  # the loss is NaN
-            zeros = [zero_of(each) for each in find_tensors(output) if each.requires_grad and each.dim()]
+            zeros = [attached_zero(each) for each in find_tensors(output) if each.requires_grad and each.dim()]
             loss = sum(zeros[1:], zeros[0]) if zeros else torch.zeros_like(loss, requires_grad=True)
         return self._weigh(0, loss)
 
@@ -257,7 +257,7 @@ class LossWeights:
         """Try several batches and return the trial with the most terms, since a loss may skip terms without labels."""
         best, may_branch = None, False
         for indices in self._list_attempts(places):
-            trial = self._try(indices, saves_memory)
+            trial = self._run_trial(indices, saves_memory)
             if best is None or not _count_slopes(best) or _count_slopes(trial) > _count_slopes(best):
                 best = trial
             may_branch |= trial.may_branch
@@ -275,7 +275,7 @@ class LossWeights:
             sums = y.reshape(len(y), -1).nansum(dim=1)
             yield [int(sums.argmin()), int(sums.argmax()), *indices[2:]]
 
-    def _try(self, indices: Sequence[int], saves_memory: bool) -> Trial:
+    def _run_trial(self, indices: Sequence[int], saves_memory: bool) -> Trial:
         """Run the loss on the given samples under a `Trial`; with `saves_memory`, drop large saved tensors."""
         x, y = self._data.take(torch.tensor(indices), Rand(0), ("trial",))
         trial = Trial(x, y, len(indices))
@@ -290,11 +290,11 @@ class LossWeights:
 
     def _has_label(self, label: int | None) -> bool:
         """Return whether the in-memory targets contain a label value."""
-        return label is not None and _holds(self._data.y, label)
+        return label is not None and _contains_label(self._data.y, label)
 
     def _ignores(self, term: Term) -> bool:
         """Return whether the label that a term ignores occurs in the sampled targets."""
-        return term.ignored is not None and any(_holds(y, term.ignored) for _, y in self._read)
+        return term.ignored is not None and any(_contains_label(y, term.ignored) for _, y in self._read)
 
     def _differs(self, measure: Callable[[Any, Any], object]) -> bool:
         """Return whether a function of (input shapes, targets) gives different values for the sampled examples."""
@@ -327,7 +327,7 @@ def _shapes(of_inputs: Any, y: Any) -> object:
     return of_inputs, tuple(each.shape for each in find_tensors(y))
 
 
-def _holds(y: Any, label: int) -> bool:
+def _contains_label(y: Any, label: int) -> bool:
     """Return whether targets contain a label value; 8-bit targets are widened first, to avoid overflow."""
     return any(
         bool((each.long() == label).any() if each.itemsize < 2 else (each == label).any()) for each in find_tensors(y)

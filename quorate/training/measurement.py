@@ -21,7 +21,7 @@ from quorate.tasks import Data, accuracy, accuracy_of_probabilities, count_corre
 from quorate.training.accuracy import Accuracy
 from quorate.training.evaluation import fits_in_memory
 from quorate.training.gradient import describe_exception
-from quorate.training.joined_outputs import bytes_of, joined, take_rows
+from quorate.training.joined_outputs import output_bytes, concatenate_outputs, take_rows
 from quorate.training.loss_calls import LossCalls
 
 LOSS = "test_loss"
@@ -48,7 +48,7 @@ def measure_whole(measures: Mapping[str, Measure], output: Any, y: Tensor) -> Me
         try:
             found = measure(output, y)
         except (Exception, SystemExit) as error:
-            problems[name] = _describe(error)
+            problems[name] = _describe_error(error)
             continue
         try:
             values[name] = float(found.detach() if isinstance(found, Tensor) else found)
@@ -81,7 +81,7 @@ def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, 
     for piece in chain(first, rest):
         for mean in means.values():
             mean.add(piece)
-        samples, largest = samples + len(piece[1]), max(largest, bytes_of(piece[0]) / len(piece[1]))
+        samples, largest = samples + len(piece[1]), max(largest, output_bytes(piece[0]) / len(piece[1]))
         is_needed = others or (LOSS in means and means[LOSS].may_be_padded)
         if held is not None and is_needed and fits_in_memory(samples * largest):
             held.append(piece)
@@ -91,7 +91,7 @@ def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, 
     problems = {name: mean.problem for name, mean in means.items() if mean.problem is not None}
     padding = None if held is None else data.find_padding()
     if LOSS in values:
-        whole = None if held is None or not means[LOSS].may_be_padded else _pad_for_loss(measures[LOSS], held, padding)
+        whole = None if held is None or not means[LOSS].may_be_padded else _compute_padded_loss(measures[LOSS], held, padding)
         if whole is not None:
             values[LOSS] = whole
         elif not means[LOSS].is_exact:
@@ -101,7 +101,7 @@ def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, 
     elif others:
         padding = IGNORED if padding is None else padding
         of_outputs = padding if held[0][1].is_floating_point() else IGNORED
-        found, reasons = measure_whole(others, *_join(held, of_outputs, padding))
+        found, reasons = measure_whole(others, *_concatenate_pieces(held, of_outputs, padding))
         values, problems = values | found, problems | reasons
     return {name: values[name] for name in measures if name in values}, problems
 
@@ -135,7 +135,7 @@ class _Mean:
                 total, weight = self._weigh(piece)
                 self._sum, self._weight = self._sum + total, self._weight + weight
             except (Exception, SystemExit) as error:
-                self.problem = _describe(error)
+                self.problem = _describe_error(error)
 
     def _weigh(self, piece: tuple[Any, Tensor]) -> tuple[float, float]:
         """Return the numerator and the denominator that one chunk of outputs contributes to the mean."""
@@ -159,18 +159,18 @@ class _Mean:
         return (value * weight if weight else 0.0), weight
 
 
-def _join(pieces: Sequence[tuple[Any, Tensor]], of_outputs: float, of_targets: float) -> tuple[Any, Tensor]:
+def _concatenate_pieces(pieces: Sequence[tuple[Any, Tensor]], of_outputs: float, of_targets: float) -> tuple[Any, Tensor]:
     """Concatenate the chunks' outputs and targets, padded with the values `of_outputs` and `of_targets`."""
     outputs, targets = zip(*pieces, strict=True)
     normalizers = [getattr(each, "normalizer", None) for each in pieces]
     weights = [len(y) if each is None else each for y, each in zip(targets, normalizers, strict=True)]
-    return joined(outputs, weights, of_outputs), joined(targets, weights, of_targets)
+    return concatenate_outputs(outputs, weights, of_outputs), concatenate_outputs(targets, weights, of_targets)
 
 
-def _pad_for_loss(loss: Measure, pieces: Sequence[tuple[Any, Tensor]], padding: float | None) -> float | None:
+def _compute_padded_loss(loss: Measure, pieces: Sequence[tuple[Any, Tensor]], padding: float | None) -> float | None:
     """Compute the loss on all chunks padded into one batch; None if padding changes the shortest chunk's loss."""
     try:
-        output, y = _join(pieces, 0.0, IGNORED if padding is None else padding)
+        output, y = _concatenate_pieces(pieces, 0.0, IGNORED if padding is None else padding)
         place = min(range(len(pieces)), key=lambda each: pieces[each][1][0].numel())
         start = sum(len(each) for _, each in pieces[:place])
         rows = slice(start, start + len(pieces[place][1]))
@@ -181,5 +181,5 @@ def _pad_for_loss(loss: Measure, pieces: Sequence[tuple[Any, Tensor]], padding: 
         return None
 
 
-def _describe(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     return error.problem if isinstance(error, QuorateError) else describe_exception(error)

@@ -88,11 +88,11 @@ def trace(model: nn.Module, example: Any, trained: Collection[str]) -> ModelGrap
     """
     modes = [(module, module.training) for module in model.modules()]
     try:
-        entered, found = list[str](), _in_both_modes(model, example, ())
-        while (largest := _largest(model, found)) is not None:
+        entered, found = list[str](), _trace_both_modes(model, example, ())
+        while (largest := _find_dominant_layer(model, found)) is not None:
             entered.append(largest)
             try:
-                found = _in_both_modes(model, example, entered)
+                found = _trace_both_modes(model, example, entered)
             except Untraceable:
                 break
     finally:
@@ -112,16 +112,16 @@ def trace(model: nn.Module, example: Any, trained: Collection[str]) -> ModelGrap
             " model",
             "leave it out, or freeze it by `requires_grad_(False)`",
         )
-    return ModelGraph(dict(_divided(found, trained)))
+    return ModelGraph(dict(_split_into_units(found, trained)))
 
 
-def _in_both_modes(model: nn.Module, example: Any, entered: Collection[str]) -> fx.Graph:
+def _trace_both_modes(model: nn.Module, example: Any, entered: Collection[str]) -> fx.Graph:
     """Trace a model in evaluation and in training mode, and return the graph; raise if the two differ."""
     model.eval()
-    evaluated = _graph(model, example, entered)
+    evaluated = _trace_graph(model, example, entered)
     model.train()
-    trained = _graph(model, example, entered)
-    if _steps(evaluated) != _steps(trained):
+    trained = _trace_graph(model, example, entered)
+    if _describe_nodes(evaluated) != _describe_nodes(trained):
         raise Untraceable(
             f"`{type(model).__name__}.forward` behaves differently in training and in evaluation, so it can't be cut",
             "use layers that handle the mode themselves, such as `nn.Dropout` instead of `functional.dropout`",
@@ -129,7 +129,7 @@ def _in_both_modes(model: nn.Module, example: Any, entered: Collection[str]) -> 
     return trained
 
 
-def _graph(model: nn.Module, example: Any, entered: Collection[str]) -> fx.Graph:
+def _trace_graph(model: nn.Module, example: Any, entered: Collection[str]) -> fx.Graph:
     """Trace a model into an `fx` graph, descending into the `entered` layers; raise `Untraceable` on failure."""
     tracer = _Tracer(example, entered)
     try:
@@ -185,13 +185,13 @@ class _Tracer(fx.Tracer):
         node = super().create_node(kind, target, *args, **named)
         self._computing = True
         try:
-            node.meta[_VALUE] = self._value(node)
+            node.meta[_VALUE] = self._evaluate_node(node)
         finally:
             self._computing = False
         return node
 
     @torch.no_grad()
-    def _value(self, node: fx.Node) -> Any:
+    def _evaluate_node(self, node: fx.Node) -> Any:
         """Compute a graph node's value on the "meta" device from the values of its inputs."""
         args, kwargs = fx.map_arg((node.args, node.kwargs), lambda each: each.meta[_VALUE])
         if node.op == "placeholder":
@@ -230,7 +230,7 @@ def _is_layer(node: fx.Node) -> bool:
     return node.op == "call_module"
 
 
-def _largest(model: nn.Module, graph: fx.Graph) -> str | None:
+def _find_dominant_layer(model: nn.Module, graph: fx.Graph) -> str | None:
     """Return the name of a custom layer with sublayers that holds over half of the parameters; None if none does."""
     total = sum(each.numel() for each in model.parameters())
     for name in {str(node.target) for node in graph.nodes if _is_layer(node)}:
@@ -241,7 +241,7 @@ def _largest(model: nn.Module, graph: fx.Graph) -> str | None:
     return None
 
 
-def _steps(graph: fx.Graph) -> list[str]:
+def _describe_nodes(graph: fx.Graph) -> list[str]:
     """Return a string for each node of a graph, so that two graphs can be compared."""
     return [f"{node.op} {node.target} {node.args} {node.kwargs}" for node in graph.nodes]
 
@@ -249,18 +249,18 @@ def _steps(graph: fx.Graph) -> list[str]:
 # From one graph to those of the units
 
 
-def _divided(graph: fx.Graph, trained: Collection[str]) -> Iterator[tuple[str, fx.Graph]]:
+def _split_into_units(graph: fx.Graph, trained: Collection[str]) -> Iterator[tuple[str, fx.Graph]]:
     """Split a model's graph, and yield the name and the graph of each unit."""
     nodes, copied = list(graph.nodes), {node for node in graph.nodes if _is_copied(node, trained)}
-    owner, names = _owners(nodes, copied, trained)
+    owner, names = _assign_nodes_to_units(nodes, copied, trained)
     needed = [set[fx.Node]() for _ in names]
     for node in nodes:
-        needed[owner[node]] |= _from_before(node, owner[node], owner, copied)
+        needed[owner[node]] |= _inputs_from_earlier_units(node, owner[node], owner, copied)
     given = [node for node in nodes if node.op == "placeholder"]
     for unit, name in enumerate(names):
         later = set[fx.Node]().union(*needed[unit + 1 :])
         passed = [node for node in nodes if node in later and owner[node] <= unit]
-        yield name, _graph_of(given, [node for node in nodes if owner[node] == unit], passed)
+        yield name, _build_unit_graph(given, [node for node in nodes if owner[node] == unit], passed)
         given = passed
 
 
@@ -278,7 +278,7 @@ def _is_trained(node: fx.Node, trained: Collection[str]) -> bool:
     return any(name == path or name.startswith(f"{path}.") for name in trained)
 
 
-def _owners(
+def _assign_nodes_to_units(
     nodes: Sequence[fx.Node], copied: Collection[fx.Node], trained: Collection[str]
 ) -> tuple[dict[fx.Node, int], list[str]]:
     """Return the index of the unit that each node belongs to, and the names of the units.
@@ -306,16 +306,16 @@ def _owners(
     ]
 
 
-def _from_before(node: fx.Node, unit: int, owner: Mapping[fx.Node, int], copied: Collection[fx.Node]) -> set[fx.Node]:
+def _inputs_from_earlier_units(node: fx.Node, unit: int, owner: Mapping[fx.Node, int], copied: Collection[fx.Node]) -> set[fx.Node]:
     """Return the tensors of earlier units that a unit needs for a node."""
     found = set[fx.Node]()
     for each in node.all_input_nodes:
         if owner[each] != unit:
-            found |= _from_before(each, unit, owner, copied) if each in copied else {each}
+            found |= _inputs_from_earlier_units(each, unit, owner, copied) if each in copied else {each}
     return found
 
 
-def _graph_of(given: Sequence[fx.Node], own: Sequence[fx.Node], passed: Sequence[fx.Node]) -> fx.Graph:
+def _build_unit_graph(given: Sequence[fx.Node], own: Sequence[fx.Node], passed: Sequence[fx.Node]) -> fx.Graph:
     """Build the `fx` graph of one unit.
 
     Args:

@@ -109,14 +109,14 @@ def require_room(parameters: int, size: int) -> None:
 @contextmanager
 def limit_parameters() -> Iterator[None]:
     """Within the context, raise as soon as the CPU parameters that this thread creates can't fit into memory."""
-    before, _counted.found = getattr(_counted, "found", None), _Count()
+    before, _counted.found = getattr(_counted, "found", None), _ParameterTally()
     try:
         yield
     finally:
         _counted.found = before
 
 
-class _Count:
+class _ParameterTally:
     """Running totals of the parameters that a thread has created within `limit_parameters`."""
 
     def __init__(self) -> None:
@@ -124,9 +124,9 @@ class _Count:
         self.must_be_small = False
 
 
-def _count(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+def _count_new_parameter(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
     """Parameter registration hook: add a new CPU parameter to this thread's totals, and enforce the limits."""
-    found: _Count | None = getattr(_counted, "found", None)
+    found: _ParameterTally | None = getattr(_counted, "found", None)
     if found is None or type(parameter) is not nn.Parameter or not parameter.is_cpu or parameter.is_sparse:
         return
     is_trained = get_announced_use()
@@ -141,4 +141,4 @@ def _count(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
 
 
 # Registered once: adding and removing a hook would disturb other threads that build modules.
-register_module_parameter_registration_hook(_count)
+register_module_parameter_registration_hook(_count_new_parameter)

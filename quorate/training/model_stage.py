@@ -21,7 +21,7 @@ from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, tie
-from quorate.training.activations import Activations, differentiable, of_each
+from quorate.training.activations import Activations, differentiable, map_activations
 from quorate.training.gradient import (
     Batch,
     Gradient,
@@ -115,7 +115,7 @@ class ModelStage:
         self.layout = training.layout_of(names)
         named = dict(self.module.named_parameters(remove_duplicate=False)) | dict(self.module.named_buffers())
         self._held = {name: named[name.removeprefix("model.")] for name, _, _ in self.layout.places}
-        self.aliases = self._untied(training.tied)
+        self.aliases = self._tie_within_parts(training.tied)
         """Copies of parameters of an earlier part of the model, with their names there; they are not trained here."""
         self._units = {part: [training.unit(self.module, name) for name in units] for part, units in parts.items()}
         self._unit_names = {id(self._units[part][i]): name for part in parts for i, name in enumerate(parts[part])}
@@ -132,20 +132,20 @@ class ModelStage:
         flat = [each.detach().reshape(-1).to(self.layout.dtype) for each in self._held.values()]
         return torch.cat(flat) if flat else torch.zeros(0, dtype=self.layout.dtype)
 
-    def _untied(self, tied: Mapping[str, str]) -> dict[str, str]:
+    def _tie_within_parts(self, tied: Mapping[str, str]) -> dict[str, str]:
         """Tie the shared parameters within each part, and return those tied across parts, as alias -> original name."""
         found = dict[str, str]()
         own = dict(self.module.named_parameters(remove_duplicate=False))
         for alias, original in tied.items():
             if alias not in own:
                 continue
-            if self.part_of(alias) == self.part_of(original):
+            if self.find_part(alias) == self.find_part(original):
                 tie(self.module, alias, original)
             else:
                 found[alias] = original
         return found
 
-    def part_of(self, name: str) -> int | None:
+    def find_part(self, name: str) -> int | None:
         """Return the index of the part that holds a parameter; None if another worker holds it."""
         unit = self._training.unit_of[name]
         return next((part for part, units in self._names.items() if unit in units), None)
@@ -216,15 +216,15 @@ class ModelStage:
             for module, mode in self._modes:
                 module.training = mode
         if divided and not self._hooked:
-            self._hook()
-        entered = of_each(_entering, x) if part else None
+            self._install_call_hooks()
+        entered = map_activations(_as_graph_leaf, x) if part else None
         self._calls = [] if divided else None
         uses = {name: self.parameter(name).view_as(self.parameter(name)) for name in shared}
         try:
-            output = self._applied(part, x if entered is None else entered, batch)
+            output = self._run_units(part, x if entered is None else entered, batch)
             calls = [] if self._calls is None else self._with_parameters(part, self._calls)
             if part != self._last:
-                return ForwardPass(of_each(Tensor.detach, output), output, entered, calls, uses)
+                return ForwardPass(map_activations(Tensor.detach, output), output, entered, calls, uses)
             loss = self._compute_loss(output, y, batch)
             require_finite(loss.item())
             return ForwardPass(loss.detach(), loss / (1 / share) if share != 1 else loss, entered, calls, uses)
@@ -246,14 +246,14 @@ class ModelStage:
         weights.warn(batch.normalizers, weighting.is_neutral)
         return loss
 
-    def _applied(self, part: int, x: Any, batch: Batch) -> Any:
+    def _run_units(self, part: int, x: Any, batch: Batch) -> Any:
         """Run a part's units in order; their random numbers don't depend on how the model is split."""
         for number, unit in enumerate(self._units[part]):
             first = number == 0 and part > 0
             if first and self._in_place:
-                x = of_each(Tensor.clone, x)
+                x = map_activations(Tensor.clone, x)
             if self._stochastic.get(id(unit), True):
-                x = self._seeded(unit, x, batch)
+                x = self._run_seeded_unit(unit, x, batch)
                 continue
             try:
                 x = apply(unit, x)
@@ -261,10 +261,10 @@ class ModelStage:
                 if not first or self._in_place or "in-place" not in str(error):
                     raise
                 self._in_place = True  # its input is a leaf of the graph
-                x = apply(unit, of_each(Tensor.clone, x))
+                x = apply(unit, map_activations(Tensor.clone, x))
         return x
 
-    def _seeded(self, unit: nn.Module, x: Any, batch: Batch) -> Any:
+    def _run_seeded_unit(self, unit: nn.Module, x: Any, batch: Batch) -> Any:
         """Run a unit with its own random seed, and record whether it draws random numbers."""
         stream = (*batch.stream, self._unit_names[id(unit)])
         with seed_temporarily(batch._replace(stream=stream).seed, self._training.device) as drawn:
@@ -274,7 +274,7 @@ class ModelStage:
                 if "in-place" not in str(error):
                     raise
                 self._in_place = True
-                found = apply(unit, of_each(Tensor.clone, x))
+                found = apply(unit, map_activations(Tensor.clone, x))
             self._stochastic.setdefault(id(unit), drawn())
         return found
 
@@ -291,9 +291,9 @@ class ModelStage:
             derivative: the gradient of the loss with respect to the output; None for the last part.
             of_later: gradients of shared parameters from the later parts that use them, by name.
         """
-        self._collect(total)
+        self._bind_gradients(total)
         later = of_later or {}
-        outputs, given = _pairs(done.attached, derivative)
+        outputs, given = _pair_outputs_with_gradients(done.attached, derivative)
         torch.autograd.backward([*outputs, *(done.shared[name] for name in later)], [*given, *later.values()])
         if isinstance(done.x, tuple):
             return tuple(torch.zeros_like(x) if x.grad is None else x.grad for x in differentiable(done.x))
@@ -303,7 +303,7 @@ class ModelStage:
         """Run the first half of a split backward pass, and return the input's gradient; see `weight_gradient`."""
         several = done.x if isinstance(done.x, tuple) else () if done.x is None else (done.x,)
         entered = [x for x in several if x.requires_grad]
-        outputs, given = _pairs(done.attached, derivative)
+        outputs, given = _pair_outputs_with_gradients(done.attached, derivative)
         wanted: list[Any] = [*(edge for _, edge in done.calls), *entered]
         found = torch.autograd.grad(outputs, wanted, given, retain_graph=True, allow_unused=True) if wanted else ()
         done.derivatives, by_input = found[: len(done.calls)], found[len(done.calls) :]
@@ -318,7 +318,7 @@ class ModelStage:
         self, done: ForwardPass, total: GradientSum, of_later: Mapping[str, Tensor] | None = None
     ) -> None:
         """Run the second half of a split backward pass: accumulate the parameters' gradients after `input_gradient`."""
-        self._collect(total)
+        self._bind_gradients(total)
         self._add_gradients(done, list(total.parameters), of_later or {})
         done.calls = done.derivatives = ()
 
@@ -338,18 +338,18 @@ class ModelStage:
             given = [derivative, *(later.pop(name) for name in entering)]
             torch.autograd.backward(outputs, given, retain_graph=True, inputs=own)
 
-    def untrained(self) -> dict[str, Tensor]:
+    def untrained_state(self) -> dict[str, Tensor]:
         """Return the state dict entries of these units that are not trained parameters, by name."""
         trained = {name.removeprefix("model.") for name, _, _ in self.layout.places} | self.aliases.keys()
         return {name: each.detach().clone() for name, each in self.module.state_dict().items() if name not in trained}
 
-    def taken(self, alias: str) -> Tensor:
+    def pop_alias_gradient(self, alias: str) -> Tensor:
         """Return and clear the accumulated gradient of a parameter that is tied to one in an earlier part."""
         parameter = self.parameter(alias)
         found, parameter.grad = parameter.grad, None
         return empty_sum(parameter) if found is None else found
 
-    def _collect(self, total: GradientSum) -> None:
+    def _bind_gradients(self, total: GradientSum) -> None:
         """Point each parameter's `grad` at its view of `total`, so that backward passes accumulate there."""
         if self._sum is not total:
             held = {name: self._held[name] for name in total.views}
@@ -365,13 +365,13 @@ class ModelStage:
                 each.grad = None
             self._sum = None
 
-    def _hook(self) -> None:
+    def _install_call_hooks(self) -> None:
         """Install forward hooks that record module calls, which a split backward pass needs."""
         self._hooked = True
         for module in self.module.modules():
-            module.register_forward_hook(self._called)
+            module.register_forward_hook(self._record_call)
 
-    def _called(self, module: nn.Module, args: Any, output: Any) -> None:
+    def _record_call(self, module: nn.Module, args: Any, output: Any) -> None:
         """Forward hook: record a module with the autograd edges of its outputs."""
         if self._calls is not None:
             for each in output if isinstance(output, tuple) else (output,):
@@ -414,7 +414,7 @@ class ModelStage:
         self._evaluating = True
         x = to_device(x, self._training.device)
         if part and self._in_place:
-            x = of_each(Tensor.clone, x)
+            x = map_activations(Tensor.clone, x)
         try:
             for unit in self._units[part]:
                 x = apply(unit, x)
@@ -422,15 +422,15 @@ class ModelStage:
             raise
         except Exception as error:
             raise TaskError(f"the model failed on the test data: {describe_exception(error)}") from error
-        return of_each(Tensor.detach, x)  # it may hold a parameter, whose memory is used again
+        return map_activations(Tensor.detach, x)  # it may hold a parameter, whose memory is used again
 
 
-def _entering(x: Tensor) -> Tensor:
+def _as_graph_leaf(x: Tensor) -> Tensor:
     """Detach a part's input, and make it require a gradient if it is floating-point."""
     return x.detach().requires_grad_(x.is_floating_point())
 
 
-def _pairs(attached: Activations, derivative: Activations | None) -> tuple[list[Tensor], list[Tensor | None]]:
+def _pair_outputs_with_gradients(attached: Activations, derivative: Activations | None) -> tuple[list[Tensor], list[Tensor | None]]:
     """Return the outputs that require a gradient, and the incoming gradient for each."""
     if not isinstance(attached, tuple) or not isinstance(derivative, tuple):
         assert isinstance(attached, Tensor)

@@ -55,7 +55,7 @@ def known_optimizers() -> Mapping[str, type[torch.optim.Optimizer]]:
     return torch_optimizers() | {name: registry.find("optimizer", name) for name in registry.names("optimizer")}
 
 
-def uncompiled(optimizer: type[torch.optim.Optimizer]) -> Callable[..., torch.optim.Optimizer]:
+def strip_compiler_wrappers(optimizer: type[torch.optim.Optimizer]) -> Callable[..., torch.optim.Optimizer]:
     """Return a subclass of an optimizer without the wrappers by which torch excludes it from compilation.
 
     The wrappers import torch's compiler at the first step, which takes two seconds and 80 MB
@@ -157,7 +157,7 @@ class Optimizer:
         }
         found = optimizer_class(self.name)
         assert found is not None
-        return (found if settings.get("differentiable") else uncompiled(found))(parameters, **settings)
+        return (found if settings.get("differentiable") else strip_compiler_wrappers(found))(parameters, **settings)
 
     @property
     def lr(self) -> float:
@@ -199,7 +199,7 @@ class Update:
             self._by_frozen[layout.frozen] = replace(self, layout=layout)
         return self._by_frozen[layout.frozen]
 
-    def scheduled(self, state: Tree, step: int) -> Tree:
+    def state_at_step(self, state: Tree, step: int) -> Tree:
         """Return the state with the optimizer's own LR scheduler, if any, set to a step (counted from 0)."""
         return state
 

@@ -110,7 +110,7 @@ class OwnCodeRunner:
         code, test, kept = self._code, self._task.test, unpack_state(state)
         model, names = self._copy_model(start), list_arguments(code.fit, FIT_ARGUMENTS)
         offered: dict[str, Any] = {"round": round, "client": client, "seed": seed, "state": kept, "test": None}
-        with _calling(f"the training function failed in round {round + 1}", seed), torch.enable_grad():
+        with _guard_user_code(f"the training function failed in round {round + 1}", seed), torch.enable_grad():
             if "test" in names and len(test):
                 offered["test"] = code.test_form.select(test, torch.arange(len(test)))
             data = code.train_form.select(self._gradient.data, positions)
@@ -120,7 +120,7 @@ class OwnCodeRunner:
             parameters[-count:] = start[-count:]
         trained = self._gradient.layout.parameters.numel
         if torch.equal(parameters[:trained], start[:trained]):
-            self._warn(_UNCHANGED)
+            self._warn_once(_UNCHANGED)
         return parameters, loss, pack_state(kept)
 
     def evaluate(self, parameters: Tensor, data: Data, positions: Tensor | None = None) -> dict[str, float]:
@@ -136,7 +136,7 @@ class OwnCodeRunner:
         if code.evaluate is None:
             raise TaskError("the task has no way to evaluate the model", "give `evaluate=` or `loss=`")
         model = self._copy_model(parameters).eval()
-        with _calling("the evaluation function failed", self._rand.fold("evaluation").seed >> 31):
+        with _guard_user_code("the evaluation function failed", self._rand.fold("evaluation").seed >> 31):
             chosen = code.test_form.select(data, torch.arange(len(data)) if positions is None else positions)
             returned = code.evaluate(model, chosen)
         values = dict[str, float]()
@@ -171,7 +171,7 @@ class OwnCodeRunner:
         if isinstance(returned, Mapping):
             returned = returned.get("loss", returned.get("train_loss"))
         if returned is None or returned is model:
-            self._warn(_NO_LOSS)
+            self._warn_once(_NO_LOSS)
             return 0.0
         if isinstance(returned, nn.Module):
             raise TaskError("the training function returns another model", "train the model that it receives, in place")
@@ -208,14 +208,14 @@ class OwnCodeRunner:
                 raise TaskError(f"the training function has left values in `{name}` that are not finite", NOT_FINITE)
         return torch.cat(pieces)
 
-    def _warn(self, text: str) -> None:
+    def _warn_once(self, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
             warnings.warn(QuorateWarning(text), stacklevel=2)
 
 
 @contextmanager
-def _calling(failure: str, seed: int) -> Iterator[None]:
+def _guard_user_code(failure: str, seed: int) -> Iterator[None]:
     """Wrap a call of user code: seed the generators, restore torch's settings, and turn exceptions into `TaskError`."""
     settings: list[tuple[Callable[[Any], None], Any]] = [
         (torch.set_default_dtype, torch.get_default_dtype()),

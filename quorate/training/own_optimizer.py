@@ -78,7 +78,7 @@ class OwnOptimizer(Optimizer):
         """
         if self._updates:
             return self._updates[0].first_lr
-        return float(self.made_for(nn.Linear(1, 1))[0].param_groups[0]["lr"])
+        return float(self.build_for_model(nn.Linear(1, 1))[0].param_groups[0]["lr"])
 
     def has_momentum(self, layout: Layout) -> bool:
         """Return whether any group of the model's parameters has a `momentum` above 0."""
@@ -107,7 +107,7 @@ class OwnOptimizer(Optimizer):
         """Pickle without the cached update, whose scheduler may hold a lambda."""
         return {key: value for key, value in vars(self).items() if key != "_updates"}
 
-    def made_for(self, model: nn.Module) -> tuple[torch.optim.Optimizer, Any]:
+    def build_for_model(self, model: nn.Module) -> tuple[torch.optim.Optimizer, Any]:
         """Call the user's function for a model, and return the optimizer and its scheduler (or None).
 
         Raises:
@@ -184,7 +184,7 @@ class OwnUpdate(Update):
         for name, parameter in module.named_parameters():
             if name in dict(self.layout.first_steps):  # the function may leave out frozen parameters
                 parameter.requires_grad_(True)
-        optimizer, scheduler = self.optimizer.made_for(getattr(module, "model", module))
+        optimizer, scheduler = self.optimizer.build_for_model(getattr(module, "model", module))
         held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         named = dict(module.named_parameters())
         if not held & set(map(id, named.values())):
@@ -205,7 +205,7 @@ class OwnUpdate(Update):
     @cached_property
     def _schedule(self) -> list[list[dict[str, Any]]]:
         """The settings of all parameter groups after each scheduler step so far."""
-        return [_settings(self._made[1])]
+        return [_copy_all_group_settings(self._made[1])]
 
     def settings_at(self, steps: int) -> list[dict[str, Any]]:
         """Return the settings of all parameter groups after `steps` optimizer steps, advancing the scheduler if
@@ -227,7 +227,7 @@ class OwnUpdate(Update):
                     f"the scheduler of `{self.optimizer.label}` failed in step {len(schedule)}: {short(error)}",
                     "give it all steps of the run; in a federation, rounds times the largest client's steps a round",
                 ) from error
-            schedule.append(_settings(optimizer))
+            schedule.append(_copy_all_group_settings(optimizer))
         return schedule[number]
 
     @property
@@ -240,13 +240,13 @@ class OwnUpdate(Update):
         """The learning rate of the first group in the first step."""
         return float(self.settings_at(0)[0]["lr"])
 
-    def scheduled(self, state: Tree, step: int) -> Tree:
+    def state_at_step(self, state: Tree, step: int) -> Tree:
         """Return the state with the scheduler set to a step, counted from 0."""
-        return state if _steps_of(state) == step else {**state, _STEPS: torch.tensor(step)}
+        return state if _step_count(state) == step else {**state, _STEPS: torch.tensor(step)}
 
     def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> tuple[Tensor, Tree]:
         named, optimizer, _ = self._made
-        steps, learnt = _steps_of(state), branch(state, _GROUPS)
+        steps, learnt = _step_count(state), branch(state, _GROUPS)
         groups = [
             each | ({"lr": each["lr"] * factor} if factor != 1 else {}) | _from_tensors(branch(learnt, str(number)))
             for number, each in enumerate(self.settings_at(steps))
@@ -273,7 +273,7 @@ class OwnUpdate(Update):
             if parameter.data_ptr() != place:  # by `parameter.data = ...`
                 parameter.data = self.layout.views(parameters)[name].copy_(parameter.data)
             parameter.grad = None
-        after = self._saved(steps + 1, groups, learnt)
+        after = self._export_state(steps + 1, groups, learnt)
         self._last.update(parameters=parameters, state=after)
         return parameters, after
 
@@ -297,7 +297,7 @@ class OwnUpdate(Update):
             if held := _from_tensors(branch(state, state_key(name))) or copy.deepcopy(first.get(parameter, {})):
                 optimizer.state[parameter] = held
 
-    def _saved(self, steps: int, before: list[dict[str, Any]], learnt: Tree) -> dict[str, Tensor | Tree]:
+    def _export_state(self, steps: int, before: list[dict[str, Any]], learnt: Tree) -> dict[str, Tensor | Tree]:
         """Return the optimizer's state after a step as a tree, including the group settings that it has changed.
 
         Args:
@@ -310,7 +310,7 @@ class OwnUpdate(Update):
             if new := self._to_tensors(optimizer.state[parameter]):
                 after[state_key(name)] = new
         groups = dict[str, Tree]()
-        for number, (old, now) in enumerate(zip(before, _settings(optimizer), strict=True)):
+        for number, (old, now) in enumerate(zip(before, _copy_all_group_settings(optimizer), strict=True)):
             known = _from_tensors(branch(learnt, str(number)))
             if changed := {key: value for key, value in now.items() if key in known or _differs(value, old.get(key))}:
                 groups[str(number)] = self._to_tensors(changed)
@@ -337,7 +337,7 @@ def _from_tensors(state: Tree) -> dict[str, Any]:
     return {key.partition(":")[0]: value.item() if ":" in key else value for key, value in leaves(state)}
 
 
-def _steps_of(state: Tree) -> int:
+def _step_count(state: Tree) -> int:
     return int(leaf(state, _STEPS)) if _STEPS in state else 0
 
 
@@ -348,8 +348,8 @@ def _differs(new: Any, old: Any) -> bool:
     return new is not old and bool(new != old)
 
 
-def _settings(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
-    return [_copied(group) for group in optimizer.param_groups]
+def _copy_all_group_settings(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
+    return [_copy_group_settings(group) for group in optimizer.param_groups]
 
 
 def _set_groups(optimizer: torch.optim.Optimizer, settings: list[dict[str, Any]]) -> None:
@@ -357,9 +357,9 @@ def _set_groups(optimizer: torch.optim.Optimizer, settings: list[dict[str, Any]]
     for group, each in zip(optimizer.param_groups, settings, strict=True):
         parameters = group["params"]
         group.clear()
-        group.update(_copied(each), params=parameters)
+        group.update(_copy_group_settings(each), params=parameters)
 
 
-def _copied(group: Mapping[str, Any]) -> dict[str, Any]:
+def _copy_group_settings(group: Mapping[str, Any]) -> dict[str, Any]:
     """Copy a parameter group's settings without `params`; tensors are cloned, as schedulers modify them in place."""
     return {key: each.clone() if isinstance(each, Tensor) else each for key, each in group.items() if key != "params"}

@@ -13,7 +13,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.tasks.vertical import TOP, PartyModel
 from quorate.training.distance_correlation import DistanceCorrelationLoss
-from quorate.training.split_model import ModelPart, part_of, require_separable, with_shares
+from quorate.training.split_model import ModelPart, build_part, require_separable, with_shares
 from quorate.training.training import Training
 
 
@@ -23,14 +23,14 @@ class PartyParts(dict[str, ModelPart]):
     A party that holds only the labels has no part.
     """
 
-    def joined(self, known: Mapping[str, Tensor]) -> Tensor:
+    def concatenate_parameters(self, known: Mapping[str, Tensor]) -> Tensor:
         """Concatenate the parts' parameters into those of the whole model (d,), with NaN for parts that are not
         given.
         """
         return torch.cat([known.get(name, torch.full_like(part.initial, nan)) for name, part in self.items()])
 
 
-def completed(parameters: Iterable[Tensor]) -> Tensor:
+def merge_party_parameters(parameters: Iterable[Tensor]) -> Tensor:
     """Merge several parties' parameter vectors (d,), each NaN outside its own parts, into those of the whole model."""
     return reduce(lambda whole, part: torch.where(whole.isnan(), part, whole), parameters)
 
@@ -66,8 +66,8 @@ def split_by_party(training: Training) -> PartyParts:
         own = {layer: weight for layer, weight in weights.items() if layer.split(".")[0] == name}
         no_peek = DistanceCorrelationLoss(model, own) if own else None
         like = torch.zeros(1, model.inputs[name], dtype=training.layout.dtype, device=training.initial().device)
-        part = part_of(training, name, {name: model.get_submodule(name)}, like)
+        part = build_part(training, name, {name: model.get_submodule(name)}, like)
         parts.append(replace(part, takes_inputs=True, no_peek=no_peek))
     joined = torch.cat([part.like for part in parts], dim=1)
-    shared = with_shares([*parts, part_of(training, TOP, {TOP: model.get_submodule(TOP)}, joined)])
+    shared = with_shares([*parts, build_part(training, TOP, {TOP: model.get_submodule(TOP)}, joined)])
     return PartyParts(zip([*with_columns, TOP], shared, strict=True))

@@ -135,7 +135,7 @@ def _trace(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) ->
         raise NotTraced("the training data are not on this machine")
     tensors = [*model.parameters(), *model.buffers()]
     try:
-        with _quietly(), seed_temporarily(0, "cpu"):
+        with _suppress_warnings(), seed_temporarily(0, "cpu"):
             if count_bytes(model) <= SMALL and all(each.is_cpu for each in tensors):
                 try:
                     return _trace_real(task, model, data, samples, run)
@@ -258,7 +258,7 @@ def _count_result(func: Any, args: Any) -> int:
 
 
 @contextmanager
-def _quietly() -> Iterator[None]:
+def _suppress_warnings() -> Iterator[None]:
     """Suppress the warnings of a trial pass, and the tracebacks that fake tensors log."""
     logger = logging.getLogger("torch._subclasses.fake_tensor")
     was_disabled, logger.disabled = logger.disabled, True

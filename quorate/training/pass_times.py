@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from quorate.core.device_time import mark, seconds_between
 from quorate.core.errors import RecipeError
-from quorate.training.activations import Activations, each_of, of_each
+from quorate.training.activations import Activations, activation_tensors, map_activations
 from quorate.training.divided_training import DividedTraining
 from quorate.training.gradient import apply, describe_exception
 
@@ -36,7 +36,7 @@ class UnitTimes(NamedTuple):
     backward: PassTime
 
 
-def measured_times(training: DividedTraining, batch: int) -> dict[str, UnitTimes]:
+def measure_unit_times(training: DividedTraining, batch: int) -> dict[str, UnitTimes]:
     """Time the units of a model on this machine, with the current number of threads.
 
     One unit at a time is in memory. Units that are built alike are timed once, so that they have equal costs.
@@ -53,56 +53,56 @@ def measured_times(training: DividedTraining, batch: int) -> dict[str, UnitTimes
     for number, (name, unit) in enumerate(training.units.items()):
         like = entering[sizes[0]][number]
         shapes = tuple((each.shape, each.requires_grad) for each in unit.parameters())
-        key = (repr(unit), shapes, None if like is None else tuple((each.shape, each.dtype) for each in each_of(like)))
+        key = (repr(unit), shapes, None if like is None else tuple((each.shape, each.dtype) for each in activation_tensors(like)))
         if key not in known:
             module = training.unit(training.build([name]), name)
             try:
-                inputs = [_input(training, entering[size][number], size) for size in sizes]
-                small, large = (_timed(module, each, training.device) for each in inputs)
+                inputs = [_make_unit_input(training, entering[size][number], size) for size in sizes]
+                small, large = (_time_passes(module, each, training.device) for each in inputs)
             except Exception as error:
                 raise RecipeError(f"unit `{name}` of the model failed: {describe_exception(error)}") from error
-            known[key] = UnitTimes(*(_line(sizes, pair) for pair in zip(small, large, strict=True)))
+            known[key] = UnitTimes(*(_fit_pass_time(sizes, pair) for pair in zip(small, large, strict=True)))
         found[name] = known[key]
     return found
 
 
-def _input(training: DividedTraining, like: Activations | None, samples: int) -> Any:
+def _make_unit_input(training: DividedTraining, like: Activations | None, samples: int) -> Any:
     """Return an input for timing a unit: real samples for the first unit, otherwise random tensors like `like`."""
     if like is None:
         indices = torch.arange(samples) % len(training.train)
         return training.train.take(indices, training.rand, ("trial",))[0]
-    return of_each(partial(_random, device=training.device), like)
+    return map_activations(partial(_random_like, device=training.device), like)
 
 
-def _random(like: Tensor, device: torch.device) -> Tensor:
+def _random_like(like: Tensor, device: torch.device) -> Tensor:
     """Return random values with the shape and dtype of a tensor; zeros if it is not floating-point."""
     if not like.is_floating_point():
         return torch.zeros(like.shape, dtype=like.dtype, device=device)
     return torch.randn(like.shape, dtype=like.dtype, device=device, requires_grad=True)
 
 
-def _timed(module: nn.Module, x: Any, device: torch.device) -> tuple[float, float]:
+def _time_passes(module: nn.Module, x: Any, device: torch.device) -> tuple[float, float]:
     """Time a module's forward and backward pass several times, and return the shortest seconds of each."""
     times = []
     for _ in range(1 + _REPEATS):
         given = x.clone() if isinstance(x, Tensor) else x  # a unit may change its input in place
-        output, forward = _seconds(partial(apply, module, given), device)
+        output, forward = _time_call(partial(apply, module, given), device)
         backward = 0.0
-        if ends := [each for each in each_of(output) if each.requires_grad]:
+        if ends := [each for each in activation_tensors(output) if each.requires_grad]:
             derivatives = [torch.ones_like(each) for each in ends]
-            _, backward = _seconds(partial(torch.autograd.backward, ends, derivatives), device)
+            _, backward = _time_call(partial(torch.autograd.backward, ends, derivatives), device)
         times.append((forward, backward))
     return min(each[0] for each in times[1:]), min(each[1] for each in times[1:])
 
 
-def _seconds(function: Callable[[], Any], device: torch.device) -> tuple[Any, float]:
+def _time_call(function: Callable[[], Any], device: torch.device) -> tuple[Any, float]:
     """Call a function, and return its result and the seconds that it took on the device."""
     began = mark(device)
     result = function()
     return result, seconds_between(began, mark(device))
 
 
-def _line(sizes: tuple[int, int], seconds: tuple[float, float]) -> PassTime:
+def _fit_pass_time(sizes: tuple[int, int], seconds: tuple[float, float]) -> PassTime:
     """Fit a line through the times of two batch sizes, with slope and intercept clamped to at least 0."""
     per_sample = max(0.0, (seconds[1] - seconds[0]) / (sizes[1] - sizes[0]))
     return PassTime(max(0.0, seconds[0] - per_sample * sizes[0]), per_sample)

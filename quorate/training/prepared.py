@@ -39,7 +39,7 @@ class PreparedTask(Protocol):
     def try_gradient(self, rank: int, step: int, batch: int | Literal["full"]) -> int:
         """Compute a rank's gradient of a step at the initial parameters, and return its number of samples."""
 
-    def untrained(self, parameters: Any) -> dict[str, Tensor]:
+    def untrained_state(self, parameters: Any) -> dict[str, Tensor]:
         """Return the entries of the model's state dict that are not among the flat parameters, by name."""
 
     def evaluate(self, parameters: Any) -> dict[str, float]:

@@ -63,11 +63,11 @@ class ReductionMode(CallMode):
         super().__init__()
         self._calls = Counter[tuple[str, int]]()
 
-    def reduced(self, reduction: Reduction, value: Tensor) -> Tensor:
+    def on_reduction(self, reduction: Reduction, value: Tensor) -> Tensor:
         """Handle a reduction, and return the value that the forward pass continues with; subclasses implement this."""
         raise NotImplementedError
 
-    def called(self, function: Callable[..., Any], arguments: Any, result: Any) -> None:
+    def on_call(self, function: Callable[..., Any], arguments: Any, result: Any) -> None:
         """Callback after every torch call, with its arguments and result; does nothing by default."""
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Any:
@@ -76,7 +76,7 @@ class ReductionMode(CallMode):
             result = function(*args, **named)
         else:
             result = (self._divide if function in DIVISIONS else self._reduce)(function, args, named)
-        self.called(function, (args, named), result)
+        self.on_call(function, (args, named), result)
         return result
 
     def _reduce(self, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Any:
@@ -86,7 +86,7 @@ class ReductionMode(CallMode):
             return value
         options = dict(zip(argument_names(function), args, strict=False)) | dict(named) if function in _LOSSES else {}
         if function in SUMS or resolve_reduction(options) == "sum":
-            return self.reduced(Reduction(self._locate(), "sum", 0.0, function, args[0], options), value)
+            return self.on_reduction(Reduction(self._locate(), "sum", 0.0, function, args[0], options), value)
         if function in MEANS:
             count: float | None = args[0].numel()
         elif function in _OF_TARGETS:
@@ -96,7 +96,7 @@ class ReductionMode(CallMode):
         if count is None:
             return value
         reduction = Reduction(self._locate(), "loss" if options else "mean", count, function, args[0], options)
-        return self.reduced(reduction, value if count else zero_of(args[0]))
+        return self.on_reduction(reduction, value if count else attached_zero(args[0]))
 
     def _divide(self, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Any:
         """Call a division, and report it as a reduction if it divides a differentiable scalar by a constant."""
@@ -108,10 +108,10 @@ class ReductionMode(CallMode):
             return function(*args, **named)
         count = float(divisor)
         if 0 <= count <= 1 and not total.item():  # nothing was summed; the count may be clamped, or have an epsilon
-            count, value = 0.0, zero_of(total) if not count else function(*args)
+            count, value = 0.0, attached_zero(total) if not count else function(*args)
         else:
             value = function(*args)
-        return self.reduced(Reduction(self._locate(), "division", count, function, divisor, {}), value)
+        return self.on_reduction(Reduction(self._locate(), "division", count, function, divisor, {}), value)
 
     def _locate(self) -> Site:
         """Return the source location of the current reduction; all calls that Quorate makes itself share one line."""
@@ -124,6 +124,6 @@ class ReductionMode(CallMode):
         return *line, self._calls[line] - 1
 
 
-def zero_of(tensor: Tensor) -> Tensor:
+def attached_zero(tensor: Tensor) -> Tensor:
     """Return a scalar 0 that is attached to a tensor's autograd graph, even if the tensor contains infinity."""
     return tensor.reshape(-1)[:0].sum()

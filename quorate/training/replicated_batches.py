@@ -81,7 +81,7 @@ class ReplicatedBatches:
             self._normalizers = self._gradient.normalize(parameters, batches)
         batch = batch._replace(normalizers=self._normalizers)
         if batch.stream not in self._cache:
-            self._cache[batch.stream] = _weighted(self._gradient(parameters, batch), batches, number)
+            self._cache[batch.stream] = _weight_by_batch_size(self._gradient(parameters, batch), batches, number)
         return self._cache[batch.stream]
 
     def mean(self, gradients: Sequence[Tensor]) -> Tensor:
@@ -90,7 +90,7 @@ class ReplicatedBatches:
         Raises:
             RunError: if it is not finite.
         """
-        if self._mean is None or not _same(self._mean[0], gradients):
+        if self._mean is None or not _are_same_objects(self._mean[0], gradients):
             total = gradients[0].clone()
             for each in gradients[1:]:
                 total += each
@@ -123,15 +123,15 @@ class ReplicatedBatches:
             result = gradient(parameters, batch._replace(indices=torch.arange(batch.size)))
         finally:
             gradient.data = data
-        return _weighted(result, batches, number)
+        return _weight_by_batch_size(result, batches, number)
 
 
-def _same(some: Sequence[Tensor], others: Sequence[Tensor]) -> bool:
+def _are_same_objects(some: Sequence[Tensor], others: Sequence[Tensor]) -> bool:
     """Return whether these are the same tensor objects, in the same order."""
     return len(some) == len(others) and all(one is other for one, other in zip(some, others, strict=True))
 
 
-def _weighted(result: tuple[float, Tensor], batches: Sequence[Batch], number: int) -> tuple[float, Tensor]:
+def _weight_by_batch_size(result: tuple[float, Tensor], batches: Sequence[Batch], number: int) -> tuple[float, Tensor]:
     """Scale the gradient in (loss, gradient) by its batch's size relative to the mean size of `batches`."""
     samples = sum(batch.size for batch in batches)
     share = batches[number].size * len(batches) / samples

@@ -92,12 +92,12 @@ class ModelPart:
         objective = self.gradient.objective
         if not objective.training:
             objective.resume_training()
-        views = {name: view.detach().requires_grad_() for name, view in self._trained(parameters).items()}
+        views = {name: view.detach().requires_grad_() for name, view in self._parameter_views(parameters).items()}
         buffers = self._buffers(parameters)
         start = x if self.takes_inputs else x.detach().requires_grad_()
         given = x if self.takes_inputs else start.clone()  # a layer may work in place
         try:
-            with self.gradient.seeded(batch._replace(stream=(*batch.stream, self.name)).seed):
+            with self.gradient.seed_temporarily(batch._replace(stream=(*batch.stream, self.name)).seed):
                 if self.no_peek is None:
                     output, penalty = self._apply(views | buffers, given), None
                 else:
@@ -116,7 +116,7 @@ class ModelPart:
             output.detach(), output, penalty, list(views.values()), x, torch.cat([parameters.new_empty(0), *changes])
         )
 
-    def _trained(self, parameters: Tensor) -> dict[str, Tensor]:
+    def _parameter_views(self, parameters: Tensor) -> dict[str, Tensor]:
         """Return views of the parameters by name, without buffers."""
         return self.layout.parameters.views(parameters[: self.layout.numel - self.layout.buffers])
 
@@ -137,7 +137,7 @@ class ModelPart:
         """
         self.gradient.objective.eval()
         try:
-            return self._apply(self._trained(parameters) | self._buffers(parameters), x)  # type: ignore[no-any-return]
+            return self._apply(self._parameter_views(parameters) | self._buffers(parameters), x)  # type: ignore[no-any-return]
         except QuorateError:
             raise
         except Exception as error:
@@ -148,7 +148,7 @@ class ModelPart:
         ...).
         """
         self.gradient.objective.eval()
-        views = {name: view.clone() for name, view in self._trained(parameters).items()}  # layers may work in place
+        views = {name: view.clone() for name, view in self._parameter_views(parameters).items()}  # layers may work in place
         return self._apply(views | self._buffers(parameters), x.clone() if isinstance(x, Tensor) else x)  # type: ignore[no-any-return]
 
     def _apply(self, views: dict[str, Tensor], x: Any) -> Any:
@@ -162,7 +162,7 @@ class ModelPart:
     def _names(self) -> dict[str, dict[str, str]]:
         """For each layer, a mapping from layout names to the names of its parameters and buffers within the layer."""
         return {
-            name: {key: inside for key, inside in _inside(name, layer, self.traced).items() if key in self._places}
+            name: {key: inside for key, inside in _local_names(name, layer, self.traced).items() if key in self._places}
             for name, layer in self.layers.items()
         }
 
@@ -259,7 +259,7 @@ class JoinedParts:
         ]
 
 
-def _inside(name: str, layer: nn.Module, traced: bool) -> dict[str, str]:
+def _local_names(name: str, layer: nn.Module, traced: bool) -> dict[str, str]:
     """Map the layout names of a layer's parameters and buffers to their names within the layer."""
     prefix = "model." if traced else f"model.{name}."
     named = *layer.named_parameters(), *layer.named_buffers()
@@ -288,7 +288,7 @@ def split_model(training: Training, cut: int, last: int = 0) -> list[ModelPart]:
     gradient = training.gradient
     gradient.adopt(training.initial())
     gradient.objective.eval()
-    layers, traced = layers_of(training)
+    layers, traced = find_layers(training)
     if cut + last >= len(layers):
         kept = f"the first {cut} and the last {last}" if last else f"the first {cut}"
         raise RecipeError(f"the model has {len(layers)} layers: without {kept}, none is left", "cut = 1")
@@ -298,10 +298,10 @@ def split_model(training: Training, cut: int, last: int = 0) -> list[ModelPart]:
     parts, bounds = list[ModelPart](), [0, cut, len(layers) - last, *([len(layers)] if last else [])]
     for name, a, b in zip(("first", "middle", "last"), bounds, bounds[1:], strict=False):
         own = {each: layers[each] for each in names[a:b]}
-        trained = set().union(*(_inside(each, layer, traced) for each, layer in own.items()))
+        trained = set().union(*(_local_names(each, layer, traced) for each, layer in own.items()))
         if not any(key in trained for key, _, _ in training.layout.parameters.places):
             raise RecipeError(f"no layer of {', '.join(own)} has a parameter to train", "choose another `cut`")
-        parts.append(part_of(training, name, own, output, traced))
+        parts.append(build_part(training, name, own, output, traced))
         output = parts[-1].like
         if not isinstance(output, Tensor):
             raise RecipeError(
@@ -312,7 +312,7 @@ def split_model(training: Training, cut: int, last: int = 0) -> list[ModelPart]:
     return with_shares(parts)
 
 
-def layers_of(training: Training) -> tuple[dict[str, nn.Module], bool]:
+def find_layers(training: Training) -> tuple[dict[str, nn.Module], bool]:
     """Return a model's layers by name, in execution order, and whether the model had to be traced to find them.
 
     Raises:
@@ -324,7 +324,7 @@ def layers_of(training: Training) -> tuple[dict[str, nn.Module], bool]:
             "split learning can't cut a pretrained language model", 'name = "pipeline" in [program] divides its blocks'
         )
     children = dict(model.named_children())
-    if isinstance(model, nn.Sequential) or _in_order(training, model, children):
+    if isinstance(model, nn.Sequential) or _is_plain_sequence(training, model, children):
         return children, False
     x = to_device(training.train.take(torch.arange(2), training.rand, ("trial",))[0], "meta")
     trained = {name.removeprefix("model.") for name, _, _ in training.layout.places}
@@ -332,10 +332,10 @@ def layers_of(training: Training) -> tuple[dict[str, nn.Module], bool]:
     return {name: graph.unit(model, name).eval() for name in graph.graphs}, True
 
 
-def _in_order(training: Training, model: nn.Module, layers: Mapping[str, nn.Module]) -> bool:
+def _is_plain_sequence(training: Training, model: nn.Module, layers: Mapping[str, nn.Module]) -> bool:
     """Return whether a model's `forward` just applies its layers one after the other."""
     x = output = training.train.take(torch.arange(1), training.rand, ("trial",))[0]
-    inside = {key for name, layer in layers.items() for key in _inside(name, layer, False)}
+    inside = {key for name, layer in layers.items() for key in _local_names(name, layer, False)}
     if not all(name in inside for name, _, _ in training.layout.places):
         return False
     with torch.no_grad():
@@ -347,7 +347,7 @@ def _in_order(training: Training, model: nn.Module, layers: Mapping[str, nn.Modu
         return isinstance(output, Tensor) and torch.equal(apply(model, x), output)
 
 
-def part_of(training: Training, name: str, layers: dict[str, nn.Module], x: Any, traced: bool = False) -> ModelPart:
+def build_part(training: Training, name: str, layers: dict[str, nn.Module], x: Any, traced: bool = False) -> ModelPart:
     """Build a `ModelPart` from consecutive layers; its `share` is still an absolute count of multiplications.
 
     Args:
@@ -355,7 +355,7 @@ def part_of(training: Training, name: str, layers: dict[str, nn.Module], x: Any,
         x: the layers' input for one sample.
         traced: whether the layers are units of a traced model.
     """
-    whole, own = training.layout, set[str]().union(*(_inside(each, layer, traced) for each, layer in layers.items()))
+    whole, own = training.layout, set[str]().union(*(_local_names(each, layer, traced) for each, layer in layers.items()))
     places, starts, offset, buffers = list[tuple[str, torch.Size, int]](), list[int](), 0, 0
     for key, shape, start in whole.places:
         if key in own:
@@ -368,7 +368,7 @@ def part_of(training: Training, name: str, layers: dict[str, nn.Module], x: Any,
     pieces = [
         training.initial()[start : start + shape.numel()] for start, (_, shape, _) in zip(starts, places, strict=True)
     ]
-    output, cost = _measured(layers, x)
+    output, cost = _run_and_count(layers, x)
     return ModelPart(
         training.gradient, layers, layout, tuple(starts), torch.cat(pieces), name, output, cost, traced=traced
     )
@@ -404,7 +404,7 @@ def require_separable(training: Training, first: Sequence[str], traced: bool = F
             )
 
 
-def _measured(layers: dict[str, nn.Module], x: Any) -> tuple[Tensor, float]:
+def _run_and_count(layers: dict[str, nn.Module], x: Any) -> tuple[Tensor, float]:
     """Run layers on one sample, and return their output and the number of multiplications by parameters.
 
     Raises:

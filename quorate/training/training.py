@@ -24,7 +24,7 @@ from quorate.tasks.partitions.iid import iid
 from quorate.training.accuracy_probe import resolve_accuracy
 from quorate.training.data_shards import DataShards
 from quorate.training.device_gradient import DeviceGradient, move_loss
-from quorate.training.evaluation import MOST_SAMPLES, output_of, outputs_on, samples_at_once
+from quorate.training.evaluation import MOST_SAMPLES, compute_output, outputs_on, samples_at_once
 from quorate.training.gradient import (
     Batch,
     Gradient,
@@ -32,7 +32,7 @@ from quorate.training.gradient import (
     TaskError,
     changing_buffers,
     describe_exception,
-    made,
+    build_model,
     smallest_batch,
 )
 from quorate.training.loss_weights import LossWeights, Normalizers, combine_counts
@@ -97,7 +97,7 @@ class Training:
         self.device = torch.device(device)
         """Where the model computes; after `move_to`, the flat parameters may still be on the CPU."""
         self.train = task.train.with_device(device)
-        objective = Objective(self._model(device), move_loss(task.loss, device), task.l2, task.distance_correlation)
+        objective = Objective(self._build_model(device), move_loss(task.loss, device), task.l2, task.distance_correlation)
         later = {f"model.{name}": step for name, step in first_steps(objective.model, task.unfreeze).items()}
         self.base_model = self._identify_base_model(objective, later)
         """The identity of the frozen or pretrained weights, which must be the same on all workers."""
@@ -114,10 +114,10 @@ class Training:
             task = note_evaluation_mode(task, objective.model)
         self.task = resolve_accuracy(task, objective)
 
-    def _model(self, device: torch.device | str) -> nn.Module:
+    def _build_model(self, device: torch.device | str) -> nn.Module:
         """Build the model, with its initial parameters and buffers."""
         with seed_temporarily(self.rand.fold("model").seed, device):
-            model = made(self.task.model)
+            model = build_model(self.task.model)
             if any(is_lazy(each) for each in (*model.parameters(), *model.buffers())):
                 from quorate.training.initial_weights import initialize_lazy_modules
 
@@ -232,7 +232,7 @@ class Training:
             parameters[place] = self._initial[place]
         return parameters
 
-    def untrained(self, parameters: Tensor) -> dict[str, Tensor]:
+    def untrained_state(self, parameters: Tensor) -> dict[str, Tensor]:
         """Return the entries of the model's state dict that are not among the flat parameters (d,), by name.
 
         These are frozen parameters, constant buffers, and further names of shared parameters.
@@ -255,10 +255,10 @@ class Training:
     def batch(self, rank: int, step: int, size: int | Literal["full"]) -> Batch:
         """Return a worker's batch of a step, counted from 0; see `DataShards.indices`."""
         for later in range(step + 1, step + 1 + self.train.read_ahead):
-            self.gradient.expect(self._batch_of(rank, later, size))
-        return self._batch_of(rank, step, size)
+            self.gradient.expect(self._make_batch(rank, later, size))
+        return self._make_batch(rank, step, size)
 
-    def _batch_of(self, rank: int, step: int, size: int | Literal["full"]) -> Batch:
+    def _make_batch(self, rank: int, step: int, size: int | Literal["full"]) -> Batch:
         return Batch(
             self._shares.indices(rank, step, size), self._batch_size(rank, size), ("forward", rank, step), self.rand
         )
@@ -283,7 +283,7 @@ class Training:
         key, at = (step, size, parts), parameters if self.loss_weights.need_forward else None
         last = self._counted
         if last is None or last[0] != key or last[1] is not at or last[2] is not self._sizes:
-            batches = [self._batch_of(rank, step, size)._replace(parts=parts) for rank in range(self.size)]
+            batches = [self._make_batch(rank, step, size)._replace(parts=parts) for rank in range(self.size)]
             counts = [self.count(parameters, each, False) for each in batches]
             whole = combine_counts(counts, [each.size for each in batches], self.weights or [1 / self.size] * self.size)
             last = self._counted = key, at, self._sizes, whole
@@ -312,13 +312,13 @@ class Training:
             drawn: the number of samples that each worker has drawn in earlier steps.
         """
         if self._undivided is None:
-            indices = self._shares.following(rank, drawn[rank], sizes[rank])
+            indices = self._shares.next_indices(rank, drawn[rank], sizes[rank])
         else:
             first = sum(drawn) + sum(sizes[:rank])
-            indices = self._undivided.following(0, first, sizes[rank])
-        return Batch(indices, len(indices), ("forward", rank, step), self.rand, self._parts(rank, len(indices)))
+            indices = self._undivided.next_indices(0, first, sizes[rank])
+        return Batch(indices, len(indices), ("forward", rank, step), self.rand, self._count_micro_batches(rank, len(indices)))
 
-    def _parts(self, rank: int, size: int) -> int:
+    def _count_micro_batches(self, rank: int, size: int) -> int:
         """Return the number of micro-batches into which a machine must split a batch to stay within its memory."""
         if rank not in self.memory:
             return 1
@@ -448,4 +448,4 @@ class Training:
         """
         parts = x.split(MOST_SAMPLES) if isinstance(x, Tensor) else [x]
         self.gradient.adopt(parameters)
-        return torch.cat([logits(output_of(self.gradient.objective, part, device=self.device)) for part in parts])
+        return torch.cat([logits(compute_output(self.gradient.objective, part, device=self.device)) for part in parts])

@@ -25,7 +25,7 @@ from quorate.tasks import Task
 from quorate.tasks.partitions.iid import iid
 from quorate.training.distance_correlation import distance_correlation
 from quorate.training.optimizer import Optimizer
-from quorate.training.party_parts import completed
+from quorate.training.party_parts import merge_party_parameters
 from quorate.training.training import Training
 from tests.commands import has_checkpoint, kill, result, started, until, workers
 from tests.forked import as_torchrun
@@ -65,7 +65,7 @@ def whole(task, optimizer=ADAM):
     ids=["by keys", "one file", "weight decay", "frozen at first", "labels only"],
 )
 def test_equals_training_of_the_whole_model_on_the_joined_table(task, optimizer):
-    assert torch.equal(completed(ends(task(), optimizer=optimizer)), whole(task(), optimizer))
+    assert torch.equal(merge_party_parameters(ends(task(), optimizer=optimizer)), whole(task(), optimizer))
 
 
 def test_each_party_returns_its_own_layers_only():
@@ -78,29 +78,29 @@ def test_each_party_returns_its_own_layers_only():
 @pytest.mark.parametrize("secret", [False, True])
 def test_a_resumed_run_ends_with_the_same_bits(step, secret):
     before = Memory()
-    expected = completed(ends(secret_layers=secret, simulator={"recorder": before}))
+    expected = merge_party_parameters(ends(secret_layers=secret, simulator={"recorder": before}))
     after = ends(secret_layers=secret, simulator={"recorder": Memory(before, step)})
-    assert torch.equal(completed(after), expected)
+    assert torch.equal(merge_party_parameters(after), expected)
 
 
 def test_gives_the_same_bits_with_aliasing_checks():
     checked = ends(simulator={"check_aliasing": True})
-    assert_same([completed(checked)], [completed(ends())])
+    assert_same([merge_party_parameters(checked)], [merge_party_parameters(ends())])
 
 
 def test_secret_layers_start_with_their_entries_in_another_order():
     start = Training(party_task(), iid, 1, Rand(0)).initial()
     still = Optimizer("sgd", {"lr": 0.0})
-    assert torch.equal(completed(ends(optimizer=still, steps=1)), start)
-    secret = completed(ends(optimizer=still, steps=1, secret_layers=True))
+    assert torch.equal(merge_party_parameters(ends(optimizer=still, steps=1)), start)
+    secret = merge_party_parameters(ends(optimizer=still, steps=1, secret_layers=True))
     assert (secret == start).double().mean() < 0.5
     assert torch.equal(secret.sort().values, start.sort().values)
 
 
 @pytest.mark.parametrize("codec", [Fp16(), Qsgd(), TopK(0.5)], ids=str)
 def test_activations_go_through_codecs(codec):
-    start, exact = Training(party_task(), iid, 1, Rand(0)).initial(), completed(ends())
-    coded = completed(ends(exchange=Exchange(codec)))
+    start, exact = Training(party_task(), iid, 1, Rand(0)).initial(), merge_party_parameters(ends())
+    coded = merge_party_parameters(ends(exchange=Exchange(codec)))
     assert not torch.equal(coded, exact)
     assert (coded - exact).norm() < (exact - start).norm()
 
@@ -123,7 +123,7 @@ def test_noise_reaches_the_training_and_the_evaluation():
 
 def test_nopeek_compares_a_party_s_outputs_with_its_own_columns():
     weights, rate = {"shop": 0.5, "bank.0": 0.2}, 0.1
-    found = completed(ends(party_task(distance_correlation=weights), optimizer=Optimizer("sgd", {"lr": rate})))
+    found = merge_party_parameters(ends(party_task(distance_correlation=weights), optimizer=Optimizer("sgd", {"lr": rate})))
     made = Training(party_task(), iid, 1, Rand(0))
     model, parameters = made.gradient.objective.model, made.initial().clone()
     made.gradient.adopt(parameters)

@@ -9,7 +9,7 @@ from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks.clicks import FactorizationMachine, area_under_curve, clicks, log_loss, read_rows
 from quorate.tasks.partitions.iid import iid
-from quorate.training.batched_gradients import vectorised
+from quorate.training.batched_gradients import compute_vectorised
 from quorate.training.training import Training
 from tests.tasks.learning import measures_after, shuffled
 
@@ -68,7 +68,7 @@ def test_gradients_are_dense_and_the_same_vectorised(model, folder):
     parameters = training.initial()
     batches = [training.batch(rank, 0, 8) for rank in range(2)]
     slow = [training.gradient(parameters, batch) for batch in batches]
-    fast = vectorised(training.gradient, [(parameters, batch) for batch in batches])
+    fast = compute_vectorised(training.gradient, [(parameters, batch) for batch in batches])
     assert all(gradient.shape == parameters.shape for _, gradient in slow)
     assert all(torch.allclose(a[1], b[1], atol=1e-6) for a, b in zip(slow, fast, strict=True))
 

@@ -8,7 +8,7 @@ from quorate.core.prng import Rand
 from quorate.tasks.movielens import MatrixFactorization, movielens, root_mean_squared_error
 from quorate.tasks.partitions.natural import natural
 from quorate.tasks.readers.ratings import HEADER
-from quorate.training.batched_gradients import vectorised
+from quorate.training.batched_gradients import compute_vectorised
 from quorate.training.training import Training
 from tests.tasks.learning import measures_after, shuffled
 
@@ -71,7 +71,7 @@ def test_gradients_are_dense_and_the_same_vectorised(folder):
     parameters = training.initial()
     batches = [training.batch(rank, 0, 8) for rank in range(3)]
     slow = [training.gradient(parameters, batch) for batch in batches]
-    fast = vectorised(training.gradient, [(parameters, batch) for batch in batches])
+    fast = compute_vectorised(training.gradient, [(parameters, batch) for batch in batches])
     assert all(gradient.layout is torch.strided and gradient.shape == parameters.shape for _, gradient in slow)
     assert all(torch.allclose(a[1], b[1], atol=1e-6) for a, b in zip(slow, fast, strict=True))
 

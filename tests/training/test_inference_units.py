@@ -10,7 +10,7 @@ from torch.nn import functional
 from quorate.core.errors import RecipeError
 from quorate.tasks import Data, Task
 from quorate.tasks.units import Units
-from quorate.training.activations import each_of
+from quorate.training.activations import activation_tensors
 from quorate.training.inference_units import InferenceUnits
 
 
@@ -49,7 +49,7 @@ def test_any_cut_gives_the_bits_of_the_whole_model(build):
         whole = model(x)
     for cut in range(len(units.names) + 1):
         between = units.compute(x, 0, cut)
-        assert [each.shape for each in each_of(between)] == [each.shape for each in units.like(5, cut)]
+        assert [each.shape for each in activation_tensors(between)] == [each.shape for each in units.like(5, cut)]
         assert torch.equal(units.compute(between, cut, len(units.names)), whole)
 
 

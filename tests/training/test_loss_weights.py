@@ -14,7 +14,7 @@ from quorate.runs.recipe.given import recipe_of
 from quorate.tasks import Data, Task, own_loss
 from quorate.tasks.partitions.iid import iid
 from quorate.training import loss_weights
-from quorate.training.batched_gradients import vectorised
+from quorate.training.batched_gradients import compute_vectorised
 from quorate.training.divided_training import DividedTraining
 from quorate.training.gradient import Batch, TaskError
 from tests.conformance.training import losses
@@ -87,7 +87,7 @@ def test_a_mask_that_the_model_draws_is_counted_as_it_is_drawn():
 def test_a_batch_without_labels_has_the_gradient_0(name):
     made = training(losses.task(name))
     with pytest.warns(QuorateWarning, match="all labels of a batch are ignored"):
-        (loss, gradient), _ = vectorised(made.gradient, [(made.initial(), batch_of(each)) for each in ([1, 2], [0, 4])])
+        (loss, gradient), _ = compute_vectorised(made.gradient, [(made.initial(), batch_of(each)) for each in ([1, 2], [0, 4])])
     assert loss == 0
     assert not gradient.any()
 

@@ -14,7 +14,7 @@ from quorate.core.prng import Rand
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
 from quorate.training.divided_training import DividedTraining
-from quorate.training.pass_times import measured_times
+from quorate.training.pass_times import measure_unit_times
 
 
 class Slow(nn.Linear):
@@ -35,7 +35,7 @@ def training(*layers):
 
 def test_a_pass_takes_a_fixed_time_and_one_for_each_sample(monkeypatch):
     monkeypatch.setattr(device_time, "time", SimpleNamespace(perf_counter=lambda: Slow.clock))
-    found = measured_times(training(lambda: nn.Linear(4, 4), lambda: Slow(4, 4), lambda: Slow(4, 4)), 32)
+    found = measure_unit_times(training(lambda: nn.Linear(4, 4), lambda: Slow(4, 4), lambda: Slow(4, 4)), 32)
     assert found["1"].forward == pytest.approx((3, 0.5))
     assert found["1"].backward == (0, 0)
     assert found["1"] is found["2"]
@@ -43,7 +43,7 @@ def test_a_pass_takes_a_fixed_time_and_one_for_each_sample(monkeypatch):
 
 
 def test_real_passes_take_time():
-    forward, backward = measured_times(training(lambda: nn.Linear(4, 4), nn.ReLU), 32)["0"]
+    forward, backward = measure_unit_times(training(lambda: nn.Linear(4, 4), nn.ReLU), 32)["0"]
     assert forward.seconds(32) > 0
     assert backward.seconds(32) > 0
 
@@ -56,4 +56,4 @@ def test_a_unit_that_fails_is_named():
             return x
 
     with pytest.raises(RecipeError, match=r"unit `1` of the model failed: .*no such mode"):
-        measured_times(training(lambda: nn.Linear(4, 4), Failing), 8)
+        measure_unit_times(training(lambda: nn.Linear(4, 4), Failing), 8)

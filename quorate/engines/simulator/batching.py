@@ -92,7 +92,7 @@ class Batching:
 
     def _gradients(self, gradient: Gradient, requests: list[tuple[Tensor, Batch]]) -> list[Any]:
         """Compute several workers' gradients in one vectorised pass, or one by one if that is not possible."""
-        from quorate.training.batched_gradients import vectorised
+        from quorate.training.batched_gradients import compute_vectorised
 
         gradient.probe(*requests[0])
         reason = gradient.sequential
@@ -102,7 +102,7 @@ class Batching:
             reason = f"the model has more than {_MOST_PARAMETERS:,} parameters"
         if reason is None:
             try:
-                return vectorised(gradient, requests)
+                return compute_vectorised(gradient, requests)
             except Exception as error:  # whatever it is, the task raises it again one by one if it is the task's own
                 reason = (
                     f"torch.vmap does not support the model: {(str(error) or type(error).__name__).splitlines()[0]}"

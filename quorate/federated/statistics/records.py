@@ -16,7 +16,7 @@ from quorate.core.prng import Rand
 from quorate.statistics import Disclosure, Site
 from quorate.tasks import Data, logits
 from quorate.tasks.records import Floats, Records, Schema, TaskRecords, Variable
-from quorate.training.evaluation import output_of, outputs_on
+from quorate.training.evaluation import compute_output, outputs_on
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def find_schema(training: Training) -> Schema | None:
     if not isinstance(y, Tensor) or y.numel() != 1:
         return None
     training.gradient.adopt(training.initial())
-    output = logits(output_of(training.gradient.objective, x, device=training.device))
+    output = logits(compute_output(training.gradient.objective, x, device=training.device))
     if function in _OF_CLASSES:
         classes = output.shape[1] if output.dim() == 2 and not y.is_floating_point() else 0
     else:

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from quorate.core.normalizer import IGNORED, argument_names, resolve_reduction
 from quorate.training.call_mode import CallMode
-from quorate.training.reductions import DIVISIONS, MEANS, OF_CLASSES, zero_of
+from quorate.training.reductions import DIVISIONS, MEANS, OF_CLASSES, attached_zero
 
 
 class ExampleLoss(CallMode):
@@ -42,7 +42,7 @@ class ExampleLoss(CallMode):
             if resolve_reduction(options) == "mean" and not options["target"].is_floating_point():
                 return self._compute_cross_entropy(function, options)
         elif function in MEANS and len(args) == 1 and not named and not args[0].numel():
-            return zero_of(args[0])
+            return attached_zero(args[0])
         elif function in DIVISIONS and len(args) == 2 and all(isinstance(e, Tensor) and not e.dim() for e in args):
             total, count = args
             return function(total, torch.where((total == 0) & (count == 0), 1, count), **named)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from quorate.programs.cuts import UnitCosts
-from quorate.training.activations import size_of
+from quorate.training.activations import activation_bytes
 from quorate.training.divided_training import DividedTraining
 
 
@@ -21,7 +21,7 @@ def unit_costs(training: DividedTraining, work: Mapping[str, float] | None = Non
             name,
             work[name],
             training.layout_of([name]).numel,
-            size_of(like),
+            activation_bytes(like),
             training.saved_bytes[name],
         )
         for name, like in zip(training.units, training.outputs_like(1), strict=True)

@@ -17,7 +17,7 @@ from quorate.runs.diagnosis.tested import Tested
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import logits
 from quorate.tasks.data.rows import UnequalShapes
-from quorate.training.evaluation import output_of
+from quorate.training.evaluation import compute_output
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
@@ -125,7 +125,7 @@ class Evidence:
         training.gradient.adopt(parameters[:])  # a new view, since the module may hold other parameters by now
         if self.measure == "auc":
             return training.outputs(parameters, x), y
-        return output_of(training.gradient.objective, x, y, training.device), y
+        return compute_output(training.gradient.objective, x, y, training.device), y
 
     def measure_outputs(self, outputs: Any, y: Tensor) -> float:
         """Compute the metric `measure` from a model's outputs and the targets; NaN if it is undefined."""

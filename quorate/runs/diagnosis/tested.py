@@ -15,7 +15,7 @@ from quorate.core.normalizer import IGNORED, unwrap_loss
 from quorate.tasks import Data, accuracy, class_dimension, logits
 from quorate.tasks.data.samples import subset
 from quorate.training.accuracy import Accuracy
-from quorate.training.evaluation import output_of
+from quorate.training.evaluation import compute_output
 from quorate.training.training import Training
 
 _MOST = 500
@@ -62,7 +62,7 @@ class Tested:
     def outputs(self, parameters: Tensor) -> Any:
         """Return the model's outputs for parameters (d,)."""
         self.training.gradient.adopt(parameters[:])  # others may have used its module since
-        return output_of(self.training.gradient.objective, self.x, self.y, self.training.device)
+        return compute_output(self.training.gradient.objective, self.x, self.y, self.training.device)
 
     def measures(self, parameters: Tensor) -> dict[str, float]:
         """Evaluate the model with parameters (d,) on these samples, and return the metrics."""
@@ -114,14 +114,14 @@ class Tested:
     def _list_labels(self, metric: Accuracy, data: Data) -> Iterator[Tensor]:
         """Yield, batch by batch, the labels that the accuracy counts: (k, 1), or (n, labels) for a multi-label task."""
         objective, device = self.training.gradient.objective, self.training.device
-        like = None if metric.loss is None else output_of(objective, self.x, self.y, device)
+        like = None if metric.loss is None else compute_output(objective, self.x, self.y, device)
         for x, y in data.batches(self.training.evaluation_batch):
             if metric.loss is None:
                 labels = metric.list_labels(y)
             elif isinstance(like, Tensor) and len(like) == 1 and y.shape[1:] == self.y.shape[1:]:
                 labels = metric.predict(like.expand(len(y), *like.shape[1:]).contiguous(), y)[1]
             else:
-                labels = metric.predict(output_of(objective, x, y, device), y)[1]
+                labels = metric.predict(compute_output(objective, x, y, device), y)[1]
             has_columns = metric.threshold is not None and y.dim() == 2 and labels.numel() == y.numel()
             yield labels.reshape(-1, y.shape[1] if has_columns else 1)
 

@@ -189,7 +189,7 @@ def _work(
         node = RelayNode(endpoint, recorder, trace, recipe.federation.answer, lambda: time.monotonic() - began)
         old_rules = run_folder.has_old_rules(run_folder.read(folder))
         parameters = node.run(program_of(recipe, recipe.workers, training, old_rules=old_rules)(node))
-        run_folder.save_parameters(folder, parameters, training.layout, training.untrained(parameters))
+        run_folder.save_parameters(folder, parameters, training.layout, training.untrained_state(parameters))
         measures = recorder.measure(parameters) if rank == 0 else {}
         digest = run_folder.sha256(*training.layout.views(parameters).values())
         seconds = time.monotonic() - began

@@ -20,7 +20,7 @@ from quorate.runs.pipelines.division import Division, division
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.summary import collective_name
 from quorate.runs.recipe.tables.machines import machine_speeds, sent_bytes
-from quorate.training.activations import size_of
+from quorate.training.activations import activation_bytes
 from quorate.training.divided_training import DividedTraining
 from quorate.training.pass_times import UnitTimes
 
@@ -150,7 +150,7 @@ def _outputs(recipe: Recipe, training: DividedTraining, found: Division) -> list
     like = dict(zip(training.units, training.outputs_like(1), strict=True))
     outputs = [like[its[-1]] for its in found.units]
     codec = recipe.program.keywords["activation_codec"]
-    sizes = [found.samples * size_of(each) for each in outputs]
+    sizes = [found.samples * activation_bytes(each) for each in outputs]
     return [sent_bytes(codec, size) for size in sizes[:-1]] + sizes[-1:]  # an evaluation sends the last as it is
 
 

@@ -21,7 +21,7 @@ from quorate.runs.pipelines.forecast import forecast
 from quorate.runs.pipelines.memory import require_memory
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.divided_training import DividedTraining
-from quorate.training.pass_times import PassTime, UnitTimes, measured_times
+from quorate.training.pass_times import PassTime, UnitTimes, measure_unit_times
 
 KEY = "pipeline"
 """The key of the decisions in run.json."""
@@ -71,7 +71,7 @@ def _measured(recipe: Recipe, training: DividedTraining, threads: int) -> dict[s
     before = torch.get_num_threads()
     torch.set_num_threads(threads)
     try:
-        return measured_times(training, recipe.tables["program"]["batch"])
+        return measure_unit_times(training, recipe.tables["program"]["batch"])
     finally:
         torch.set_num_threads(before)
 

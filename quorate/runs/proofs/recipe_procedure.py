@@ -271,7 +271,7 @@ class RecipeProcedure:
                 return read_tensors(Path(folder) / "parameters.safetensors")
         parameters = workload.whole(returned)
         views = {name.removeprefix("model."): view for name, view in training.layout.views(parameters).items()}
-        return views | training.untrained(parameters)
+        return views | training.untrained_state(parameters)
 
     def untrained(self, rand: Rand) -> Set[str]:
         """Return the names of the tensors in `model_at` that training does not change; version 0.1 did not store
@@ -280,7 +280,7 @@ class RecipeProcedure:
         if self._recipe.plan(self._size).divided:
             return frozenset()
         training = self.training(rand)
-        return training.untrained(training.initial()).keys()
+        return training.untrained_state(training.initial()).keys()
 
     def _simulate(self, rand: Rand, window: ReplayWindow) -> Sequence[Any]:
         """Run the program until the window ends; return the results of its ranks if it finishes before."""

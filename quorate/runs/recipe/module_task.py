@@ -19,7 +19,7 @@ from quorate.tasks.data.held_out import divided
 from quorate.tasks.data.rows import is_splits
 from quorate.tasks.data.samples import data_of, subset
 from quorate.tasks.models.module_copies import ModuleCopies, detach_model
-from quorate.training.gradient import made
+from quorate.training.gradient import build_model
 
 _TEST_SHARE = 0.2
 
@@ -55,7 +55,7 @@ def make_task(
     if loss is None:
         before = global_generators.states()
         try:
-            loss, name, reason, found = guess_loss(made(build), train)
+            loss, name, reason, found = guess_loss(build_model(build), train)
         finally:
             global_generators.restore(before)
         notes.append(f"the loss is {name}, because {reason}; `loss=` sets another")

@@ -18,7 +18,7 @@ from quorate.runs.recipe.builders import parties_of
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.workloads.replicated import Replicated
 from quorate.tasks.vertical import PartyData
-from quorate.training.party_parts import completed, split_by_party
+from quorate.training.party_parts import merge_party_parameters, split_by_party
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
@@ -34,7 +34,7 @@ class Columns(Replicated):
 
     def whole(self, returned: Sequence[Any]) -> Any:
         """Merge the layers of this process's parties into one parameter vector (d,)."""
-        return completed(returned)
+        return merge_party_parameters(returned)
 
     def trained(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
         """Return the run's parameters, completed with the other parties' layers from their files in the run folder."""
@@ -66,7 +66,7 @@ def of_all_parties(run: Path, training: Training, parameters: Tensor) -> Tensor:
     names = training.task.train.tables.names
     files = {name: run / run_folder.parameters_name(rank) for rank, name in enumerate(names)}
     others = [flat_parameters(path, training) for path in list(files.values())[1:] if path.exists()]
-    whole, parts = completed([parameters, *others]), split_by_party(training)
+    whole, parts = merge_party_parameters([parameters, *others]), split_by_party(training)
     layers = whole.split([part.layout.numel for part in parts.values()])
     missing = [name for name, held in zip(parts, layers, strict=True) if held.isnan().all()]
     if missing and len(missing) < len(parts):  # if all are NaN, the training has diverged
@@ -92,7 +92,7 @@ def join_parameters(folder: Path, parameters: Tensor, layout: Layout, size: int)
             held = load_file(path)
             named = [held[name.removeprefix("model.")].reshape(-1) for name, _, _ in layout.places]
             parts.append(torch.cat(named).to(parameters.device))
-    whole = completed(parts)
+    whole = merge_party_parameters(parts)
     run_folder.save_parameters(folder, whole, layout)
     for path in files:
         path.unlink(missing_ok=True)

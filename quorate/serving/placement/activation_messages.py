@@ -15,7 +15,7 @@ from quorate.core.prng import Rand, StepContext
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.serving.tiers.activation_codec import find_codec
-from quorate.training.activations import Activations, each_of, of_each
+from quorate.training.activations import Activations, activation_tensors, map_activations
 
 NONE = "none"
 """The codec name on the command line that means that activations are not encoded."""
@@ -44,7 +44,7 @@ def sent_bytes(exchange: Exchange, activations: Activations) -> int:
         exchange.message_bytes(torch.empty(tensor.numel(), dtype=tensor.dtype))
         if _is_encoded(exchange, tensor)
         else size_in_bytes((tensor,))
-        for tensor in each_of(activations)
+        for tensor in activation_tensors(activations)
     )
 
 
@@ -64,4 +64,4 @@ def received(exchange: Exchange, activations: Activations) -> Activations:
             place.copy_(exchange.decode(message, sample, context))
         return found
 
-    return of_each(decoded, activations)
+    return map_activations(decoded, activations)

@@ -18,7 +18,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.core.tiers import Tier
 from quorate.runs.final_model import Final
-from quorate.training.activations import Activations, each_of, of_each
+from quorate.training.activations import Activations, activation_tensors, map_activations
 from quorate.training.gradient import apply, describe_exception
 from quorate.training.inference_units import trained_units
 
@@ -89,7 +89,7 @@ def units_of(final: Final) -> ModelUnits:
         raise RecipeError("this model takes several inputs, and only models with one can be placed on tiers")
     divided = trained_units(final.task)
     outputs = divided.outputs_like(1)
-    sizes = [sum(each.numel() for each in each_of(output)) for output in outputs]
+    sizes = [sum(each.numel() for each in activation_tensors(output)) for output in outputs]
     found = ModelUnits(
         {name: divided.unit(final.module, name).eval() for name in divided.units},  # type: ignore[arg-type]
         [example[:1].to("meta"), *outputs],
@@ -124,7 +124,7 @@ def seconds_of(function: Callable[[Any], object], like: Activations) -> float:
     """
     times = list[float]()
     for _ in range(1 + _REPEATS):
-        x = of_each(_zeros, like)
+        x = map_activations(_zeros, like)
         began = time.perf_counter()
         function(x)
         times.append(time.perf_counter() - began)

@@ -33,7 +33,7 @@ from quorate.serving.placement.forecast import Costs
 from quorate.serving.placement.model_units import ModelUnits, Work, seconds_of, units_of
 from quorate.serving.placement.options import Option, Plan
 from quorate.serving.placement.plan import Objective
-from quorate.training.activations import each_of, size_of
+from quorate.training.activations import activation_tensors, activation_bytes
 from quorate.training.gradient import apply
 
 _SAMPLES = 2_000  # of the test data for the choice, and as many for the report, at most
@@ -273,7 +273,7 @@ def _candidates(units: ModelUnits, seconds: Sequence[float]) -> list[int]:
     for unit, its in enumerate(seconds[:-1]):
         passed += its
         output, part = units.shapes[unit + 1], int(_EXITS * passed / total) if total else 0
-        if exits.suits(output) and (part not in found or size_of(output) <= size_of(units.shapes[found[part] + 1])):
+        if exits.suits(output) and (part not in found or activation_bytes(output) <= activation_bytes(units.shapes[found[part] + 1])):
             found[part] = unit
     return sorted(found.values())
 
@@ -284,7 +284,7 @@ def _coding(exchange: Exchange, units: ModelUnits, timed: bool) -> list[Work]:
         return [Work(0.0)] * len(units.names)
     return [
         Work(
-            _CODING * sum(map(Tensor.numel, each_of(x))),
+            _CODING * sum(map(Tensor.numel, activation_tensors(x))),
             0.0,
             seconds_of(partial(received, exchange), x) if timed else 0,
         )

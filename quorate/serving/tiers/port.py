@@ -42,7 +42,7 @@ from quorate.serving.tiers.protocol import (
     unpack,
 )
 from quorate.serving.tiers.tier import Tier
-from quorate.training.activations import Activations, size_of
+from quorate.training.activations import Activations, activation_bytes
 
 _KEPT = 128  # answers
 _KEPT_BYTES = 1 << 26
@@ -79,7 +79,7 @@ class RecentAnswers:
 def _bytes(future: Future[Answer]) -> int:
     """Return the size in bytes of a finished answer's output; 0 if it is pending or has failed."""
     done = future.done() and not future.cancelled() and future.exception() is None
-    return size_of(future.result().output) if done else 0
+    return activation_bytes(future.result().output) if done else 0
 
 
 class TierPort:
@@ -173,8 +173,8 @@ class TierPort:
         units = self._tier.units
         start, codec = units.index(header.start), self._codec(header.codec)
         like = units.like(header.samples, start)
-        if size_of(like) > self._limit:
-            raise RunError(f"{header.samples} samples are too many: their activations have {size_of(like)} bytes")
+        if activation_bytes(like) > self._limit:
+            raise RunError(f"{header.samples} samples are too many: their activations have {activation_bytes(like)} bytes")
         messages = unpack(header.tensors, content, codec.emits(like, header.samples))
         activations = codec.decode(messages, like, header.samples)
         return self.batcher.submit(_Task(activations, start, header.samples))

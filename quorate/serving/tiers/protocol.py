@@ -17,7 +17,7 @@ from quorate.core.settings import FederationSettings
 from quorate.network import channels
 from quorate.network.frames import MAX_CHUNK, Digest, Id, MalformedMessage, MessageHeader, Name, Specs, frame
 from quorate.network.serialization import Blob, byte_ranges, deserialize, mismatch
-from quorate.training.activations import size_of
+from quorate.training.activations import activation_bytes
 from quorate.training.inference_units import InferenceUnits
 
 SERVICE = "quorate.Serving"
@@ -38,7 +38,7 @@ def activation_limit(units: InferenceUnits) -> int:
 
     The limit is at least 256 MiB, and leaves room for 64 samples wherever the model is cut.
     """
-    largest = max(size_of(units.like(_SAMPLES, start)) for start in range(len(units.names) + 1))
+    largest = max(activation_bytes(units.like(_SAMPLES, start)) for start in range(len(units.names) + 1))
     return min(max(_LIMIT, largest), _MOST - _ROOM)
 
 

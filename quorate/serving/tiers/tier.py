@@ -21,7 +21,7 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.serving.tiers.activation_codec import ActivationCodec
 from quorate.serving.tiers.answer import Answer
-from quorate.training.activations import Activations, each_of
+from quorate.training.activations import Activations, activation_tensors
 from quorate.training.inference_units import InferenceUnits
 
 if TYPE_CHECKING:
@@ -168,5 +168,5 @@ class Tier:
 
     def _by_next(self, following: NextTier, activations: Activations, start: int, samples: int) -> Answer:
         codec, (output,) = following.codec, self.units.like(samples, len(self.units.names))
-        messages = codec.encode(each_of(activations), samples)
+        messages = codec.encode(activation_tensors(activations), samples)
         return following.link.compute(self.units.names[start], codec.name, samples, messages, output)

@@ -33,7 +33,7 @@ from quorate.runs.engines.simulator import play
 from quorate.runs.open_run import program_of
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.gradient import Batch
-from quorate.training.split_model import JoinedParts, ModelPart, layers_of, split_model
+from quorate.training.split_model import JoinedParts, ModelPart, find_layers, split_model
 from quorate.training.training import Training
 
 HOLDER = "client 0"
@@ -265,7 +265,7 @@ class SplitRun:
             `cuts`: all pairs of `cut` and `last` that the model allows; `layer`: the name of the last layer before the
             cut; `spread`: the standard deviation of the first activations.
         """
-        cuts, count = list[list[int]](), len(layers_of(self.training)[0])
+        cuts, count = list[list[int]](), len(find_layers(self.training)[0])
         for cut, last in itertools.product(range(1, count), (0, 1)):
             with suppress(RecipeError):
                 split_model(self.training, cut, last)

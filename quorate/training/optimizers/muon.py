@@ -17,7 +17,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from quorate.training.optimizer import uncompiled
+from quorate.training.optimizer import strip_compiler_wrappers
 
 _NOT_HIDDEN = ("*embed*", "wte", "wpe", "head", "lm_head", "classifier", "score", "scores")
 
@@ -75,7 +75,7 @@ class Muon(torch.optim.Optimizer):
         hidden = [parameter.dim() == 2 and not _matches(name, (*_NOT_HIDDEN, *adamw)) for name, parameter in named]
         if adamw_lr is None:
             adamw_lr = lr if adjust_lr_fn == "match_rms_adamw" else 3e-4
-        muon = uncompiled(torch.optim.Muon)(  # checks the settings
+        muon = strip_compiler_wrappers(torch.optim.Muon)(  # checks the settings
             [{"params": [parameter for (_, parameter), each in zip(named, hidden, strict=True) if each]}],
             lr=lr,
             weight_decay=weight_decay,
@@ -86,7 +86,7 @@ class Muon(torch.optim.Optimizer):
             ns_steps=ns_steps,
             adjust_lr_fn=adjust_lr_fn,
         )
-        others = uncompiled(torch.optim.AdamW)(
+        others = strip_compiler_wrappers(torch.optim.AdamW)(
             [{"params": [parameter for (_, parameter), each in zip(named, hidden, strict=True) if not each]}],
             lr=adamw_lr,
             betas=adamw_betas,
@@ -106,7 +106,7 @@ class Muon(torch.optim.Optimizer):
             if parameter.grad is not None:
                 self._step(parameter, parameter.grad, hidden)
         if others["params"]:
-            adamw = uncompiled(torch.optim.AdamW)([others])
+            adamw = strip_compiler_wrappers(torch.optim.AdamW)([others])
             adamw.state = self.state
             adamw.step()
         return result
@@ -117,7 +117,7 @@ class Muon(torch.optim.Optimizer):
             state["momentum_buffer"] = torch.zeros_like(gradient)
         mean = state["momentum_buffer"].lerp_(gradient, 1 - momentum)
         update = gradient.lerp(mean, momentum) if group["nesterov"] else mean
-        update = orthogonalised(
+        update = orthogonalise(
             update.to(getattr(torch, group["ns_dtype"]), copy=True),
             group["ns_coefficients"],
             group["ns_steps"],
@@ -134,7 +134,7 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(module, pattern) for module in name.split(".")[:-1] for pattern in patterns)
 
 
-def orthogonalised(matrix: Tensor, coefficients: tuple[float, float, float], steps: int, eps: float) -> Tensor:
+def orthogonalise(matrix: Tensor, coefficients: tuple[float, float, float], steps: int, eps: float) -> Tensor:
     """Orthogonalise U D V^T by Newton-Schulz, overwriting it: return U S V^T with S between about 0.7 and 1.2."""
     a, b, c = coefficients
     wide = matrix.T if len(matrix) > matrix.shape[1] else matrix

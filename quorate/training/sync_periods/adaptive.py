@@ -59,7 +59,7 @@ class Adaptive:
             )
 
     def init(self) -> Tree:
-        return _state(self.initial, 0, 0.0, 0, 0.0)
+        return _make_state(self.initial, 0, 0.0, 0, 0.0)
 
     def due(self, state: Tree, step: int) -> bool:
         return step - scalar(state, "last") >= scalar(state, "period")
@@ -77,7 +77,7 @@ class Adaptive:
             period += 1
         elif variance > self.high * rate * mean:
             period = max(1, period - 1)
-        return _state(period, statistics.step, mean, count, variance)
+        return _make_state(period, statistics.step, mean, count, variance)
 
     def over(self, state: Tree) -> bool:
         return False
@@ -86,7 +86,7 @@ class Adaptive:
         return {"period": scalar(state, "period"), "variance": scalar(state, "variance")}
 
 
-def _state(period: int, last: int, mean: float, count: int, variance: float) -> Tree:
+def _make_state(period: int, last: int, mean: float, count: int, variance: float) -> Tree:
     integers: dict[str, Tensor] = {
         name: torch.tensor(value) for name, value in (("period", period), ("last", last), ("count", count))
     }

@@ -71,7 +71,7 @@ class ResourceAdaptive:
 
     def init(self) -> Tree:
         """Start with a period of one step, as the authors' code does."""
-        return _state(dict.fromkeys(_INTEGERS + _FLOATS, 0.0) | {"period": 1})
+        return _make_state(dict.fromkeys(_INTEGERS + _FLOATS, 0.0) | {"period": 1})
 
     def due(self, state: Tree, step: int) -> bool:
         return step - scalar(state, "last") >= scalar(state, "period")
@@ -105,7 +105,7 @@ class ResourceAdaptive:
         fits = min(_affordable_steps(step, sync, rest) for step, sync, _, rest in limited)
         new["over"] = float(fits < 1)
         new["period"] = max(1, min(int(bound.argmin()) + 1, fits))
-        return _state(new)
+        return _make_state(new)
 
     def over(self, state: Tree) -> bool:
         return bool(scalar(state, "over"))
@@ -156,7 +156,7 @@ def _affordable_steps(step: float, sync: float, rest: float) -> int:
     return int(min((rest - sync) / step, 1e9)) if step > 0 else 10**9
 
 
-def _state(values: Mapping[str, float]) -> Tree:
+def _make_state(values: Mapping[str, float]) -> Tree:
     integers: dict[str, Tensor] = {name: torch.tensor(int(values[name])) for name in _INTEGERS}
     return integers | {name: torch.tensor(values[name], dtype=torch.float64) for name in _FLOATS}
 

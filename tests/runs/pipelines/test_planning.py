@@ -22,7 +22,7 @@ def decide(chosen, *, simulated=True):
 def test_the_number_of_micro_batches_is_that_of_the_formula(fixed, expected, tmp_path, monkeypatch):
     """Least m (F(b / m) + B(b / m)) (1 + (p - 1) / m), where a pass has a fixed time and one for each sample."""
     times = UnitTimes(PassTime(fixed / 3, 1e-3 / 3), PassTime(fixed * 2 / 3, 2e-3 / 3))
-    monkeypatch.setattr(planning, "measured_times", lambda *_: {str(unit): times for unit in range(12)})
+    monkeypatch.setattr(planning, "measure_unit_times", lambda *_: {str(unit): times for unit in range(12)})
     chosen, facts = decide(recipe(tmp_path, program={"micro_batches": "auto"}, cluster=FAST_LINKS), simulated=False)
 
     def seconds(m):
@@ -42,7 +42,7 @@ def test_a_run_keeps_what_was_decided(tmp_path, without_reports):
 
 def test_a_measured_cut_is_written_down(tmp_path, monkeypatch):
     slow, fast = (UnitTimes(PassTime(0.0, by), PassTime(0.0, by)) for by in (6.0, 1.0))
-    monkeypatch.setattr(planning, "measured_times", lambda *_: {"0": slow} | {str(unit): fast for unit in range(1, 12)})
+    monkeypatch.setattr(planning, "measure_unit_times", lambda *_: {"0": slow} | {str(unit): fast for unit in range(1, 12)})
     chosen = recipe(tmp_path, cut={"name": "balanced", "costs": "measured"}, cluster=FAST_LINKS)
     assert decide(chosen)[0] is chosen  # a simulation counts multiplications
     assert decide(chosen, simulated=False)[0].tables["cut"] == {"name": "at", "units_before": [1, 7]}

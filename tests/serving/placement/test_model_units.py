@@ -14,7 +14,7 @@ from quorate.core.tiers import Tier
 from quorate.runs.final_model import Final
 from quorate.serving.placement.model_units import Work, units_of
 from quorate.tasks import Data, Task
-from quorate.training.activations import each_of
+from quorate.training.activations import activation_tensors
 
 
 def final_of(build):
@@ -37,10 +37,10 @@ def test_units_of_a_residual_network_compute_the_model():
     units, x = units_of(final), final.task.test.x
     given = x
     for unit, like in zip(units.modules.values(), units.shapes, strict=False):
-        assert [each.shape[1:] for each in each_of(given)] == [each.shape[1:] for each in each_of(like)]
-        given = unit(*each_of(given))
+        assert [each.shape[1:] for each in activation_tensors(given)] == [each.shape[1:] for each in activation_tensors(like)]
+        given = unit(*activation_tensors(given))
     assert torch.equal(given, final.module(x))
-    assert len(each_of(units.shapes[1])) == 2  # the connection past the layer
+    assert len(activation_tensors(units.shapes[1])) == 2  # the connection past the layer
 
 
 def test_work_counts_multiplications_additions_and_parameters():

@@ -5,8 +5,8 @@ import torch
 from torch import nn
 
 from quorate.core.errors import RecipeError
-from quorate.training.optimizer import Optimizer, uncompiled
-from quorate.training.optimizers.muon import Muon, orthogonalised
+from quorate.training.optimizer import Optimizer, strip_compiler_wrappers
+from quorate.training.optimizers.muon import Muon, orthogonalise
 from tests.tiny import randn
 
 SHAPES = {"wte.weight": (7, 4), "h.0.fc.weight": (8, 4), "h.0.fc.bias": (8,), "h.0.out.weight": (4, 8), "norm": (4,)}
@@ -21,8 +21,8 @@ def test_hidden_matrices_have_the_bits_of_torch_s_muon_and_all_others_those_of_a
     others = list(plain.values())
     optimizers = [
         Muon(ours.items(), lr=0.02, adamw_lr=0.01),
-        uncompiled(torch.optim.Muon)(hidden, lr=0.02),
-        uncompiled(torch.optim.AdamW)(others, lr=0.01, betas=(0.9, 0.95), weight_decay=0.1),
+        strip_compiler_wrappers(torch.optim.Muon)(hidden, lr=0.02),
+        strip_compiler_wrappers(torch.optim.AdamW)(others, lr=0.01, betas=(0.9, 0.95), weight_decay=0.1),
     ]
     plain = {"h.0.fc.weight": hidden[0], "h.0.out.weight": hidden[1], **plain}
     for step in range(1, 4):
@@ -63,7 +63,7 @@ def test_names_of_own_output_layers_can_be_added():
 @pytest.mark.parametrize("shape", [(8, 24), (24, 8)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_the_step_of_a_matrix_has_singular_values_near_one(shape, dtype):
-    found = orthogonalised(randn(*shape).to(dtype), (3.4445, -4.775, 2.0315), 5, 1e-7)
+    found = orthogonalise(randn(*shape).to(dtype), (3.4445, -4.775, 2.0315), 5, 1e-7)
     values = torch.linalg.svdvals(found.float())
     assert float(values.min()) > 0.6
     assert float(values.max()) < 1.3
