@@ -22,7 +22,7 @@ from quorate.core import registry
 from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
-from quorate.exchange.collectives.auto import chosen, on_gloo
+from quorate.exchange.collectives.auto import choose_algorithm, on_gloo
 
 SIZES = {4: "4 B", 10_000: "10 kB", 100_000: "100 kB", 1_000_000: "1 MB"}
 LOOPBACK = 1e9, 30e-6  # bytes per second and seconds; a guess, for the predictions
@@ -72,7 +72,7 @@ def report(name: str, workers: int, size: int, seconds: dict[str, list[float]]) 
     link = labs.NETWORKS[name]
     rate, delay = LOOPBACK if link is None else (link.bytes_per_second, link.seconds)
     taken = {way: quartiles(each) for way, each in seconds.items()}
-    choice = chosen(workers, size, delay, rate)
+    choice = choose_algorithm(workers, size, delay, rate)
     ours = min((way for way in taken if way != "backend"), key=lambda way: taken[way][1])
     figure(
         f"all-reduce of {size} B, {labs.label(name)}: backend over auto's choice ({choice})",

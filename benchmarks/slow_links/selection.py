@@ -27,8 +27,8 @@ from benchmarks.support import codings
 from benchmarks.support.figures import data_folder, figure, quartiles, run, skip
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.codecs._sparsifier import count
-from quorate.exchange.codecs.error_feedback import sparsifier_of
-from quorate.exchange.codecs.random_k import distinct
+from quorate.exchange.codecs.error_feedback import find_sparsifier
+from quorate.exchange.codecs.random_k import draw_distinct
 from quorate.exchange.codecs.threshold import Threshold
 from quorate.tasks import Task
 from quorate.tasks.cifar10 import cifar10
@@ -57,8 +57,8 @@ def chooser(name: str, x: Tensor) -> Callable[[StepContext], Tensor]:
         limit = Threshold(float(largest[-1]))
         return lambda at: limit.select(x, at)
     if name == "random_k":
-        return lambda at: distinct(count(RATIO, len(x)), len(x), at.shared)
-    codec = sparsifier_of(codings.build(name, ratio=RATIO))
+        return lambda at: draw_distinct(count(RATIO, len(x)), len(x), at.shared)
+    codec = find_sparsifier(codings.build(name, ratio=RATIO))
     assert codec is not None
     return lambda at: codec.select(x, at)
 

@@ -8,7 +8,7 @@ from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.exchange.codecs import Codec, CollectiveCodec
 from quorate.exchange.codecs.chain import Chain
-from quorate.exchange.codecs.error_feedback import ErrorFeedback, sparsifier_of
+from quorate.exchange.codecs.error_feedback import ErrorFeedback, find_sparsifier
 
 RATIO = 0.001
 RECOMMENDED = ("fp16", "int8", "sampled_k", "gaussian_k", "power_sgd")
@@ -37,7 +37,7 @@ def build(name: str, *, ratio: float = RATIO, warm_up: int = 0, momentum: float 
     codec = made[0] if len(made) == 1 else Chain(tuple(made))
     if codec.unbiased or isinstance(codec, CollectiveCodec) or name in _NO_MEMORY:
         return codec
-    sparse = sparsifier_of(codec)
+    sparse = find_sparsifier(codec)
     return ErrorFeedback(
         codec,
         momentum=momentum if sparse is not None else 0.0,

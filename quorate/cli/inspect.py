@@ -59,9 +59,9 @@ def check(
 
             out_console.print(codec_selection.table(chosen, chosen.workers))
     elif chosen.plan(chosen.workers).collective and found.exchanging:
-        from quorate.exchange.cost_model import predicted
+        from quorate.exchange.cost_model import predict_cost_tables
 
-        tables, hints = predicted(chosen.exchange, collective_name(chosen), found.cluster, found.exchanging)
+        tables, hints = predict_cost_tables(chosen.exchange, collective_name(chosen), found.cluster, found.exchanging)
         for each in tables if details else ():
             out_console.print(each)
         for hint in hints:

@@ -66,7 +66,7 @@ class Adversary(Protocol):
             coded: whether updates are encoded by codecs.
         """
 
-    def forged(self, update: Tensor, at: StepContext, aggregator: Aggregator) -> Tensor:
+    def forge_update(self, update: Tensor, at: StepContext, aggregator: Aggregator) -> Tensor:
         """Return the update (d,) that a worker sends: a forged one if it is Byzantine in this step."""
 
     def inject(

@@ -19,7 +19,7 @@ from quorate.exchange.aggregators import (
     Aggregator,
     configured_f,
     max_byzantine,
-    name_of,
+    aggregator_name,
     peer_settings,
     runtime_arguments,
     trusted_argument,
@@ -45,16 +45,16 @@ class PreAggregatedRule:
     opens: Visibility = Visibility.INDIVIDUAL
 
     def __post_init__(self) -> None:
-        mixing = next((name_of(each) for each in self.before if rows_after(each, 1) is not None), None)
+        mixing = next((aggregator_name(each) for each in self.before if rows_after(each, 1) is not None), None)
         require(
             mixing is None or trusted_argument(self.aggregator) is None,
-            f"{name_of(self.aggregator)} trusts one worker's own update, which {mixing} mixes with those of others",
+            f"{aggregator_name(self.aggregator)} trusts one worker's own update, which {mixing} mixes with those of others",
             f'name = "multi_krum" in [aggregator], which trusts nobody, or leave out `{mixing}`',
         )
 
     @property
     def __name__(self) -> str:
-        return " after ".join(name_of(each) for each in (self.aggregator, *reversed(self.before)))
+        return " after ".join(aggregator_name(each) for each in (self.aggregator, *reversed(self.before)))
 
     @property
     def f(self) -> int:
@@ -86,13 +86,13 @@ class PreAggregatedRule:
     def __call__(self, updates: Tensor, weights: Tensor | None = None, **given: Any) -> Tensor:
         """Aggregate updates (n, d) into (d,); see `quorate.exchange.aggregators.Aggregator`."""
         for each in self.before:
-            updates = each(updates, **_arguments(each, given))
+            updates = each(updates, **_select_runtime_arguments(each, given))
         weights = weights if weights is not None and len(weights) == len(updates) else None
         trusted = {name: given[name] for name in (self.trusts, *self.as_peer) if name in given}
-        return self.aggregator(updates, weights, **_arguments(self.aggregator, given), **trusted)
+        return self.aggregator(updates, weights, **_select_runtime_arguments(self.aggregator, given), **trusted)
 
 
-def _arguments(rule: Any, given: dict[str, Any]) -> dict[str, Any]:
+def _select_runtime_arguments(rule: Any, given: dict[str, Any]) -> dict[str, Any]:
     """Select from `given` the per-round keyword arguments that a rule has declared."""
     return {name: given[name] for name in runtime_arguments(rule)}
 
@@ -131,7 +131,7 @@ def combine(
     stacked = torch.stack(list(updates))
     by_row: Any = None if weights is None else torch.tensor(weights, dtype=torch.float64)
     known = {"last": last, "rand": at.shared.fold("aggregation") if peer is None else at.own.fold("aggregation")}
-    combined = aggregator(stacked, by_row, **_arguments(aggregator, known))
+    combined = aggregator(stacked, by_row, **_select_runtime_arguments(aggregator, known))
     if on_scores is not None:
         on_scores(OutlierScores(at, tuple(ranks), lambda: scores(stacked, combined), peer_to_peer=peer is not None))
     return combined

@@ -49,7 +49,7 @@ class StepProfile:
             begins, bucket, collective = heapq.heappop(queue)
             cost = costs[bucket]
             _, way = cost.travel(link)
-            free = max(free, begins) + link.occupied(cost.sizes[collective], way)
+            free = max(free, begins) + link.busy_seconds(cost.sizes[collective], way)
             arrived = free + (link.all_reduce if way == "backend" else link.all_gather)
             if collective + 1 < len(cost.sizes):
                 heapq.heappush(queue, (arrived, bucket, collective + 1))
@@ -70,11 +70,11 @@ def plan(profile: StepProfile, link: LinkModel, fraction: float = 0.05) -> Bucke
     Returns:
         The plan. No plan with a single codec for all buckets is faster by more than that fraction.
     """
-    starts, seconds = uniform(profile), _seconds(profile, link)
-    plans = [_quickened(start, profile, link, fraction) for start in {starts[0], min(starts, key=seconds)}]
+    starts, seconds = uniform(profile), _make_step_timer(profile, link)
+    plans = [_speed_up_plan(start, profile, link, fraction) for start in {starts[0], min(starts, key=seconds)}]
     fastest = min(plans, key=seconds)
     allowed = (1 + fraction) * max(profile.compute, profile.step(fastest, link))
-    return _relaxed(fastest, profile, link, allowed)
+    return _relax_plan(fastest, profile, link, allowed)
 
 
 def uniform(profile: StepProfile) -> list[BucketPlan]:
@@ -88,12 +88,12 @@ def lossiness(plan: BucketPlan, profile: StepProfile) -> float:
     return sum(place * weight for place, weight in zip(plan, weights, strict=True)) / (sum(weights) or 1.0)
 
 
-def _seconds(profile: StepProfile, link: LinkModel) -> Callable[[BucketPlan], float]:
+def _make_step_timer(profile: StepProfile, link: LinkModel) -> Callable[[BucketPlan], float]:
     """Return a function that predicts the seconds of a step for a plan."""
     return lambda plan: profile.step(plan, link)
 
 
-def _changes(plan: BucketPlan, profile: StepProfile, lossier: bool) -> Iterator[BucketPlan]:
+def _neighbouring_plans(plan: BucketPlan, profile: StepProfile, lossier: bool) -> Iterator[BucketPlan]:
     """Yield the plans in which one bucket has a lossier codec, or a less lossy one; the least lossy come first."""
     for bucket, place in enumerate(plan):
         others = range(place + 1, len(profile.costs[bucket])) if lossier else range(place)
@@ -101,21 +101,21 @@ def _changes(plan: BucketPlan, profile: StepProfile, lossier: bool) -> Iterator[
             yield (*plan[:bucket], other, *plan[bucket + 1 :])
 
 
-def _quickened(plan: BucketPlan, profile: StepProfile, link: LinkModel, fraction: float) -> BucketPlan:
+def _speed_up_plan(plan: BucketPlan, profile: StepProfile, link: LinkModel, fraction: float) -> BucketPlan:
     """Greedily make buckets lossier until a step is within `fraction` of the compute time, or no change helps."""
     taken = profile.step(plan, link)
     while taken > (1 + fraction) * profile.compute:
-        best = min(_changes(plan, profile, True), key=_seconds(profile, link), default=plan)
+        best = min(_neighbouring_plans(plan, profile, True), key=_make_step_timer(profile, link), default=plan)
         if profile.step(best, link) >= taken:
             break
         plan, taken = best, profile.step(best, link)
     return plan
 
 
-def _relaxed(plan: BucketPlan, profile: StepProfile, link: LinkModel, allowed: float) -> BucketPlan:
+def _relax_plan(plan: BucketPlan, profile: StepProfile, link: LinkModel, allowed: float) -> BucketPlan:
     """Make buckets less lossy as long as a step takes no more than the allowed seconds."""
     while True:
-        better = [each for each in _changes(plan, profile, False) if profile.step(each, link) <= allowed]
+        better = [each for each in _neighbouring_plans(plan, profile, False) if profile.step(each, link) <= allowed]
         if not better:
             return plan
         plan = min(better, key=lambda each: lossiness(each, profile))

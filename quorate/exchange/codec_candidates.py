@@ -27,7 +27,7 @@ _ROUNDING = ("bf16", "fp16")
 _NOT_ALONE = ("adaptive", "error_feedback")
 
 
-def codec_of(candidate: str) -> Codec:
+def build_candidate(candidate: str) -> Codec:
     """Build the codec that a candidate string such as "sampled_k 0.01" names, with error feedback if it is biased.
 
     Raises:
@@ -55,7 +55,7 @@ def codec_of(candidate: str) -> Codec:
     return codec if plain else ErrorFeedback(codec)
 
 
-def measured_cost(codec: Codec, update: Tensor, size: int, *, summed: bool, repeats: int = 3) -> CodecCost:
+def measure_codec_cost(codec: Codec, update: Tensor, size: int, *, summed: bool, repeats: int = 3) -> CodecCost:
     """Measure a codec's message sizes and its encoding and decoding times, as one of `size` workers would see them.
 
     Args:

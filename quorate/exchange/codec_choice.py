@@ -37,7 +37,7 @@ class LinkModel:
     all_gather: float
 
     @classmethod
-    def described(
+    def from_description(
         cls, size: int, latency: float, rate: float, transport: Literal["ideal", "gloo"] = "ideal"
     ) -> LinkModel:
         """Build the link model from a cluster's stated latency and bandwidth, instead of from measurements.
@@ -53,13 +53,13 @@ class LinkModel:
             return cls(size, rate, hops * latency, latency if size > 1 else 0.0)
         return cls(size, rate, (2 * hops + 1) * latency, latency + 0.5e-3)
 
-    def summed(self, bytes: float) -> tuple[float, Way]:
+    def predict_all_reduce(self, bytes: float) -> tuple[float, Way]:
         """Return the seconds of an all-reduce of `bytes` bytes, and the faster algorithm, "direct" or "backend"."""
-        ring = self.all_reduce + self.occupied(bytes, "backend")
-        direct = self.all_gather + self.occupied(bytes, "direct")
+        ring = self.all_reduce + self.busy_seconds(bytes, "backend")
+        direct = self.all_gather + self.busy_seconds(bytes, "direct")
         return (direct, "direct") if direct < ring else (ring, "backend")
 
-    def gathered(self, bytes: float, equal_length: bool = False) -> float:
+    def predict_all_gather(self, bytes: float, equal_length: bool = False) -> float:
         """Return the seconds of an all-gather in which each worker's message has `bytes` bytes.
 
         Args:
@@ -67,9 +67,9 @@ class LinkModel:
                 a ring, with half the hops of an all-reduce.
         """
         in_ring = equal_length and self.size > MAX_FULL_MESH
-        return (self.all_reduce / 2 if in_ring else self.all_gather) + self.occupied(bytes, "gather")
+        return (self.all_reduce / 2 if in_ring else self.all_gather) + self.busy_seconds(bytes, "gather")
 
-    def occupied(self, bytes: float, way: Way) -> float:
+    def busy_seconds(self, bytes: float, way: Way) -> float:
         """Return the seconds for which a collective of `bytes` bytes keeps a worker's link busy, without latency."""
         times = 2 * (self.size - 1) / self.size if way == "backend" else self.size - 1
         return times * bytes / self.rate
@@ -105,10 +105,10 @@ class CodecCost:
         if link.size == 1:
             return 0.0, "backend" if self.summed else "gather"
         if not self.summed:
-            return sum(link.gathered(size, self.equal_length) for size in self.sizes), "gather"
-        way = link.summed(max(self.sizes))[1]
+            return sum(link.predict_all_gather(size, self.equal_length) for size in self.sizes), "gather"
+        way = link.predict_all_reduce(max(self.sizes))[1]
         start = link.all_reduce if way == "backend" else link.all_gather
-        return sum(start + link.occupied(size, way) for size in self.sizes), way
+        return sum(start + link.busy_seconds(size, way) for size in self.sizes), way
 
 
 @dataclass(frozen=True)
@@ -151,7 +151,7 @@ class Choice:
         return {"name": self.name, "way": self.way, "because": self.because, "rows": rows}
 
     @classmethod
-    def of(cls, facts: Mapping[str, Any]) -> Choice:
+    def from_facts(cls, facts: Mapping[str, Any]) -> Choice:
         """Restore a choice from the JSON value that `facts` returns.
 
         Raises:
@@ -202,7 +202,7 @@ def choose(
         RunError: if no candidate can be used.
     """
     travels = {name: cost.travel(link) for name, cost in candidates.items() if isinstance(cost, CodecCost)}
-    seconds = {name: _coding(candidates[name]) + travels[name][0] for name in travels}
+    seconds = {name: _coding_seconds(candidates[name]) + travels[name][0] for name in travels}
     fastest = min(seconds.values(), default=inf)
     if fastest == inf:
         why = "; ".join(f"{name}: {cost}" for name, cost in candidates.items())
@@ -219,12 +219,12 @@ def choose(
         verdict = "chosen" if each == name else "lossier than needed"
         if place < names.index(name):
             verdict = f"a step takes {(compute + seconds[each]) / (compute + fastest):.3g} times the fastest's time"
-        rows.append(Row(each, travels[each][1], cost.bytes, _coding(cost), seconds[each], verdict))
-    because = _because(names.index(name) == 0, link, seconds[name], compute, fraction)
+        rows.append(Row(each, travels[each][1], cost.bytes, _coding_seconds(cost), seconds[each], verdict))
+    because = _explain_choice(names.index(name) == 0, link, seconds[name], compute, fraction)
     return Choice(name, travels[name][1], because, tuple(rows))
 
 
-def _coding(cost: CodecCost | str) -> float:
+def _coding_seconds(cost: CodecCost | str) -> float:
     """Return a candidate's seconds of encoding plus decoding; inf if it can't be used."""
     return cost.encode + cost.decode if isinstance(cost, CodecCost) else inf
 
@@ -234,7 +234,7 @@ def _why_not(cost: CodecCost | str) -> str:
     return cost if isinstance(cost, str) else "there are no point-to-point connections"
 
 
-def _because(first: bool, link: LinkModel, taken: float, compute: float, fraction: float) -> str:
+def _explain_choice(first: bool, link: LinkModel, taken: float, compute: float, fraction: float) -> str:
     """Return the sentence that explains why the chosen codec is fast enough; `first` if it is the least lossy."""
     if link.size == 1:
         return "a single worker sends nothing"

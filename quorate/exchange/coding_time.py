@@ -24,7 +24,7 @@ class Seconds(NamedTuple):
     call: float
     entry: float
 
-    def of(self, entries: int) -> float:
+    def for_entries(self, entries: int) -> float:
         """Return the seconds of one call on the given number of entries."""
         return self.call + self.entry * entries
 
@@ -60,22 +60,22 @@ _RESIDUAL = Seconds(30e-6, 1.0e-9)  # of a codec around another one, such as err
 @lru_cache(maxsize=256)
 def encoding_seconds(codec: Codec, d: int) -> float:
     """Estimate the seconds to encode an update of d entries; for a collective codec, this includes decoding."""
-    around, inner = _unwrapped(codec)
-    taken = sum(_ENCODING.get(_name(part), _OTHERS).of(entries) for part, entries, _ in _parts(inner, d))
-    return around * _RESIDUAL.of(d) + taken
+    around, inner = _unwrap_codec(codec)
+    taken = sum(_ENCODING.get(_codec_name(part), _OTHERS).for_entries(entries) for part, entries, _ in _iterate_stages(inner, d))
+    return around * _RESIDUAL.for_entries(d) + taken
 
 
 @lru_cache(maxsize=256)
 def decoding_seconds(codec: Codec, d: int) -> float:
     """Return the seconds of decoding one message to an update of shape (d,)."""
     return sum(
-        _DECODING_SOME.of(emitted) if isinstance(part, Sparsifier) else _DECODING.of(entries)
-        for part, entries, emitted in _parts(_unwrapped(codec)[1], d)
+        _DECODING_SOME.for_entries(emitted) if isinstance(part, Sparsifier) else _DECODING.for_entries(entries)
+        for part, entries, emitted in _iterate_stages(_unwrap_codec(codec)[1], d)
         if not isinstance(part, CollectiveCodec)
     )
 
 
-def _unwrapped(codec: Any) -> tuple[int, Codec]:
+def _unwrap_codec(codec: Any) -> tuple[int, Codec]:
     """Return the number of wrappers, such as `error_feedback`, around a codec, and the innermost codec."""
     around = 0
     while hasattr(codec, "codec"):
@@ -83,7 +83,7 @@ def _unwrapped(codec: Any) -> tuple[int, Codec]:
     return around, codec
 
 
-def _parts(codec: Codec, d: int) -> Iterator[tuple[Codec, int, int]]:
+def _iterate_stages(codec: Codec, d: int) -> Iterator[tuple[Codec, int, int]]:
     """Yield (codec, input entries, output head entries) for each codec of a chain, skipping `Identity`."""
     like = torch.empty(d, device="meta")
     for part in codec.parts if isinstance(codec, Chain) else (codec,):
@@ -93,6 +93,6 @@ def _parts(codec: Codec, d: int) -> Iterator[tuple[Codec, int, int]]:
         like = emitted
 
 
-def _name(codec: Codec) -> str:
+def _codec_name(codec: Codec) -> str:
     """Return a built-in codec's name in recipes, or the module name of a user's own codec."""
     return type(codec).__module__.removeprefix("quorate.exchange.codecs.")

@@ -15,15 +15,15 @@ from quorate.core.messages import Ragged, size_in_bytes
 from quorate.core.node import MAX_FULL_MESH
 from quorate.core.prng import Rand, StepContext
 from quorate.core.trees import leaves
-from quorate.exchange.codecs.error_feedback import parts_of
+from quorate.exchange.codecs.error_feedback import unwrap_codecs
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.collectives import auto as dense_auto
-from quorate.exchange.collectives import backend, cost_of, load_balanced
+from quorate.exchange.collectives import backend, find_cost_function, load_balanced
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.sparse_collectives import Load, density, is_lossy, sends_entries
 from quorate.exchange.sparse_collectives import auto as sparse_auto
-from quorate.exchange.sparse_collectives import cost_of as sparse_cost_of
+from quorate.exchange.sparse_collectives import find_sparse_cost_function as sparse_cost_of
 
 SIZES = (1e3, 100e3, 10e6)  # bytes of an update
 _WIDTH = 4  # bytes of an entry
@@ -74,7 +74,7 @@ class EqualLinks(NamedTuple):
             return load_balanced.seconds(self.cluster, self.n, count)
         if self.gloo and name in registry.names("collective"):
             return dense_auto.on_gloo(name, self.n, count, self.latency, self.rate)
-        cost = cost_of(collective)
+        cost = find_cost_function(collective)
         return cost(self.n, count, self.latency, self.rate) if cost else None
 
     def sparse_all_reduce(self, name: str, collective: Any, load: Load) -> float | None:
@@ -141,12 +141,12 @@ def message_cost(exchange: Exchange, size: float, n: int) -> MessageCost:
     head, side, _ = codec.encode(x, state, StepContext(getattr(codec, "warm_up", 0), 0, n, Rand(0)))
     counted = float(size_in_bytes((head, *side)))
     if load is not None:
-        sent = len(head) if len(parts_of(codec)) == 1 else load.entries  # a further codec may change the head's length
+        sent = len(head) if len(unwrap_codecs(codec)) == 1 else load.entries  # a further codec may change the head's length
         load = load._replace(entries=sent, message_bytes=counted)
     return MessageCost(size, (counted,), False, kept, load)
 
 
-def predicted(exchange: Exchange, name: str, cluster: Cluster, n: int) -> tuple[list[Table], list[str]]:
+def predict_cost_tables(exchange: Exchange, name: str, cluster: Cluster, n: int) -> tuple[list[Table], list[str]]:
     """Predict an exchange's bytes per worker and its seconds on a cluster; return printable tables and hints.
 
     Args:
@@ -171,14 +171,14 @@ def predicted(exchange: Exchange, name: str, cluster: Cluster, n: int) -> tuple[
 def _rows(exchange: Exchange, name: str, links: EqualLinks, costs: Sequence[MessageCost]) -> list[_Row]:
     """Return a row of predicted times for each algorithm that could aggregate the messages, the used one first."""
     if exchange.uses_all_reduce:
-        return _choices("collective", exchange.collective, name, links, costs)
+        return _compare_collectives("collective", exchange.collective, name, links, costs)
     if exchange.combines_entries:
         sparse = exchange.sparse_collective
-        return _choices("sparse_collective", sparse, name, links, costs, exchange.has_error_feedback)
+        return _compare_collectives("sparse_collective", sparse, name, links, costs, exchange.has_error_feedback)
     return [_Row("gather (used)", [links.all_gather(each) for each in costs])]
 
 
-def _choices(
+def _compare_collectives(
     kind: str, used: Any, name: str, links: EqualLinks, costs: Sequence[MessageCost], has_error_feedback: bool = False
 ) -> list[_Row]:
     """Return a row of predicted times for the used collective, and for each other usable one of its kind."""
@@ -191,26 +191,26 @@ def _choices(
         if getattr(collective, "func", collective) in (dense_auto.auto, sparse_auto.auto):
             if each != name:
                 collective = partial(collective, latency=links.latency, rate=links.rate)
-            choices = [_chosen(collective, links.n, one, has_error_feedback) for one in costs]
+            choices = [_resolve_auto(collective, links.n, one, has_error_feedback) for one in costs]
         seconds: list[float | None] = []
         for position, one in enumerate(costs):
             taken = each if choices is None else choices[position]
             algorithm = collective if choices is None else registry.find(kind, taken)
-            seconds.append(_seconds(kind, links, taken, algorithm, one))
+            seconds.append(_predict_seconds(kind, links, taken, algorithm, one))
         rows.append(_Row(f"{each} (used)" if each == name else each, seconds, choices))
     return rows
 
 
-def _chosen(collective: Any, n: int, cost: MessageCost, has_error_feedback: bool) -> str:
+def _resolve_auto(collective: Any, n: int, cost: MessageCost, has_error_feedback: bool) -> str:
     """Return the name of the algorithm that a dense or sparse `auto` collective chooses for a message."""
     settings = getattr(collective, "keywords", {})
     if getattr(collective, "func", collective) is dense_auto.auto:
-        return dense_auto.chosen(n, cost.messages[0], **settings)
+        return dense_auto.choose_algorithm(n, cost.messages[0], **settings)
     assert cost.load is not None
-    return sparse_auto.chosen(n, cost.load, **settings, tree_too=has_error_feedback)
+    return sparse_auto.choose_algorithm(n, cost.load, **settings, tree_too=has_error_feedback)
 
 
-def _seconds(kind: str, links: EqualLinks, name: str, collective: Any, cost: MessageCost) -> float | None:
+def _predict_seconds(kind: str, links: EqualLinks, name: str, collective: Any, cost: MessageCost) -> float | None:
     """Predict a dense or sparse collective's seconds for one update's messages; None if it has no cost function."""
     if kind == "sparse_collective":
         assert cost.load is not None
@@ -221,7 +221,7 @@ def _seconds(kind: str, links: EqualLinks, name: str, collective: Any, cost: Mes
 
 def _seconds_table(rows: Sequence[_Row]) -> Table:
     """Build the table of predicted exchange times, by algorithm and update size."""
-    shown = _table("predicted time of an exchange of", SIZES)
+    shown = _empty_table("predicted time of an exchange of", SIZES)
     for row in rows:
         if row.choices is not None:
             shown.add_row(f"{row.label.removesuffix(' (used)')} chooses", *row.choices)
@@ -231,7 +231,7 @@ def _seconds_table(rows: Sequence[_Row]) -> Table:
 
 def _bytes_table(costs: Sequence[MessageCost], n: int) -> Table:
     """Build the table of bytes sent, compression ratio, density and codec state, by update size."""
-    shown = _table("for an update of", [each.update for each in costs])
+    shown = _empty_table("for an update of", [each.update for each in costs])
 
     def add(label: str, written: Callable[[float], str], values: Sequence[float]) -> None:
         shown.add_row(label, *map(written, values))
@@ -250,7 +250,7 @@ def _percent(share: float) -> str:
     return f"{100 * share:.3g} %"
 
 
-def _table(title: str, sizes: Sequence[float]) -> Table:
+def _empty_table(title: str, sizes: Sequence[float]) -> Table:
     """Create an empty table with a title column and one column for each update size."""
     shown = Table(box=None, pad_edge=False)
     shown.add_column(title, no_wrap=True)
@@ -284,7 +284,7 @@ def _hints(exchange: Exchange, rows: Sequence[_Row], plain: Sequence[float | Non
     return hints
 
 
-def route(exchange: Exchange, name: str) -> str:
+def describe_route(exchange: Exchange, name: str) -> str:
     """Describe how updates are aggregated, as a phrase that follows "updates are".
 
     Args:
@@ -296,6 +296,6 @@ def route(exchange: Exchange, name: str) -> str:
         return "summed by an all-reduce"
     if not exchange.combines_entries or name == "gather":
         return "gathered, decoded and aggregated"
-    decoded = ", with decoded values" if len(parts_of(exchange.codec)) > 1 else ""
+    decoded = ", with decoded values" if len(unwrap_codecs(exchange.codec)) > 1 else ""
     dropped = "; dropped entries go into the workers' residuals" if is_lossy(exchange.sparse_collective) else ""
     return f"summed by the sparse collective `{name}`{decoded}{dropped}"

@@ -31,7 +31,7 @@ from quorate.core.state_names import clear_residuals
 from quorate.core.trees import branch, leaf
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregation import combine
-from quorate.exchange.aggregators import Aggregator, name_of, required_visibility, runtime_arguments
+from quorate.exchange.aggregators import Aggregator, aggregator_name, required_visibility, runtime_arguments
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs import Codec, CollectiveCodec, Side, State
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
@@ -46,7 +46,7 @@ from quorate.exchange.sparse_collectives import (
     SparseCollective,
     SparseMessage,
     is_lossy,
-    load_of,
+    estimate_load,
     sends_entries,
 )
 from quorate.exchange.sparse_collectives.gather import gather
@@ -111,7 +111,7 @@ class Exchange:
             raise RecipeError(f"{self.codec} can't encode the model's complex parameters", "leave out [[codec]]")
         return replace(self, codec=self.codec.laid_out(layout.parameters), layout=layout)
 
-    def _buffers(self, update: Tensor) -> int:
+    def _count_buffer_entries(self, update: Tensor) -> int:
         """Return how many trailing entries of an update are a model's buffers, which bypass the codec.
 
         Raises:
@@ -128,7 +128,7 @@ class Exchange:
 
     def encoded_entries(self, update: Tensor) -> Tensor:
         """Return a view of the entries that the codec encodes: all but a model's buffers."""
-        return update[: len(update) - self._buffers(update)]
+        return update[: len(update) - self._count_buffer_entries(update)]
 
     @cached_property
     def _of_parameters(self) -> Exchange:
@@ -174,7 +174,7 @@ class Exchange:
             return self._exchange_with_marks(node, update, state, at, weights, weighted)
         if frozen := self.frozen_entries(at):
             return self._exchange_with_frozen(node, update, state, at, share, weights, frozen)
-        return self._method(update)(self, node, update, state, at, share, weights)
+        return self._select_method(update)(self, node, update, state, at, share, weights)
 
     async def _exchange_with_marks(
         self, node: Node, update: Tensor, state: State, at: StepContext, weights: Weights, weighted: bool
@@ -223,9 +223,9 @@ class Exchange:
     def _without_coding_time(self) -> Exchange:
         return replace(self, on_coding=None)
 
-    def _method(self, update: Tensor) -> Callable[..., Coroutine[Any, Any, tuple[Tensor, State]]]:
+    def _select_method(self, update: Tensor) -> Callable[..., Coroutine[Any, Any, tuple[Tensor, State]]]:
         """Return the method that exchanges this update, depending on whether it includes buffers."""
-        if not self.needs_individual_updates and self._buffers(update):
+        if not self.needs_individual_updates and self._count_buffer_entries(update):
             return Exchange._exchange_with_buffers
         return self._route
 
@@ -259,7 +259,7 @@ class Exchange:
         They would otherwise be changed by rounding, by codecs that don't preserve 0, and by Byzantine workers.
         """
         own = [update[place].clone() for place in frozen]
-        total, state = await self._method(update)(self, node, update, state, at, share, weights)
+        total, state = await self._select_method(update)(self, node, update, state, at, share, weights)
         total = total.clone()
         for place, values in zip(frozen, own, strict=True):
             total[place] = values
@@ -272,7 +272,7 @@ class Exchange:
         """Exchange the parameters through the codec, and sum the buffers uncompressed."""
         if self._route is Exchange._decode_and_sum and self.sparse_collective is gather:
             return await self._gather_with_buffers(node, update, state, at, weights)
-        parameters, buffers = update.split([len(update) - self._buffers(update), self._buffers(update)])
+        parameters, buffers = update.split([len(update) - self._count_buffer_entries(update), self._count_buffer_entries(update)])
         add = direct if self.collective is direct else backend
         summed = add(node, buffers.clone(), share)  # while the codec's messages are on their way
         try:
@@ -289,7 +289,7 @@ class Exchange:
         self, node: Node, update: Tensor, state: State, at: StepContext, weights: Weights
     ) -> tuple[Tensor, State]:
         """All-gather messages that include the buffers, and return the weighted sum of the decoded updates."""
-        message, state = self.encode(update, state, at, rank=_named(node, at).rank)
+        message, state = self.encode(update, state, at, rank=_with_global_rank(node, at).rank)
         like = self.emits(update)
         messages = await node.all_gather(message, like)
 
@@ -310,8 +310,8 @@ class Exchange:
         if self.on_update is not None:
             self.on_update(update, at)
         if isinstance(self.codec, Identity):
-            return await self.collective(node, self._forged(update, at), share), state
-        self.require_finite(update, _named(node, at))
+            return await self.collective(node, self._forge_if_byzantine(update, at), share), state
+        self.require_finite(update, _with_global_rank(node, at))
         if share != 1:
             update.mul_(share)
         head, side, state = self.codec.encode(update, state, at)
@@ -324,7 +324,7 @@ class Exchange:
         """Sum the updates by the codec's own collectives."""
         if self.on_update is not None:
             self.on_update(update, at)
-        self.require_finite(update, _named(node, at))
+        self.require_finite(update, _with_global_rank(node, at))
         codec = cast("CollectiveCodec", self.codec)
         total, state = await codec.meet(node, update, state, at, share, self.collective)
         return without_marks(self.layout, total), state
@@ -334,7 +334,7 @@ class Exchange:
     ) -> tuple[Tensor, State]:
         """Gather all messages, decode each, and aggregate the updates."""
         last = leaf(state, "last") if self._is_stateful else None
-        message, state = self.encode(update, state, at, rank=_named(node, at).rank)
+        message, state = self.encode(update, state, at, rank=_with_global_rank(node, at).rank)
         like, exchange = self.emits(update), self
         if isinstance(node, GroupNode) and (report := self.on_scores) is not None:
             exchange = replace(self, on_scores=lambda found: report(found.renumbered(node.ranks)))
@@ -353,7 +353,7 @@ class Exchange:
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
     ) -> tuple[Tensor, State]:
         """Sum the decoded messages by the sparse collective; entries that it drops go into the residual."""
-        like, named, is_cleared = self.emits(update), _named(node, at), False
+        like, named, is_cleared = self.emits(update), _with_global_rank(node, at), False
         if self.on_update is not None:
             self.on_update(update, at)
         if encoded := self._encode_in_one_pass(update, state, at, named):
@@ -406,7 +406,7 @@ class Exchange:
                 " single workers",
                 'a program with collective communication, e.g. name = "local_sgd" in [program], or another codec',
             )
-        if buffers := self._buffers(update):
+        if buffers := self._count_buffer_entries(update):
             message, state = self._of_parameters.encode(update[:-buffers], state, at, rank=rank)
             return type(message)((*message, update[-buffers:].clone())), state
         if self.on_update is not None:
@@ -416,14 +416,14 @@ class Exchange:
             self.on_coding(encoding_seconds(self.codec, len(update)))
         ragged = isinstance(self.emits(update), Ragged)
         own = branch(state, "codec") if self._is_stateful else state
-        head, side, own = self.codec.encode(self._forged(update, at), own, at)
+        head, side, own = self.codec.encode(self._forge_if_byzantine(update, at), own, at)
         if frozen := self.frozen_entries(at):
             clear_residuals(own, frozen)
         return Ragged((head, *side)) if ragged else (head, *side), {**state, "codec": own} if self._is_stateful else own
 
     def decode(self, message: Message, like: Tensor, at: StepContext) -> Tensor:
         """Decode one worker's message to an update like this one; `at` is the context in which it was encoded."""
-        if buffers := self._buffers(like):
+        if buffers := self._count_buffer_entries(like):
             *encoded, last = message
             return torch.cat([self._of_parameters.decode(tuple(encoded), like[:-buffers], at), last])
         self._report_decoding(like)
@@ -432,7 +432,7 @@ class Exchange:
 
     def add(self, total: Tensor, message: Message, share: float, at: StepContext) -> None:
         """Decode one worker's message, and add `share` times the result to `total` (d,); see `decode`."""
-        if buffers := self._buffers(total):
+        if buffers := self._count_buffer_entries(total):
             *message, last = message  # type: ignore[assignment]
             total[-buffers:].add_(last, alpha=share)
             total = total[:-buffers]
@@ -492,11 +492,11 @@ class Exchange:
         )
         return total if isinstance(self.codec, Identity) else without_marks(layout, total)
 
-    def _forged(self, update: Tensor, at: StepContext) -> Tensor:
+    def _forge_if_byzantine(self, update: Tensor, at: StepContext) -> Tensor:
         """Return the update that this worker sends: a forged one if it is Byzantine."""
         if self.adversary is None or self.injects_at_aggregation:
             return update
-        return self.adversary.forged(update, at, self.aggregator)
+        return self.adversary.forge_update(update, at, self.aggregator)
 
     def require_finite(self, update: Tensor, at: StepContext) -> None:
         """Reject an update with NaN or infinity, which a codec would hide, spread or keep forever; costs one read pass.
@@ -509,7 +509,7 @@ class Exchange:
 
     def emits(self, like: Tensor) -> Message:
         """Return template tensors with the shapes and dtypes of the message for an update like `like`."""
-        buffers = self._buffers(like)
+        buffers = self._count_buffer_entries(like)
         message = self.codec.emits(self.encoded_entries(like))
         return type(message)((*message, like[-buffers:])) if buffers else message
 
@@ -519,7 +519,7 @@ class Exchange:
 
     def load(self, like: Tensor) -> Load:
         """Return the size of the messages of a sparse collective, for updates like this one."""
-        return load_of(self.codec, self.encoded_entries(like))
+        return estimate_load(self.codec, self.encoded_entries(like))
 
     @cached_property
     def properties(self) -> MessageProperties:
@@ -566,7 +566,7 @@ class Exchange:
         return "last" in runtime_arguments(self.aggregator)
 
 
-def _named(node: Node, at: StepContext) -> StepContext:
+def _with_global_rank(node: Node, at: StepContext) -> StepContext:
     """Return the step context with a group member's global rank, for error messages."""
     return at._replace(rank=node.ranks[node.rank]) if isinstance(node, GroupNode) else at
 
@@ -575,7 +575,7 @@ def require_compatible(exchange: Exchange) -> None:
     """Raise `Incompatible` if an exchange's codec, aggregator and collectives can't work together."""
     codec, aggregator = exchange.codec, exchange.aggregator
     only_sum = required_visibility(aggregator) == Visibility.AGGREGATE_ONLY
-    who = "an attacker that knows all updates" if only_sum else name_of(aggregator)
+    who = "an attacker that knows all updates" if only_sum else aggregator_name(aggregator)
     needed = Visibility.INDIVIDUAL if exchange.needs_individual_updates else Visibility.AGGREGATE_ONLY
     require(
         exchange.properties.opens >= needed,
@@ -585,7 +585,7 @@ def require_compatible(exchange: Exchange) -> None:
     )
     require(
         exchange.collective is backend or exchange.uses_all_reduce,
-        f"the collective `{name_of(exchange.collective)}` has nothing to sum: messages are gathered and decoded",
+        f"the collective `{aggregator_name(exchange.collective)}` has nothing to sum: messages are gathered and decoded",
         "leave out [collective]",
     )
     require(
@@ -595,7 +595,7 @@ def require_compatible(exchange: Exchange) -> None:
     )
     if exchange.sparse_collective is gather:
         return
-    name, without = name_of(exchange.sparse_collective), "leave out [sparse_collective]"
+    name, without = aggregator_name(exchange.sparse_collective), "leave out [sparse_collective]"
     require(
         sends_entries(codec),
         f"the sparse collective `{name}` sums selected entries, but {codec} begins with no sparsifier",

@@ -46,7 +46,7 @@ class OutlierScores:
         """The outlier score of each worker in `ranks`."""
         return self.compute()
 
-    def renumbered(self, ranks: Sequence[int]) -> OutlierScores:
+    def with_global_ranks(self, ranks: Sequence[int]) -> OutlierScores:
         """Return the scores with a group's local ranks replaced by the members' global ranks."""
         return replace(self, ranks=tuple(ranks[rank] for rank in self.ranks))
 
@@ -64,10 +64,10 @@ def verdict(at: StepContext, out: Collection[int], convicted: Collection[int]) -
 
 def scores(updates: Tensor, combined: Tensor) -> tuple[float, ...]:
     """Return each update's outlier score: its distance from the aggregate, divided by the median distance."""
-    return relative([float(torch.linalg.vector_norm((each - combined).double())) for each in updates])
+    return scores_from_distances([float(torch.linalg.vector_norm((each - combined).double())) for each in updates])
 
 
-def relative(distances: Sequence[float]) -> tuple[float, ...]:
+def scores_from_distances(distances: Sequence[float]) -> tuple[float, ...]:
     """Convert distances from the aggregate to outlier scores, by dividing them by their median."""
     finite = sorted(each for each in distances if math.isfinite(each))
     median = finite[len(finite) // 2] if finite else 0.0
@@ -107,7 +107,7 @@ class OutlierLog:
         for each in sorted(each for each in self._scores if each <= step):
             if self._file is None:
                 self._file = Metrics(self._path, None, self._after)
-            self._file.write(_line(each, self._scores.pop(each)))
+            self._file.write(_format_line(each, self._scores.pop(each)))
 
     def close(self) -> None:
         """Write the remaining scores, and close the file."""
@@ -126,7 +126,7 @@ def merge(folder: Path) -> None:
         for line in read_lines(path):
             read = {int(rank): math.inf if score is None else score for rank, score in line["scores"].items()}
             _keep_highest(whole.setdefault(line["step"], {}), read)
-    write_lines(folder / "suspects.jsonl", (_line(step, whole[step]) for step in sorted(whole)))
+    write_lines(folder / "suspects.jsonl", (_format_line(step, whole[step]) for step in sorted(whole)))
     for path in parts:
         path.unlink()
 
@@ -137,7 +137,7 @@ def _keep_highest(scores: dict[int, float], more: Mapping[int, float]) -> None:
         scores[rank] = max(score, scores.get(rank, 0.0))
 
 
-def _line(step: int, scores: Mapping[int, float]) -> dict[str, Any]:
+def _format_line(step: int, scores: Mapping[int, float]) -> dict[str, Any]:
     """Build a step's line of `suspects.jsonl`: rounded scores by rank, with null for infinity."""
     rounded = {str(rank): None if math.isinf(scores[rank]) else round(scores[rank], 4) for rank in sorted(scores)}
     return {"step": step, "scores": rounded}

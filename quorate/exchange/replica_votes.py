@@ -81,7 +81,7 @@ def vote_by_bits(results: Sequence[Tensor | None], groups: Sequence[Sequence[int
         RunError: naming the group, if one has no majority.
     """
 
-    def largest_party(group: Sequence[int]) -> tuple[list[int], list[int]]:
+    def split_majority(group: Sequence[int]) -> tuple[list[int], list[int]]:
         """Return the ranks of a group that sent the most common result, and the ranks that sent another."""
         parties: list[tuple[Tensor, list[int]]] = []
         for rank in group:
@@ -97,7 +97,7 @@ def vote_by_bits(results: Sequence[Tensor | None], groups: Sequence[Sequence[int
         largest = max((ranks for _, ranks in parties), key=lambda ranks: len(ranks), default=[])
         return largest, [rank for _, ranks in parties if ranks is not largest for rank in ranks]
 
-    return _outcome([largest_party(group) for group in groups], groups, quorum)
+    return _outcome([split_majority(group) for group in groups], groups, quorum)
 
 
 def same_bits(one: Tensor, other: Tensor) -> bool:
@@ -129,7 +129,7 @@ def vote_by_distance(
         RunError: naming the group, if one has no majority. A result that is not finite agrees with none.
     """
 
-    def largest_party(group: Sequence[int]) -> tuple[list[int], list[int]]:
+    def split_majority(group: Sequence[int]) -> tuple[list[int], list[int]]:
         """Return the ranks close to a group's winning result, the winner first, and the ranks that are far from it."""
         sent = [(rank, result) for rank in group if (result := results[rank]) is not None]
         distances = _distances([result for _, result in sent])
@@ -145,7 +145,7 @@ def vote_by_distance(
         faulty = [rank for index, (rank, _) in enumerate(sent) if not distances[best][index] <= 2 * radius]
         return [sent[index][0] for index in (best, *(other for other in close[best] if other != best))], faulty
 
-    return _outcome([largest_party(group) for group in groups], groups, quorum)
+    return _outcome([split_majority(group) for group in groups], groups, quorum)
 
 
 def _distances(results: Sequence[Tensor]) -> list[list[float]]:
@@ -178,7 +178,7 @@ def _outcome(
     return VoteResult(tuple(tuple(party) for party, _ in parties), tuple(faulty))
 
 
-def well_formed(results: Sequence[Tensor | None], like: Tensor) -> tuple[list[Tensor | None], list[int]]:
+def filter_malformed(results: Sequence[Tensor | None], like: Tensor) -> tuple[list[Tensor | None], list[int]]:
     """Replace results of the wrong shape or dtype by None; return the results and the ranks that sent those."""
     expected = [
         each if each is not None and (each.shape, each.dtype) == (like.shape, like.dtype) else None for each in results

@@ -13,7 +13,7 @@ from typing import Any
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.registry import short
-from quorate.exchange.aggregators import name_of
+from quorate.exchange.aggregators import aggregator_name
 from quorate.exchange.topologies import Neighbors, Topology, declared_period, periodic
 
 EDGES = 1_000_000
@@ -34,7 +34,7 @@ def row(topology: Topology, rank: int, size: int, step: int) -> Neighbors:
     Raises:
         RecipeError: if the topology fails, or does not return valid weights that include the worker itself.
     """
-    name, where = name_of(topology), f"rank {rank} of {size} in step {step}"
+    name, where = aggregator_name(topology), f"rank {rank} of {size} in step {step}"
     try:
         neighbors = topology(rank, size, step)
     except QuorateError:
@@ -45,7 +45,7 @@ def row(topology: Topology, rank: int, size: int, step: int) -> Neighbors:
         peers, weights = zip(*neighbors, strict=True)
     except (TypeError, ValueError):
         peers, weights = (), ()
-    if not peers or not (_all(Integral, peers) and _all(Real, weights)):
+    if not peers or not (_are_all_instances(Integral, peers) and _are_all_instances(Real, weights)):
         text = repr(neighbors)
         text = text if len(text) < 80 else text[:77] + "..."
         raise RecipeError(
@@ -76,7 +76,7 @@ def row(topology: Topology, rank: int, size: int, step: int) -> Neighbors:
     return neighbors
 
 
-def _all(kind: type, values: tuple[Any, ...]) -> bool:
+def _are_all_instances(kind: type, values: tuple[Any, ...]) -> bool:
     return all(issubclass(each, kind) for each in set(map(type, values)))
 
 
@@ -104,11 +104,11 @@ def summarize(topology: Topology, size: int, *, push: bool = False) -> Lines:
         hash(chosen)
     except TypeError:
         return _summary(topology, settings, size, push)
-    return _cached(topology, chosen, size, push)
+    return _cached_summary(topology, chosen, size, push)
 
 
 @lru_cache(maxsize=16)
-def _cached(function: Topology, settings: tuple[tuple[str, Any], ...], size: int, push: bool) -> Lines:
+def _cached_summary(function: Topology, settings: tuple[tuple[str, Any], ...], size: int, push: bool) -> Lines:
     return _summary(function, dict(settings), size, push)
 
 
@@ -118,13 +118,13 @@ def _summary(function: Topology, settings: dict[str, Any], size: int, push: bool
 
     topology: Topology = partial(function, **settings) if settings else function
 
-    def checked(rank: int, size: int, step: int) -> Neighbors:
+    def validated_row(rank: int, size: int, step: int) -> Neighbors:
         return row(topology, rank, size, step)
 
     declared = declared_period(function, size)
-    period = topology_spectrum.period_of(periodic(declared)(checked) if declared else checked, size)
+    period = topology_spectrum.find_period(periodic(declared)(validated_row) if declared else validated_row, size)
     shown = ", ".join(f"{key}={value!r}" for key, value in settings.items() if value is not None)
-    text = name_of(function) + (f"({shown})" if shown else "")
+    text = aggregator_name(function) + (f"({shown})" if shown else "")
     if period > 1:
         known = declared or period < topology_spectrum.SEARCHED
         text += f", with a period of {period} steps" if known else f", of which the first {period} steps are analysed"
@@ -132,17 +132,17 @@ def _summary(function: Topology, settings: dict[str, Any], size: int, push: bool
     for step in range(period):
         rows = []
         for rank in range(size):
-            rows.append(checked(rank, size, step))
+            rows.append(validated_row(rank, size, step))
             edges += len(rows[-1])
             if edges > EDGES:
                 return (("topology", text), ("graph", f"not analysed: it has more than {EDGES:,} edges"))
         steps.append(topology_spectrum.matrix(rows))
-    name = name_of(function)
-    components = topology_spectrum.components_of(steps, directed=push)
+    name = aggregator_name(function)
+    components = topology_spectrum.find_components(steps, directed=push)
     if len(components) > 1:
         kind = "strongly connected" if push else "connected"
         raise RecipeError(
-            f"topology `{name}` is not {kind}, it has {len(components)} components: {_named(components)}",
+            f"topology `{name}` is not {kind}, it has {len(components)} components: {_format_components(components)}",
             "add edges between them, or use a connected topology, e.g. `ring`",
         )
     if push:
@@ -152,7 +152,7 @@ def _summary(function: Topology, settings: dict[str, Any], size: int, push: bool
             _require_doubly_stochastic(name, step, one)
     lines = [("topology", text)]
     if size > 1:
-        lines += [("neighbours", _messages(steps)), ("spectral gap", _gap(steps, size))]
+        lines += [("neighbours", _describe_neighbor_counts(steps)), ("spectral gap", _describe_gap(steps, size))]
     return tuple(lines)
 
 
@@ -182,15 +182,15 @@ def _farthest_from_one(sums: Any) -> tuple[int, float]:
     return rank, float(sums[rank])
 
 
-def _named(components: Sequence[Sequence[int]]) -> str:
+def _format_components(components: Sequence[Sequence[int]]) -> str:
     """Format a graph's components by their ranks: "ranks 0-3; rank 4; ranks 5, 7, 9, ...; and 2 more"."""
-    texts = [("ranks " if len(each) > 1 else "rank ") + _ranges(each) for each in components[:_SHOWN]]
+    texts = [("ranks " if len(each) > 1 else "rank ") + _format_ranges(each) for each in components[:_SHOWN]]
     if len(components) > _SHOWN:
         texts.append(f"and {len(components) - _SHOWN} more")
     return "; ".join(texts)
 
 
-def _ranges(ranks: Sequence[int]) -> str:
+def _format_ranges(ranks: Sequence[int]) -> str:
     """Format ascending ranks as ranges, such as "0-3, 5", truncated after the first few."""
     runs: list[list[int]] = []
     for rank in ranks:
@@ -202,7 +202,7 @@ def _ranges(ranks: Sequence[int]) -> str:
     return ", ".join(shown) + (", ..." if len(runs) > _SHOWN else "")
 
 
-def _messages(steps: Sequence[Any]) -> str:
+def _describe_neighbor_counts(steps: Sequence[Any]) -> str:
     """Describe how many neighbours each worker sends to per step, given a period's mixing matrices."""
     counts = [count - 1 for one in steps for count in (one != 0).sum(axis=0).tolist()]
     low, high = min(counts), max(counts)
@@ -210,7 +210,7 @@ def _messages(steps: Sequence[Any]) -> str:
     return f"{number} per worker and step, with one message to each"
 
 
-def _gap(steps: Sequence[Any], size: int) -> str:
+def _describe_gap(steps: Sequence[Any], size: int) -> str:
     """Compute the spectral gap of a period's mixing matrices, and explain it in a sentence."""
     from quorate.exchange import topology_spectrum
 
@@ -219,7 +219,7 @@ def _gap(steps: Sequence[Any], size: int) -> str:
             f"not computed for more than {GAP_UP_TO:,} workers; use `quorate.exchange.topology_spectrum.spectral_gap`"
         )
     try:
-        gap = topology_spectrum.gap_of(steps)
+        gap = topology_spectrum.compute_gap(steps)
     except RuntimeError:
         return "not found: the graph mixes slowly, and is directed or changes"
     if gap == 1:

@@ -29,7 +29,7 @@ Matrix = Any
 """scipy.sparse.csr_array, float64, of shape (size, size)."""
 
 
-def period_of(topology: Topology, size: int) -> int:
+def find_period(topology: Topology, size: int) -> int:
     """Return the period of a topology in steps.
 
     If it declares none, the period is searched in the first steps of some ranks. If they don't repeat, the result is
@@ -53,7 +53,7 @@ def matrix(rows: Sequence[Neighbors]) -> Matrix:
 
 def matrices(topology: Topology, size: int) -> list[Matrix]:
     """Return the mixing matrices of one period."""
-    return [matrix([topology(rank, size, step) for rank in range(size)]) for step in range(period_of(topology, size))]
+    return [matrix([topology(rank, size, step) for rank in range(size)]) for step in range(find_period(topology, size))]
 
 
 def column_stochastic(one: Matrix) -> Matrix:
@@ -61,7 +61,7 @@ def column_stochastic(one: Matrix) -> Matrix:
     return one @ sparse.diags_array(1 / one.sum(axis=0))
 
 
-def components_of(steps: Sequence[Matrix], *, directed: bool = False) -> list[list[int]]:
+def find_components(steps: Sequence[Matrix], *, directed: bool = False) -> list[list[int]]:
     """Return the connected components of the union of all steps' graphs.
 
     Args:
@@ -79,9 +79,9 @@ def components_of(steps: Sequence[Matrix], *, directed: bool = False) -> list[li
     return sorted(found)
 
 
-def connected(topology: Topology, size: int) -> bool:
+def is_connected(topology: Topology, size: int) -> bool:
     """Return whether every worker can reach every other one, along the edges of one period."""
-    return len(components_of(matrices(topology, size), directed=True)) == 1
+    return len(find_components(matrices(topology, size), directed=True)) == 1
 
 
 def symmetric(topology: Topology, size: int) -> bool:
@@ -109,10 +109,10 @@ def spectral_gap(topology: Topology, size: int) -> float:
         RuntimeError: if it can't be computed in reasonable time: for over 1,500 workers on a graph that mixes slowly
             and changes, or whose mixing matrix is not normal.
     """
-    return gap_of(matrices(topology, size))
+    return compute_gap(matrices(topology, size))
 
 
-def gap_of(steps: Sequence[Matrix]) -> float:
+def compute_gap(steps: Sequence[Matrix]) -> float:
     """Return the spectral gap per step of the product of mixing matrices; see `spectral_gap`."""
     size = steps[0].shape[0]
     if size == 1:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
-from quorate.exchange.outlier_scores import relative
+from quorate.exchange.outlier_scores import scores_from_distances
 from quorate.federated import Reply, Request, Server
 from quorate.federated.audits import Auditor
 from quorate.federated.client import Client
@@ -105,7 +105,7 @@ class GradientAudits:
         mean = torch.zeros_like(self._decode(replies[0]))
         for reply, count in zip(replies, counts, strict=True):
             mean.add_(self._decode(reply), alpha=count / sum(counts))
-        return relative(
+        return scores_from_distances(
             [
                 float((self._decode(reply) - mean).norm()) * math.sqrt(count)
                 for reply, count in zip(replies, counts, strict=True)

@@ -10,7 +10,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
 from quorate.core.prng import Rand, StepContext
-from quorate.exchange.aggregators import name_of
+from quorate.exchange.aggregators import aggregator_name
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
@@ -44,7 +44,7 @@ def require_activations_only(program: str, optimizer: Optimizer, exchange: Excha
                 "leave out `error_feedback`",
             )
         if exchange.aggregator is not mean or exchange.adversary is not None:
-            what = "an attack on updates" if exchange.adversary else f"the aggregator `{name_of(exchange.aggregator)}`"
+            what = "an attack on updates" if exchange.adversary else f"the aggregator `{aggregator_name(exchange.aggregator)}`"
             raise RecipeError(
                 f"{what} can't be used with `{program}`, which sends no updates", "leave out [aggregator] and [attack]"
             )

@@ -15,7 +15,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.group_node import format_ranks
 from quorate.core.layout import Layout
 from quorate.core.trees import Tree, leaf
-from quorate.exchange.codec_candidates import DENSE, codec_of
+from quorate.exchange.codec_candidates import DENSE, build_candidate
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
@@ -95,7 +95,7 @@ class Way:
 
     def exchange(self, given: Exchange, layout: Layout) -> Exchange:
         """Return a copy of the given exchange with this strategy's codec and collective."""
-        codec = codec_of(self.codec) if self.codec else given.codec
+        codec = build_candidate(self.codec) if self.codec else given.codec
         collective = registry.find("collective", self.collective) if self.collective else given.collective
         return replace(given, codec=codec, collective=collective).laid_out(layout)
 

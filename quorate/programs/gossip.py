@@ -21,7 +21,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
-from quorate.exchange.aggregators import name_of
+from quorate.exchange.aggregators import aggregator_name
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs import Codec
 from quorate.exchange.exchange import Exchange
@@ -50,19 +50,19 @@ def _plan(
     summary = summarize(topology, size)
     if exchange is None or lossless(exchange.codec):
         return Plan(size, collective=False, summary=summary)
-    from quorate.exchange.topology_spectrum import period_of
+    from quorate.exchange.topology_spectrum import find_period
 
-    period = period_of(topology, size)
+    period = find_period(topology, size)
     if period > 1:
         raise RecipeError(
             f"with the codec {exchange.codec}, `gossip` keeps a sum over its neighbours' copies, so the neighbours must"
-            f" not change, but topology `{name_of(topology)}` has a period of {period} steps",
+            f" not change, but topology `{aggregator_name(topology)}` has a period of {period} steps",
             'name = "ring" in [topology], or leave out [[codec]]',
         )
     if exchange.aggregator is not mean:
         raise RecipeError(
             f"with the codec {exchange.codec}, `gossip` keeps a sum over its neighbours' copies, which the aggregator"
-            f" `{name_of(exchange.aggregator)}` can't take apart",
+            f" `{aggregator_name(exchange.aggregator)}` can't take apart",
             "the aggregator `mean`, or leave out [[codec]]",
         )
     codec = with_delta_encoding("gossip", exchange).codec

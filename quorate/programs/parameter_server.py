@@ -24,7 +24,7 @@ from quorate.core.messages import Visibility
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
-from quorate.exchange.aggregators import name_of, required_visibility
+from quorate.exchange.aggregators import aggregator_name, required_visibility
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, planned
 from quorate.programs._barrier import Barrier
@@ -91,7 +91,7 @@ def server_plan(
         require_single_message("a parameter server", exchange, "synchronous_sgd")
     if staleness and exchange is not None and required_visibility(exchange.aggregator) != Visibility.AGGREGATE_ONLY:
         raise RecipeError(
-            f"`{name_of(exchange.aggregator)}` compares the updates of a round, but with staleness = {staleness:g} each"
+            f"`{aggregator_name(exchange.aggregator)}` compares the updates of a round, but with staleness = {staleness:g} each"
             " update is applied when it arrives",
             "staleness = 0, or the aggregator `mean`",
         )

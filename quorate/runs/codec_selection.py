@@ -24,7 +24,7 @@ from quorate.core.messages import require, size_in_bytes
 from quorate.core.prng import Rand
 from quorate.engines.processes.link_benchmark import gather_numbers, maximum, measure_link
 from quorate.engines.processes.node import ProcessNode
-from quorate.exchange.codec_candidates import DENSE, codec_of, measured_cost
+from quorate.exchange.codec_candidates import DENSE, build_candidate, measure_codec_cost
 from quorate.exchange.codec_choice import Choice, CodecCost, LinkModel, Way, choose
 from quorate.exchange.codecs.adaptive import Adaptive
 from quorate.exchange.collectives.backend import backend
@@ -83,9 +83,9 @@ def resolved(recipe: Recipe, facts: Mapping[str, Any]) -> Exchange:
         return exchange
     if KEY not in facts:
         raise RunError(f"run.json lacks the codec that `{KEY}` has chosen", "start a new run")
-    choice = Choice.of(facts[KEY])
+    choice = Choice.from_facts(facts[KEY])
     collective = direct if choice.way == "direct" else backend
-    return replace(exchange, codec=codec_of(choice.name), collective=collective)
+    return replace(exchange, codec=build_candidate(choice.name), collective=collective)
 
 
 def for_described(recipe: Recipe, size: int, training: PreparedTask) -> dict[str, Any]:
@@ -110,7 +110,7 @@ def for_described(recipe: Recipe, size: int, training: PreparedTask) -> dict[str
 def tell(facts: Mapping[str, Any], log: Callable[[str], None]) -> None:
     """Log the codec that `adaptive` chose and the reasons, if run.json contains a choice."""
     if KEY in facts:
-        log(str(Choice.of(facts[KEY])))
+        log(str(Choice.from_facts(facts[KEY])))
 
 
 def for_measured(recipe: Recipe, node: ProcessNode, training: PreparedTask, recorded: Any) -> Choice:
@@ -125,7 +125,7 @@ def for_measured(recipe: Recipe, node: ProcessNode, training: PreparedTask, reco
     adaptive = adaptive_of(recipe, node.size)
     assert adaptive is not None
     assert isinstance(training, Training)
-    mine = Choice.of(recorded) if recorded is not None else None
+    mine = Choice.from_facts(recorded) if recorded is not None else None
     known = _agreed(node, adaptive, mine)
     if known is not None:
         return known
@@ -175,10 +175,10 @@ def _costs(
     assert isinstance(exchange.codec, Adaptive)
     for name in exchange.codec.candidates:
         try:
-            candidate = replace(exchange, codec=codec_of(name)).laid_out(layout)
+            candidate = replace(exchange, codec=build_candidate(name)).laid_out(layout)
             plan_of(recipe.program, size, exchange=candidate)
             summed, encoded = candidate.uses_all_reduce, candidate.encoded_entries(update)
-            cost = measured_cost(candidate.codec, encoded, size, summed=summed, repeats=3 if coding is None else 0)
+            cost = measure_codec_cost(candidate.codec, encoded, size, summed=summed, repeats=3 if coding is None else 0)
             buffers = size_in_bytes((update[len(encoded) :],))
             cost = replace(cost, sizes=(cost.sizes[0] + buffers, *cost.sizes[1:]))
         except QuorateError as error:
@@ -199,7 +199,7 @@ def _coding(recipe: Recipe, size: int) -> Callable[[str, Exchange, int], float]:
 
 
 def _described_link(cluster: Cluster, size: int) -> LinkModel:
-    return LinkModel.described(size, *equal_links(cluster, size), cluster.transport)
+    return LinkModel.from_description(size, *equal_links(cluster, size), cluster.transport)
 
 
 def _described_seconds(recipe: Recipe, size: int, training: Training | None) -> float:

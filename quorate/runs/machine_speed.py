@@ -12,7 +12,7 @@ from typing import Literal
 import torch
 
 from quorate.core.energy_settings import Power
-from quorate.exchange.codec_candidates import measured_cost
+from quorate.exchange.codec_candidates import measure_codec_cost
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.int8 import Int8
@@ -77,7 +77,7 @@ def encoding_factor(entries: int, device: torch.device, before: Callable[[], obj
         if number:
             before()
         for codec, seconds in taken.items():
-            cost = measured_cost(codec, update, _WORKERS, summed=False, repeats=0)
+            cost = measure_codec_cost(codec, update, _WORKERS, summed=False, repeats=0)
             seconds.append(cost.encode + cost.decode)
     return median(
         min(seconds) / (encoding_seconds(codec, len(update)) + _WORKERS * decoding_seconds(codec, len(update)))

@@ -16,7 +16,7 @@ from quorate.exchange.aggregators import (
     configured_f,
     given,
     max_byzantine,
-    name_of,
+    aggregator_name,
     required_visibility,
     runtime_arguments,
     withstands,
@@ -57,7 +57,7 @@ def test_runtime_arguments_are_filled_in_and_equal_on_all_workers():
 
 def test_pre_aggregators_come_before_and_are_part_of_the_rule():
     rule = PreAggregatedRule((doubled, doubled), partial(curious, f=2))
-    assert name_of(rule) == "curious after doubled after doubled"
+    assert aggregator_name(rule) == "curious after doubled after doubled"
     assert (configured_f(rule), max_byzantine(rule, 9), required_visibility(rule)) == (2, 3, Visibility.INDIVIDUAL)
     assert runtime_arguments(rule) == {"last", "rand"}
     updates = randn(3, 4)

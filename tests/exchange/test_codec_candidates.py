@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from quorate.core.errors import RecipeError
-from quorate.exchange.codec_candidates import LADDER, codec_of, measured_cost
+from quorate.exchange.codec_candidates import LADDER, build_candidate, measure_codec_cost
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.codecs.int8 import Int8
@@ -15,10 +15,10 @@ from tests.tiny import randn
 
 
 def test_biased_candidates_have_error_feedback():
-    assert codec_of("dense") == Identity()
-    assert codec_of("top_k 0.25") == ErrorFeedback(TopK(0.25))
-    assert codec_of("int8") == ErrorFeedback(Int8())
-    assert codec_of("power_sgd 2") == PowerSgd(rank=2)
+    assert build_candidate("dense") == Identity()
+    assert build_candidate("top_k 0.25") == ErrorFeedback(TopK(0.25))
+    assert build_candidate("int8") == ErrorFeedback(Int8())
+    assert build_candidate("power_sgd 2") == PowerSgd(rank=2)
 
 
 @pytest.mark.parametrize(
@@ -36,16 +36,16 @@ def test_biased_candidates_have_error_feedback():
 )
 def test_unknown_candidates_are_refused(candidate, message):
     with pytest.raises(RecipeError) as error:
-        codec_of(candidate)
+        build_candidate(candidate)
     assert str(error.value).startswith(message)
 
 
 @pytest.mark.parametrize("candidate", LADDER)
 def test_bytes_and_times_are_measured(candidate):
     update = randn(4096)
-    exchange = Exchange(codec_of(candidate))
+    exchange = Exchange(build_candidate(candidate))
     summed = exchange.uses_all_reduce
-    cost = measured_cost(exchange.codec, update, 4, summed=summed, repeats=1)
+    cost = measure_codec_cost(exchange.codec, update, 4, summed=summed, repeats=1)
     assert cost.summed == summed
     assert 0 < cost.bytes <= exchange.message_bytes(update)
     assert (cost.encode > 0) == (candidate != "dense")
@@ -56,7 +56,7 @@ def test_bytes_and_times_are_measured(candidate):
 def test_each_candidate_sends_fewer_bytes_than_the_one_before():
     """Of a square matrix, at least; PowerSGD comes where its bytes are for a million parameters."""
     sizes = [
-        measured_cost(codec_of(each), randn(1 << 18), 2, summed=False, repeats=0).bytes
+        measure_codec_cost(build_candidate(each), randn(1 << 18), 2, summed=False, repeats=0).bytes
         for each in LADDER
         if "power" not in each
     ]

@@ -82,20 +82,20 @@ def test_a_choice_survives_its_folder(candidates, link, compute):
         if any(cost.summed for cost in candidates.values())
         else choose(candidates, link, compute)
     )
-    assert Choice.of(json.loads(json.dumps(choice.facts()))) == choice
+    assert Choice.from_facts(json.loads(json.dumps(choice.facts()))) == choice
 
 
 def test_a_damaged_folder_is_refused():
     with pytest.raises(RunError, match="the run's folder does not name the chosen codec"):
-        Choice.of({"name": "dense"})
+        Choice.from_facts({"name": "dense"})
 
 
 @given(links, st.floats(1, 1e9))
 def test_a_sum_goes_by_the_faster_way(link, size):
-    taken, way = link.summed(size)
+    taken, way = link.predict_all_reduce(size)
     ring = link.all_reduce + 2 * (link.size - 1) / link.size * size / link.rate
-    assert taken == pytest.approx(min(ring, link.gathered(size)))
-    assert (way == "direct") == (link.gathered(size) < ring)
+    assert taken == pytest.approx(min(ring, link.predict_all_gather(size)))
+    assert (way == "direct") == (link.predict_all_gather(size) < ring)
 
 
 def test_a_candidate_that_can_not_be_gathered_is_not_chosen():
@@ -109,7 +109,7 @@ def test_a_candidate_that_can_not_be_gathered_is_not_chosen():
     assert str(error.value).endswith("krum: it is refused)\nhint: name others in `candidates`")
 
 
-SLOW = LinkModel.described(2, 10e-3, 1.25e6, "gloo")
+SLOW = LinkModel.from_description(2, 10e-3, 1.25e6, "gloo")
 LADDER = {
     "dense": CodecCost((4e6,), 0.0, 0.0, True),
     "bf16": CodecCost((2e6,), 1e-3, 1e-3, True),
@@ -131,14 +131,14 @@ def test_the_choice_states_its_reason():
     assert choose(LADDER, SLOW, 100.0).because == (
         "it is the least lossy, and an exchange takes 3.21 s after 100 s of computation, at most 5% of it"
     )
-    fast = LinkModel.described(2, 50e-6, 1e10)
+    fast = LinkModel.from_description(2, 50e-6, 1e10)
     assert choose(LADDER, fast, 2.4e-3).name == "dense"
 
 
 def test_a_described_link_predicts_measured_times():
     """gloo between two and four workers of 10 Mbit/s, 10 ms apart, 10 kB: 50 and 131 ms; 1 MB: 0.97 and 1.40 s."""
     for size, few, many in ((2, 50e-3, 0.974), (4, 131e-3, 1.403)):
-        link = LinkModel.described(size, 10e-3, 1.25e6, "gloo")
-        assert link.all_reduce + link.occupied(10e3, "backend") == pytest.approx(few, rel=0.2)
-        assert link.all_reduce + link.occupied(1e6, "backend") == pytest.approx(many, rel=0.2)
+        link = LinkModel.from_description(size, 10e-3, 1.25e6, "gloo")
+        assert link.all_reduce + link.busy_seconds(10e3, "backend") == pytest.approx(few, rel=0.2)
+        assert link.all_reduce + link.busy_seconds(1e6, "backend") == pytest.approx(many, rel=0.2)
     assert isfinite(link.all_gather)

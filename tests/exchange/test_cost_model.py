@@ -17,7 +17,7 @@ from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.power_sgd import PowerSgd
 from quorate.exchange.codecs.sampled_k import SampledK
 from quorate.exchange.codecs.top_k import TopK
-from quorate.exchange.cost_model import SIZES, message_cost, predicted
+from quorate.exchange.cost_model import SIZES, message_cost, predict_cost_tables
 from quorate.exchange.encoding import index_coding
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.sparse_collectives.ring import ring
@@ -126,7 +126,7 @@ def test_the_simulator_takes_the_seconds_that_were_predicted(way, codec):
         return node.now()
 
     took = max(simulate(program, n, links))
-    tables, _ = predicted(exchange, way, links, n)
+    tables, _ = predict_cost_tables(exchange, way, links, n)
     row = [cells for cells in zip(*[column.cells for column in tables[1].columns], strict=True) if "(used)" in cells[0]]
     shown = float(row[0][1 + SIZES.index(size)].split()[0]) / {"ms": 1e3, "s": 1}[row[0][2].split()[1]]
     assert took == pytest.approx(shown, rel=0.15)

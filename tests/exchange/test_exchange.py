@@ -25,7 +25,7 @@ from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
-from quorate.exchange.sparse_collectives import cost_of, is_lossy
+from quorate.exchange.sparse_collectives import find_sparse_cost_function, is_lossy
 from tests.exchange.codecs.test_laws import NAMES, of_name
 from tests.tiny import randn, simulate
 
@@ -278,7 +278,7 @@ def test_one_s_own_sparse_collective_has_no_cost():
         return await sparse("gather")(node, message)
 
     exchange = Exchange(TopK(0.5), sparse_collective=mine)
-    assert cost_of(mine) is None
+    assert find_sparse_cost_function(mine) is None
     got = [each.tolist() for each, _ in meet(exchange, [torch.tensor([2.0, 1.0]), torch.tensor([0.0, 4.0])])]
     assert got == [[1.0, 2.0]] * 2
 

@@ -17,10 +17,10 @@ from quorate.exchange.topologies.random_regular import random_regular
 from quorate.exchange.topologies.ring import ring
 from quorate.exchange.topologies.torus import torus
 from quorate.exchange.topology_spectrum import (
-    components_of,
-    connected,
+    find_components,
+    is_connected,
     doubly_stochastic,
-    period_of,
+    find_period,
     spectral_gap,
     symmetric,
 )
@@ -91,7 +91,7 @@ def test_sparse_and_dense_solvers_agree(topology, monkeypatch):
 @pytest.mark.parametrize("topology", [path, chord, one_peer_exponential])
 def test_agrees_with_the_definition(topology, size):
     """1 - |second eigenvalue of the product over one period|^(1 / period)."""
-    period, product = period_of(topology, size), torch.eye(size, dtype=torch.float64)
+    period, product = find_period(topology, size), torch.eye(size, dtype=torch.float64)
     for step in range(period):
         product = mixing_matrix(topology, size, step) @ product
     second = sorted(torch.linalg.eigvals(product).abs().tolist())[-2]
@@ -128,15 +128,15 @@ def test_the_gap_of_a_thousand_workers_is_found(name):
     ],
 )
 def test_connected_symmetric_and_doubly_stochastic(topology, facts):
-    assert (connected(topology, 8), symmetric(topology, 8), doubly_stochastic(topology, 8)) == facts
+    assert (is_connected(topology, 8), symmetric(topology, 8), doubly_stochastic(topology, 8)) == facts
 
 
 def test_the_components_of_a_graph():
     matrices = topology_spectrum.matrices(two_rings, 6)
-    assert components_of(matrices) == components_of(matrices, directed=True) == [[0, 1, 2], [3, 4, 5]]
-    assert components_of(topology_spectrum.matrices(one_way, 3)) == [[0, 1, 2]]
-    assert components_of(topology_spectrum.matrices(one_way, 3), directed=True) == [[0], [1], [2]]
-    assert components_of([one[:4, :4] for one in topology_spectrum.matrices(partial(torus, rows=2), 8)]) == [
+    assert find_components(matrices) == find_components(matrices, directed=True) == [[0, 1, 2], [3, 4, 5]]
+    assert find_components(topology_spectrum.matrices(one_way, 3)) == [[0, 1, 2]]
+    assert find_components(topology_spectrum.matrices(one_way, 3), directed=True) == [[0], [1], [2]]
+    assert find_components([one[:4, :4] for one in topology_spectrum.matrices(partial(torus, rows=2), 8)]) == [
         [0, 1, 2, 3]
     ]
 
@@ -146,15 +146,15 @@ def test_finds_a_period_that_is_not_declared(period):
     def turning(rank, size, step):
         return regular(rank, [(rank - 1 - step % period) % size])
 
-    assert period_of(turning, 40) == period
-    assert period_of(periodic(2 * period)(lambda *where: turning(*where)), 40) == 2 * period
+    assert find_period(turning, 40) == period
+    assert find_period(periodic(2 * period)(lambda *where: turning(*where)), 40) == 2 * period
 
 
 def test_without_a_period_the_first_steps_are_analysed():
     def wandering(rank, size, step):
         return regular(rank, [(rank - 1 - step) % size])
 
-    assert period_of(wandering, 100) == topology_spectrum.SEARCHED
+    assert find_period(wandering, 100) == topology_spectrum.SEARCHED
     assert len(topology_spectrum.matrices(wandering, 100)) == topology_spectrum.SEARCHED
 
 

@@ -25,7 +25,7 @@ def adaptive(tmp_path, cluster=SLOW, codec=TWO, ready="first_run", **changes):
 
 
 def chosen(run) -> Choice:
-    return Choice.of(run_folder.read(run)[codec_selection.KEY])
+    return Choice.from_facts(run_folder.read(run)[codec_selection.KEY])
 
 
 @pytest.mark.parametrize(("cluster", "name"), [(SLOW, "top_k 0.01"), (FAST, "dense")])
@@ -165,7 +165,7 @@ def test_more_steps_between_meetings_are_more_computing(tmp_path):
     for tau in (1, 50):
         recipe = adaptive(tmp_path, ready="local_sgd", period={"name": "every", "tau": tau})
         training = recipe.training(3, None)
-        (choice,) = (Choice.of(each) for each in codec_selection.for_described(recipe, 3, training).values())
+        (choice,) = (Choice.from_facts(each) for each in codec_selection.for_described(recipe, 3, training).values())
         found[tau] = choice
     assert "32.0 µs of computation" in found[1].because
     assert "1.60 ms of computation" in found[50].because

@@ -44,7 +44,7 @@ def test_encoding_takes_a_multiple_of_the_reference_machine_s_time(monkeypatch):
         seconds = encoding_seconds(codec, len(update)) + size * decoding_seconds(codec, len(update))
         return CodecCost((0,), 3 * seconds, 0.0, summed)
 
-    monkeypatch.setattr(machine_speed, "measured_cost", cost)
+    monkeypatch.setattr(machine_speed, "measure_codec_cost", cost)
     assert machine_speed.encoding_factor(1000, CPU, lambda: called.append(1)) == pytest.approx(3)
     assert called
     monkeypatch.undo()

@@ -27,7 +27,7 @@ from quorate.engines.own_loop.grad_scalers import has_grad_scaler
 from quorate.engines.processes.coroutines import StartedCoroutine, Work, interleave
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same_model
-from quorate.exchange.aggregators import name_of
+from quorate.exchange.aggregators import aggregator_name
 from quorate.exchange.codecs import State
 from quorate.exchange.collectives.auto import overlapping
 from quorate.exchange.exchange import Exchange
@@ -379,7 +379,7 @@ def overlapping_exchange(exchange: Exchange) -> Exchange:
     collective = overlapping(exchange.collective)
     if collective is None:
         raise QuorateError(
-            f"buckets are exchanged concurrently, but `{name_of(exchange.collective)}` supports one sum at a time",
+            f"buckets are exchanged concurrently, but `{aggregator_name(exchange.collective)}` supports one sum at a time",
             "use the collective `backend`, `direct` or `auto`",
         )
     return replace(exchange, collective=collective, is_scaled=cache(has_grad_scaler))

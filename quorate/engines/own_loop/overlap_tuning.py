@@ -20,7 +20,7 @@ from quorate.engines.own_loop.overlap import Bucket, Overlap
 from quorate.engines.processes.link_benchmark import gather_numbers, measure_link
 from quorate.exchange import bucket_schedule
 from quorate.exchange.bucket_schedule import BucketPlan, StepProfile
-from quorate.exchange.codec_candidates import LADDER, codec_of, measured_cost
+from quorate.exchange.codec_candidates import LADDER, build_candidate, measure_codec_cost
 from quorate.exchange.codec_choice import CodecCost, LinkModel
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.collectives.direct import direct
@@ -96,10 +96,10 @@ class Tuning:
         node, costs = self._overlap.node, list[CodecCost | None]()
         drawn = torch.randn(len(bucket.flat), generator=Rand(0).fold("tuning").generator()).to(bucket.flat)
         for name in self.candidates:
-            codec = codec_of(name)
+            codec = build_candidate(name)
             try:
                 exchange = replace(bucket.exchange, codec=codec, collective=backend).laid_out(bucket.layout)
-                cost = measured_cost(exchange.codec, drawn, node.size, summed=exchange.uses_all_reduce)
+                cost = measure_codec_cost(exchange.codec, drawn, node.size, summed=exchange.uses_all_reduce)
                 costs.append(cost if cost.travel(self.link)[0] < float("inf") else None)
             except QuorateError:
                 costs.append(None)
@@ -174,7 +174,7 @@ class Tuning:
         cost = self._costs[bucket][index]
         assert cost is not None
         collective = direct if cost.travel(self.link)[1] == "direct" else backend
-        return replace(self._base[bucket], codec=codec_of(self.candidates[index]), collective=collective)
+        return replace(self._base[bucket], codec=build_candidate(self.candidates[index]), collective=collective)
 
     def __str__(self) -> str:
         """Return the measured link, and the time of a step with each plan on this worker."""

@@ -86,29 +86,29 @@ def trusting(aggregator: Any, row: int) -> Any:
 
 def peer_settings(aggregator: Any) -> dict[str, Any]:
     """Return an aggregator's declared settings for peer-to-peer use, where each worker trusts its own update."""
-    return dict(getattr(_function(aggregator), "as_peer", {}))
+    return dict(getattr(_unwrap_partial(aggregator), "as_peer", {}))
 
 
 def trusted_argument(aggregator: Any) -> str | None:
     """Return the name of an aggregator's argument for the index of a trusted update; None if it trusts none."""
-    name: str | None = getattr(_function(aggregator), "trusts", None)
+    name: str | None = getattr(_unwrap_partial(aggregator), "trusts", None)
     return name
 
 
 def runtime_arguments(aggregator: Any) -> frozenset[str]:
     """Return the keyword arguments of an aggregator that are passed in every round."""
-    names: frozenset[str] = getattr(_function(aggregator), "given", frozenset())
+    names: frozenset[str] = getattr(_unwrap_partial(aggregator), "given", frozenset())
     return names
 
 
 def is_robust(aggregator: Any) -> bool:
     """Return whether an aggregator declares how many Byzantine updates it withstands."""
-    return hasattr(_function(aggregator), "max_f")
+    return hasattr(_unwrap_partial(aggregator), "max_f")
 
 
 def max_byzantine(aggregator: Any, n: int) -> int:
     """Return how many of n updates may be Byzantine according to an aggregator's theorem; 0 if it is not robust."""
-    return max(0, _function(aggregator).max_f(n)) if is_robust(aggregator) else 0
+    return max(0, _unwrap_partial(aggregator).max_f(n)) if is_robust(aggregator) else 0
 
 
 def configured_f(aggregator: Any) -> int:
@@ -122,16 +122,16 @@ def configured_f(aggregator: Any) -> int:
 
 def required_visibility(aggregator: Any) -> Visibility:
     """Return whether an aggregator needs each individual update (the default) or only their sum."""
-    return getattr(_function(aggregator), "opens", Visibility.INDIVIDUAL)
+    return getattr(_unwrap_partial(aggregator), "opens", Visibility.INDIVIDUAL)
 
 
-def name_of(aggregator: Any) -> str:
+def aggregator_name(aggregator: Any) -> str:
     """Return an aggregator's name in recipes."""
-    function = _function(aggregator)
+    function = _unwrap_partial(aggregator)
     return str(getattr(function, "__name__", function))
 
 
-def _function(aggregator: Any) -> Any:
+def _unwrap_partial(aggregator: Any) -> Any:
     """Return the function behind any number of `functools.partial`."""
     while isinstance(aggregator, partial):
         aggregator = aggregator.func

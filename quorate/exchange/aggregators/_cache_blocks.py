@@ -45,12 +45,12 @@ def in_blocks(updates: Tensor, work: Work, block: int = BLOCK) -> None:
         return
     inference = torch.is_inference_mode_enabled()  # a setting of each thread
 
-    def some(first: int) -> None:
+    def _process_thread_blocks(first: int) -> None:
         with torch.inference_mode(inference):
             work(blocks[first::threads])
 
     with ThreadPoolExecutor(threads) as pool:
-        for done in [pool.submit(some, first) for first in range(threads)]:
+        for done in [pool.submit(_process_thread_blocks, first) for first in range(threads)]:
             done.result()
 
 
@@ -117,7 +117,7 @@ def norm(x: Tensor) -> float:
     return largest * float(torch.linalg.vector_norm(x.to(torch.float64) / largest))
 
 
-def scaled(x: Tensor, factor: float, out: Tensor) -> None:
+def scale_into(x: Tensor, factor: float, out: Tensor) -> None:
     """Write x times a factor in [0, 1] to `out`, without losing digits of a tiny factor."""
     if factor > SMALL:
         torch.mul(x, factor, out=out)

@@ -85,10 +85,10 @@ def geometry(rule: Callable[..., Tensor], updates: Tensor, weights: Tensor | Non
     """
     check(rule, updates, weights, f)
     updates = updates.detach()
-    return refined(updates, compared(updates, f))
+    return refine_close_distances(updates, compute_rough_geometry(updates, f))
 
 
-def compared(updates: Tensor, f: int) -> Geometry:
+def compute_rough_geometry(updates: Tensor, f: int) -> Geometry:
     """Compute the `Geometry` of the finite rows of updates (n, d); small distances are still imprecise."""
     n, d = updates.shape
     wide = compute_dtype(updates)
@@ -102,10 +102,10 @@ def compared(updates: Tensor, f: int) -> Geometry:
     if whole and float(gram.diagonal().median()) >= d * SMALLEST[wide]:
         ones = torch.ones(len(rows), dtype=torch.float64)
         return Geometry(rows, f, gram, squared_distances(gram), rows.index(center), wide, ones)
-    return rescaled(updates, rows, f)
+    return compute_rescaled_geometry(updates, rows, f)
 
 
-def rescaled(updates: Tensor, rows: list[int], f: int) -> Geometry:
+def compute_rescaled_geometry(updates: Tensor, rows: list[int], f: int) -> Geometry:
     """Compute the `Geometry` of rows whose squares overflow or underflow, in float64, scaled so most are about 1.
 
     All distances are multiplied by the same power of two, which changes no comparison and no weight.
@@ -117,10 +117,10 @@ def rescaled(updates: Tensor, rows: list[int], f: int) -> Geometry:
     center = sorted(range(len(rows)), key=peaks.__getitem__)[(len(rows) - 1) // 2]
     gram = inner_products(updates, rows, rows[center], torch.float64, factors.tolist())
     found = Geometry(rows, f, gram, squared_distances(gram), center, torch.float64, factors, unit)
-    return found if found.clipped else recentered(updates, found, int(found.squares.median(dim=1).values.argmin()))
+    return found if found.clipped else recenter_geometry(updates, found, int(found.squares.median(dim=1).values.argmin()))
 
 
-def recentered(updates: Tensor, found: Geometry, center: int) -> Geometry:
+def recenter_geometry(updates: Tensor, found: Geometry, center: int) -> Geometry:
     """Return the geometry with inner products relative to another row; squared distances don't change."""
     if center == found.center:
         return found
@@ -178,7 +178,7 @@ def squared_distances(gram: Tensor) -> Tensor:
     return (squares[:, None] + squares - 2 * gram).clamp_min_(0).fill_diagonal_(0)
 
 
-def refined(updates: Tensor, found: Geometry) -> Geometry:
+def refine_close_distances(updates: Tensor, found: Geometry) -> Geometry:
     """Recompute the distances between rows that are close to one another, in float64.
 
     Each group of close rows is taken relative to one of its members. Each pass leaves fewer rows to refine.
@@ -254,7 +254,7 @@ def weighted_sum(updates: Tensor, rows: Sequence[int], weights: Sequence[float])
     return result
 
 
-def mean_of(updates: Tensor, rows: Sequence[int], selected: Sequence[int]) -> Tensor:
+def mean_of_selected(updates: Tensor, rows: Sequence[int], selected: Sequence[int]) -> Tensor:
     """Return the mean (d,) of the updates at the `selected` positions in `rows`, the indices of the finite updates."""
     share, places = 1 / len(selected), set(selected)
     return weighted_sum(updates, rows, [share if place in places else 0.0 for place in range(len(rows))])

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import RunError
-from quorate.exchange.aggregators import name_of
+from quorate.exchange.aggregators import aggregator_name
 
 BLOCK = 1 << 16
 """Coordinates of an update that are checked at once if its sum is not finite."""
@@ -31,7 +31,7 @@ def finite_rows(updates: Tensor) -> list[int]:
     return [row for row, total in enumerate(sums) if _is_finite(total) or _all_finite(updates[row])]
 
 
-def screened(updates: Tensor, f: int) -> tuple[list[int], int]:
+def screen_updates(updates: Tensor, f: int) -> tuple[list[int], int]:
     """Return the indices of the finite rows of updates (n, d), and how many of them may still be Byzantine.
 
     Raises:
@@ -64,9 +64,9 @@ def check(rule: Callable[..., Tensor], updates: Tensor, weights: Tensor | None, 
         ValueError: if there are no updates, or the weights don't fit them.
         RunError: if f is negative, or larger than the rule's theorem allows for n updates.
     """
-    check_updates(name_of(rule), updates)
+    check_updates(aggregator_name(rule), updates)
     if weights is not None:
-        check_weights(name_of(rule), weights, len(updates))
+        check_weights(aggregator_name(rule), weights, len(updates))
     check_f(rule, len(updates), f)
 
 
@@ -93,9 +93,9 @@ def check_f(rule: Any, n: int, f: int) -> None:
         return
     if max_f < 0:
         enough = next(more for more in range(n, 100 * (n + 1)) if rule.max_f(more) >= max(0, f))
-        raise RunError(f"{name_of(rule)} needs more than {n} updates", f"use at least {enough} workers for f = {f}")
+        raise RunError(f"{aggregator_name(rule)} needs more than {n} updates", f"use at least {enough} workers for f = {f}")
     raise RunError(
-        f"{name_of(rule)} withstands f = 0 .. {max_f} Byzantine updates of {n}, not f = {f}", f"set f = {max_f}"
+        f"{aggregator_name(rule)} withstands f = 0 .. {max_f} Byzantine updates of {n}, not f = {f}", f"set f = {max_f}"
     )
 
 

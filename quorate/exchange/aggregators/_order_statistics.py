@@ -65,7 +65,7 @@ def combine_order_statistics(
     """
     updates = updates.detach()
     result, wide = updates.new_empty(updates.shape[1]), compute_dtype(updates)
-    plan = planned(len(rows), single, joint)
+    plan = plan_selection(len(rows), single, joint)
 
     def work(blocks: Sequence[slice]) -> None:
         """Run the sorting network and `combine` on the given blocks of coordinates."""
@@ -115,7 +115,7 @@ def average(values: Sequence[Tensor], out: Tensor) -> None:
 
 
 @lru_cache(maxsize=64)
-def planned(n: int, single: frozenset[int], joint: frozenset[int]) -> Plan:
+def plan_selection(n: int, single: frozenset[int], joint: frozenset[int]) -> Plan:
     """Plan the sorting-network steps for the requested order statistics of n rows; no steps above `LANES` rows."""
     if n > LANES:
         return Plan((), tuple(range(n)), 0)
@@ -129,7 +129,7 @@ def planned(n: int, single: frozenset[int], joint: frozenset[int]) -> Plan:
         top += 1
         return top - 1
 
-    for low, high, needs_low, needs_high in pruned(network(range(n)), single, joint):
+    for low, high, needs_low, needs_high in prune_comparators(network(range(n)), single, joint):
         one, other = place[low], place[high]
         own = [each for each in (one, other) if each >= n]
         if needs_low:
@@ -142,7 +142,7 @@ def planned(n: int, single: frozenset[int], joint: frozenset[int]) -> Plan:
     return Plan(tuple(steps), tuple(place), top - n)
 
 
-def pruned(
+def prune_comparators(
     comparators: Sequence[tuple[int, int]], single: frozenset[int], joint: frozenset[int]
 ) -> list[tuple[int, int, bool, bool]]:
     """Return the comparators on which the requested ranks depend, and which of their two outputs are needed.

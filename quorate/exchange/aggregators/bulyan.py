@@ -17,7 +17,7 @@ from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
 from quorate.exchange.aggregators._distances import geometry
 from quorate.exchange.aggregators._order_statistics import average, combine_order_statistics
-from quorate.exchange.aggregators.krum import by_score
+from quorate.exchange.aggregators.krum import rank_by_score
 
 
 @needs(Visibility.INDIVIDUAL)
@@ -51,7 +51,7 @@ def select(squares: Tensor, f: int) -> list[int]:
     left, selected = list(range(len(squares))), list[int]()
     while len(left) > 2 * f:
         among = squares[left][:, left]
-        first = by_score(among, max(1, len(left) - f - 2))[0] if len(left) > 1 else 0
+        first = rank_by_score(among, max(1, len(left) - f - 2))[0] if len(left) > 1 else 0
         selected.append(left.pop(first))
     return selected
 

@@ -40,11 +40,11 @@ def caf(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
     """
     found = geometry(caf, updates, weights, f)
     with one_thread():
-        shares = filtered(found.gram, found.f)
+        shares = compute_filter_weights(found.gram, found.f)
     return weighted_sum(updates, found.rows, (shares * found.clip_factors).tolist())
 
 
-def filtered(gram: Tensor, f: int) -> Tensor:
+def compute_filter_weights(gram: Tensor, f: int) -> Tensor:
     """Run the CAF filter on a Gram matrix (m, m) relative to any point, and return each update's weight (m,).
 
     The covariance has the same eigenvalues as the m x m matrix of inner products relative to the mean, each multiplied
@@ -57,7 +57,7 @@ def filtered(gram: Tensor, f: int) -> Tensor:
     while True:
         shares = weights / weights.sum()
         roots = shares.sqrt()
-        centered = relative(gram, shares)
+        centered = center_gram(gram, shares)
         values, vectors = torch.linalg.eigh(roots[:, None] * centered * roots)
         if float(values[-1]) < least:
             best, least = shares, float(values[-1])
@@ -71,7 +71,7 @@ def filtered(gram: Tensor, f: int) -> Tensor:
             return best
 
 
-def relative(gram: Tensor, shares: Tensor) -> Tensor:
+def center_gram(gram: Tensor, shares: Tensor) -> Tensor:
     """Recentre a Gram matrix (m, m) on the weighted mean of the updates; the weights (m,) sum to 1."""
     with_mean = gram @ shares
     return gram - with_mean - with_mean[:, None] + shares @ with_mean

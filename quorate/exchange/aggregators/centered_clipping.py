@@ -17,7 +17,7 @@ from torch import Tensor
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import given, needs, withstands
 from quorate.exchange.aggregators._cache_blocks import BLOCK, compute_dtype, in_blocks, norm
-from quorate.exchange.aggregators._finite_rows import check, screened
+from quorate.exchange.aggregators._finite_rows import check, screen_updates
 from quorate.exchange.aggregators.median import median
 
 
@@ -63,16 +63,16 @@ def centered_clipping(
         raise ValueError(f"centered_clipping needs a positive radius and steps >= 1; got {radius} and {steps}")
     if last is not None and last.shape != updates.shape[1:]:
         raise ValueError(f"centered_clipping needs `last` of shape {tuple(updates.shape[1:])}, got {tuple(last.shape)}")
-    rows, _ = screened(updates, f)
+    rows, _ = screen_updates(updates, f)
     center = (median(updates, f=f) if last is None else last.detach()).to(compute_dtype(updates), copy=True)
     shares: list[float] = []
     for step in range(steps + 1):
-        distances = _moved(updates.detach(), rows, center, shares, measure=step < steps)
+        distances = _move_center(updates.detach(), rows, center, shares, measure=step < steps)
         shares = [min(1.0, radius / distance if distance else 1.0) / len(rows) for distance in distances]
     return center.to(updates.dtype)
 
 
-def _moved(
+def _move_center(
     updates: Tensor, rows: Sequence[int], center: Tensor, shares: Sequence[float], *, measure: bool
 ) -> list[float]:
     """Move the center (d,), in place, by the weighted sum of the rows' differences from it.

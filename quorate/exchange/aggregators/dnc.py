@@ -17,7 +17,7 @@ from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
 from quorate.exchange.aggregators._cache_blocks import one_thread
 from quorate.exchange.aggregators._distances import geometry, weighted_sum
-from quorate.exchange.aggregators.caf import relative
+from quorate.exchange.aggregators.caf import center_gram
 
 
 @needs(Visibility.INDIVIDUAL)
@@ -39,15 +39,15 @@ def dnc(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
     """
     found = geometry(dnc, updates, weights, f)
     with one_thread():
-        shares = _without_outliers(found.gram, found.f)
+        shares = _compute_inlier_weights(found.gram, found.f)
     return weighted_sum(updates, found.rows, (shares * found.clip_factors).tolist())
 
 
-def _without_outliers(gram: Tensor, f: int) -> Tensor:
+def _compute_inlier_weights(gram: Tensor, f: int) -> Tensor:
     """Return each update's weight (m,) from a Gram matrix: 0 for f spectral outliers, equal for the others."""
     kept = torch.ones(len(gram), dtype=torch.float64)
     for _ in range(f):
-        centered = relative(gram, kept / kept.sum()) * kept * kept[:, None]
+        centered = center_gram(gram, kept / kept.sum()) * kept * kept[:, None]
         direction = torch.linalg.eigh(centered).eigenvectors[:, -1]
         deviations = (centered @ direction).abs().where(kept > 0, -1)
         kept[int((deviations >= deviations.max() * (1 - 1e-9)).nonzero()[0])] = 0

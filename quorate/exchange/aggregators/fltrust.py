@@ -17,7 +17,7 @@ from quorate.core.registry import ADDED
 from quorate.exchange.aggregators import needs, trusts, withstands
 from quorate.exchange.aggregators._cache_blocks import norms
 from quorate.exchange.aggregators._distances import weighted_sum
-from quorate.exchange.aggregators._finite_rows import check, screened
+from quorate.exchange.aggregators._finite_rows import check, screen_updates
 
 
 @needs(Visibility.INDIVIDUAL)
@@ -54,7 +54,7 @@ def fltrust(
     n = len(updates)
     if not 0 <= own < n:
         raise ValueError(f"fltrust needs own = 0 .. {n - 1}, the trusted row of {n}; got {own}")
-    rows, _ = screened(updates, f)
+    rows, _ = screen_updates(updates, f)
     if own not in rows:
         raise RunError(
             f"the update of rank {own}, which fltrust trusts, is not finite",

@@ -21,7 +21,7 @@ from torch import Tensor
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
 from quorate.exchange.aggregators._cache_blocks import one_thread
-from quorate.exchange.aggregators._distances import NEAR, Geometry, geometry, recentered, weighted_sum
+from quorate.exchange.aggregators._distances import NEAR, Geometry, geometry, recenter_geometry, weighted_sum
 
 TOLERANCE = 1e-12
 """The relative difference of the sum of distances from the minimum at which the iteration stops."""
@@ -48,36 +48,36 @@ def geometric_median(updates: Tensor, weights: Tensor | None = None, *, f: int) 
         ValueError: if there are no updates, or the weights don't fit them.
         RunError: if f is too large, or more than f updates are not finite.
     """
-    found = centered_at_best(updates, geometry(geometric_median, updates, weights, f))
+    found = center_at_medoid(updates, geometry(geometric_median, updates, weights, f))
     with one_thread():
         shares = weights_of_median(found)
     return weighted_sum(updates, found.rows, (shares * found.clip_factors).tolist())
 
 
-def centered_at_best(updates: Tensor, found: Geometry) -> Geometry:
+def center_at_medoid(updates: Tensor, found: Geometry) -> Geometry:
     """Return the geometry recentred on the update with the smallest sum of distances to the others."""
     for _ in found.rows:
-        best = int(at_updates(found).argmin())
+        best = int(cost_at_updates(found).argmin())
         if best == found.center:
             break
-        found = precisely_recentered(updates, found, best)
+        found = recenter_precisely(updates, found, best)
     return found
 
 
-def precisely_recentered(updates: Tensor, found: Geometry, best: int) -> Geometry:
+def recenter_precisely(updates: Tensor, found: Geometry, best: int) -> Geometry:
     """Recentre the geometry on update `best`; recompute the products if close neighbours would lose precision."""
     gram, norms = found.gram, found.gram.diagonal()
     close = found.squares[best] < NEAR[torch.float32] * (norms + norms[best])
     close[best] = False
     if bool(close.any()):
-        return recentered(updates, found, best)
+        return recenter_geometry(updates, found, best)
     with_best = gram[best]
     gram = gram - with_best - with_best[:, None] + with_best[best]
     gram[best] = gram[:, best] = 0
     return replace(found, gram=gram, center=best)
 
 
-def at_updates(found: Geometry) -> Tensor:
+def cost_at_updates(found: Geometry) -> Tensor:
     """Return for each update (m,) the sum of all distances to it, minus the sum of all distances to the center."""
     norms = found.gram.diagonal()
     sums = found.squares.sqrt() + norms.sqrt()
@@ -107,7 +107,7 @@ def weights_of_median(found: Geometry) -> Tensor:
     inverse = torch.where(coincide, 0.0, 1 / distances.clamp_min(1e-300))
     pull, held = sqrt(max(0.0, float(inverse @ gram @ inverse))), float(coincide.sum())
     if (pull - held) * 2 / m <= TOLERANCE:
-        equal = (at_updates(found) <= TOLERANCE * m * distances).double()
+        equal = (cost_at_updates(found) <= TOLERANCE * m * distances).double()
         return equal / equal.sum()
     # From here on the sum of distances is smaller than at any update, so that no iterate coincides with one.
     shares = inverse / inverse.sum() * (1 - held / pull)

@@ -38,7 +38,7 @@ def krum(updates: Tensor, weights: Tensor | None = None, *, f: int, nearest: int
     """
     found = geometry(krum, updates, weights, f)
     nearest = neighbor_count("krum", nearest, len(updates) - f)
-    return updates[found.rows[by_score(found.squares, nearest)[0]]].clone()
+    return updates[found.rows[rank_by_score(found.squares, nearest)[0]]].clone()
 
 
 def neighbor_count(name: str, nearest: int | None, honest: int) -> int:
@@ -50,7 +50,7 @@ def neighbor_count(name: str, nearest: int | None, honest: int) -> int:
     return nearest
 
 
-def by_score(squares: Tensor, nearest: int) -> list[int]:
+def rank_by_score(squares: Tensor, nearest: int) -> list[int]:
     """Return the row indices in ascending order of Krum score, the sum of squared distances to `nearest` neighbours.
 
     Args:

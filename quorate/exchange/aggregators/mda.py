@@ -19,7 +19,7 @@ from torch import Tensor
 
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
-from quorate.exchange.aggregators._distances import geometry, mean_of
+from quorate.exchange.aggregators._distances import geometry, mean_of_selected
 
 MOST = 5000
 """The largest number of sets of equal diameter that are compared."""
@@ -46,7 +46,7 @@ def mda(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
         RunError: if f is too large, or more than f updates are not finite.
     """
     found = geometry(mda, updates, weights, f)
-    return mean_of(updates, found.rows, least_diameter(found.squares, found.f))
+    return mean_of_selected(updates, found.rows, least_diameter(found.squares, found.f))
 
 
 def least_diameter(squares: Tensor, f: int) -> list[int]:
@@ -56,7 +56,7 @@ def least_diameter(squares: Tensor, f: int) -> list[int]:
     place = bisect_left(diameters, True, key=lambda limit: next(covers(conflicts(table, limit), f), None) is not None)
     best, least = list[int](), float("inf")
     for cover in islice(covers(conflicts(table, diameters[place]), f), MOST):
-        kept = reduced(squares, [row for row in range(len(table)) if not cover >> row & 1], len(table) - f)
+        kept = drop_farthest(squares, [row for row in range(len(table)) if not cover >> row & 1], len(table) - f)
         spread = float(squares[kept][:, kept].sum())
         if spread < least:
             best, least = kept, spread
@@ -92,7 +92,7 @@ def covers(graph: list[int], size: int) -> Iterator[int]:
                 yield taken | rest
 
 
-def reduced(squares: Tensor, rows: list[int], number: int) -> list[int]:
+def drop_farthest(squares: Tensor, rows: list[int], number: int) -> list[int]:
     """Reduce `rows` to `number` rows by repeatedly dropping the one with the largest sum of squared distances."""
     while len(rows) > number:
         farthest = int(squares[rows][:, rows].sum(dim=1).argmax())

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
-from quorate.exchange.aggregators._finite_rows import check, screened
+from quorate.exchange.aggregators._finite_rows import check, screen_updates
 from quorate.exchange.aggregators._order_statistics import average, combine_order_statistics
 
 
@@ -39,7 +39,7 @@ def meamed(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
         RunError: if f is too large, or more than f updates are not finite.
     """
     check(meamed, updates, weights, f)
-    rows, f = screened(updates, f)
+    rows, f = screen_updates(updates, f)
     n = len(rows)
     center = frozenset(((n - 1) // 2, n // 2)) if f else frozenset()
     outer = frozenset((*range(f), *range(n - f, n)))

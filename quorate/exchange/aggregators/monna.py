@@ -17,7 +17,7 @@ from quorate.core.errors import RunError
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, trusts, withstands
 from quorate.exchange.aggregators._cache_blocks import BLOCK, compute_dtype, in_blocks, norm
-from quorate.exchange.aggregators._distances import mean_of
+from quorate.exchange.aggregators._distances import mean_of_selected
 from quorate.exchange.aggregators._finite_rows import check, finite_rows, without_missing
 
 
@@ -56,7 +56,7 @@ def monna(updates: Tensor, weights: Tensor | None = None, *, f: int, own: int = 
             "find out why it sends NaN or infinity, e.g. too large a learning rate",
         )
     order = sorted(range(len(rows)), key=lambda place: (distances[rows[place]], rows[place] != own))
-    return mean_of(updates, rows, order[: n - f])
+    return mean_of_selected(updates, rows, order[: n - f])
 
 
 def distances_to(updates: Tensor, row: int) -> list[float]:

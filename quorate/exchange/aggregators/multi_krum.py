@@ -12,8 +12,8 @@ from torch import Tensor
 
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
-from quorate.exchange.aggregators._distances import geometry, mean_of
-from quorate.exchange.aggregators.krum import by_score, neighbor_count
+from quorate.exchange.aggregators._distances import geometry, mean_of_selected
+from quorate.exchange.aggregators.krum import rank_by_score, neighbor_count
 
 
 @needs(Visibility.INDIVIDUAL)
@@ -37,7 +37,7 @@ def multi_krum(updates: Tensor, weights: Tensor | None = None, *, f: int, neares
     """
     found = geometry(multi_krum, updates, weights, f)
     nearest = neighbor_count("multi_krum", nearest, len(updates) - f)
-    return mean_of(updates, found.rows, by_score(found.squares, nearest)[: len(updates) - f])
+    return mean_of_selected(updates, found.rows, rank_by_score(found.squares, nearest)[: len(updates) - f])
 
 
 EXAMPLES = (partial(multi_krum, f=2), partial(multi_krum, f=0), partial(multi_krum, f=1, nearest=5))

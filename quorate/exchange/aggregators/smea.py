@@ -21,7 +21,7 @@ from quorate.core.errors import RunError
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
 from quorate.exchange.aggregators._cache_blocks import one_thread
-from quorate.exchange.aggregators._distances import geometry, mean_of
+from quorate.exchange.aggregators._distances import geometry, mean_of_selected
 
 MOST = 2_000_000
 """The largest number of sets that are compared."""
@@ -60,7 +60,7 @@ def smea(updates: Tensor, weights: Tensor | None = None, *, f: int, tolerance: f
     found = geometry(smea, updates, weights, f)
     with one_thread():
         chosen = least_eigenvalue(found.gram, found.f, tolerance)
-    return mean_of(updates, found.rows, chosen)
+    return mean_of_selected(updates, found.rows, chosen)
 
 
 def least_eigenvalue(gram: Tensor, f: int, tolerance: float) -> list[int]:
@@ -75,7 +75,7 @@ def least_eigenvalue(gram: Tensor, f: int, tolerance: float) -> list[int]:
     gram = gram / gram.diagonal().max().clamp_min(1e-300)
     slack = 1.0 if comb(m, f) <= EXACT else 1 + tolerance
     best, least, directions = greedy(gram, f)
-    excluded = sets(m, f)
+    excluded = enumerate_subsets(m, f)
     bounds = torch.zeros(excluded.shape[1], dtype=torch.float64)
     while True:
         for direction in directions:
@@ -86,7 +86,7 @@ def least_eigenvalue(gram: Tensor, f: int, tolerance: float) -> list[int]:
         if not len(bounds):
             return best.tolist()
         first = bounds.topk(min(AT_ONCE, len(bounds)), largest=False).indices
-        kept = torch.stack([without(m, each) for each in excluded[:, first].T])
+        kept = torch.stack([complement_indices(m, each) for each in excluded[:, first].T])
         values, directions = principal_components(gram, kept)
         bounds[first] = inf
         winner = int(values.argmin())
@@ -110,14 +110,14 @@ def greedy(gram: Tensor, f: int) -> tuple[Tensor, float, Tensor]:
     return kept, float(values), torch.stack([*directions, last[0]])
 
 
-def without(m: int, excluded: Tensor) -> Tensor:
+def complement_indices(m: int, excluded: Tensor) -> Tensor:
     """Return the indices below m except the excluded ones, ascending."""
     kept = torch.ones(m, dtype=torch.bool)
     kept[excluded.long()] = False
     return kept.nonzero()[:, 0]
 
 
-def sets(m: int, f: int) -> Tensor:
+def enumerate_subsets(m: int, f: int) -> Tensor:
     """Return all f-element subsets of range(m), one per column: shape (f, m! / f! (m - f)!), int32."""
     columns = torch.zeros(0, 1, dtype=torch.int32)
     for size in range(f):

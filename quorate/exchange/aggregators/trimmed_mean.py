@@ -12,7 +12,7 @@ from torch import Tensor
 
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
-from quorate.exchange.aggregators._finite_rows import check, screened
+from quorate.exchange.aggregators._finite_rows import check, screen_updates
 from quorate.exchange.aggregators._order_statistics import mean_of_middle
 
 
@@ -35,7 +35,7 @@ def trimmed_mean(updates: Tensor, weights: Tensor | None = None, *, f: int) -> T
         RunError: if f is too large, or more than f updates are not finite.
     """
     check(trimmed_mean, updates, weights, f)
-    rows, f = screened(updates, f)
+    rows, f = screen_updates(updates, f)
     return mean_of_middle(updates, rows, f, len(rows) - f)
 
 

@@ -110,7 +110,7 @@ class CollectiveCodec(Protocol):
         """
 
 
-def named(codec: Any) -> str:
+def describe_codec(codec: Any) -> str:
     """Format a codec as its recipe name with its non-default settings, e.g. `top_k(ratio=0.01)`."""
     kind = type(codec)
     name = kind.__module__.rpartition(".")[2] if kind.__module__.startswith("quorate.") else kind.__name__
@@ -127,7 +127,7 @@ class Plain:
     alone: ClassVar[bool] = False
 
     def __str__(self) -> str:
-        return named(self)
+        return describe_codec(self)
 
     def bound(self, d: int) -> float:
         """Return infinity, as no bound is known."""

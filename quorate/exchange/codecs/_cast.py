@@ -38,12 +38,12 @@ class Cast(Plain):
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
         """Clamp the update, and round it to the codec's dtype."""
-        most = self.most(at.size)
+        most = self.max_summable(at.size)
         return x.clamp_(-most, most).to(self.dtype), (), state
 
     def take(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
         """Round the update to the codec's dtype chunk by chunk, and leave the rounding error in x."""
-        (head,), most = self.emits(x), self.most(at.size)
+        (head,), most = self.emits(x), self.max_summable(at.size)
         for place, _, _ in pieces(len(x), 1, x.device):
             head[place] = x[place].clamp(-most, most)
             x[place].sub_(head[place])
@@ -58,7 +58,7 @@ class Cast(Plain):
         for place, _, _ in pieces(len(total), 1, total.device):
             total[place].add_(head[place], alpha=share)
 
-    def most(self, workers: int) -> float:
+    def max_summable(self, workers: int) -> float:
         """Return the largest value that `workers` workers can sum in this dtype without overflow, allowing for
         rounding.
         """

@@ -111,7 +111,7 @@ class Quantizer(Plain, ABC):
     def dequantize(self, codes: Tensor, numbers: Tensor, out: Tensor) -> None:
         """Decode blocks from their codes and parameters into `out` (r, b); the codes may be overwritten."""
 
-    def fused(self) -> kernels.Fused | None:
+    def fused_kernels(self) -> kernels.Fused | None:
         """Return the fused GPU kernels that encode and decode an update in one pass; None if there are none."""
         return None
 
@@ -139,20 +139,20 @@ class Quantizer(Plain, ABC):
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
         """Decode all blocks."""
         out = like.new_empty(len(like))
-        if fused := self._fused(like):
-            fused.decode(out, head, self._numbers(head, side, like), self.block, None)
+        if fused := self._usable_kernels(like):
+            fused.decode(out, head, self._validate_block_parameters(head, side, like), self.block, None)
             return out
-        for place, codes, numbers in self._unpacked(head, side, like):
+        for place, codes, numbers in self._unpack_chunks(head, side, like):
             self.dequantize(codes, numbers, out[place].view_as(codes))
         return out
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
         """Decode a message chunk by chunk, and add `share` times the result to `total`."""
-        if fused := self._fused(total):
-            fused.decode(total, head, self._numbers(head, side, total), self.block, share)
+        if fused := self._usable_kernels(total):
+            fused.decode(total, head, self._validate_block_parameters(head, side, total), self.block, share)
             return
-        spare = total.new_empty(self._longest(total))
-        for place, codes, numbers in self._unpacked(head, side, total):
+        spare = total.new_empty(self._longest_chunk(total))
+        for place, codes, numbers in self._unpack_chunks(head, side, total):
             decoded = spare[: codes.numel()]
             self.dequantize(codes, numbers, decoded.view_as(codes))
             total[place].add_(decoded, alpha=share)
@@ -162,12 +162,12 @@ class Quantizer(Plain, ABC):
 
         The result is bit-identical to calling `add` for each message in turn on a total of zeros.
         """
-        spare = total.new_empty(self._longest(total))
+        spare = total.new_empty(self._longest_chunk(total))
         head, *side = messages[0]
-        weighted = self._weight_numbers(self._numbers(head, tuple(side), total), shares[0])
+        weighted = self._fold_weight_into_scales(self._validate_block_parameters(head, tuple(side), total), shares[0])
         if weighted is not None:  # the first message is decoded into the total, which saves two passes
             messages = [(head, weighted), *messages[1:]]
-        for parts in zip(*(self._unpacked(head, tuple(side), total) for head, *side in messages), strict=True):
+        for parts in zip(*(self._unpack_chunks(head, tuple(side), total) for head, *side in messages), strict=True):
             place, codes, numbers = parts[0]
             piece, decoded = total[place], spare[: codes.numel()]
             if weighted is None:
@@ -178,7 +178,7 @@ class Quantizer(Plain, ABC):
                 self.dequantize(codes, numbers, decoded.view_as(codes))
                 piece.add_(decoded, alpha=share)
 
-    def _weight_numbers(self, numbers: Tensor, share: float) -> Tensor | None:
+    def _fold_weight_into_scales(self, numbers: Tensor, share: float) -> Tensor | None:
         """Return block parameters that make a message decode to exactly `share` times its values; None if
         impossible.
         """
@@ -187,10 +187,10 @@ class Quantizer(Plain, ABC):
     def _encode(self, x: Tensor, at: StepContext, *, take: bool) -> tuple[Tensor, Side]:
         """Quantise x into packed codes and block parameters; with `take`, also leave the residual in x."""
         head, numbers = self.emits(x)
-        if fused := self._fused(x):
+        if fused := self._usable_kernels(x):
             fused.encode(x, head, numbers, self.block, take=take)
             return head, (numbers,)
-        longest = self._longest(x)
+        longest = self._longest_chunk(x)
         spare, unpacked = x.new_empty(longest), head.new_empty(longest if self.bits < 8 else 0)
         drawn = torch.empty(longest * x.element_size() // 8 + 1 if self.random else 0, dtype=torch.int64).to(x.device)
         generator = at.own.fold(type(self).__name__).generator(x.device) if self.random else None
@@ -210,11 +210,11 @@ class Quantizer(Plain, ABC):
                 rows.sub_(floats)
         return head, (numbers,)
 
-    def _fused(self, x: Tensor) -> kernels.Fused | None:
+    def _usable_kernels(self, x: Tensor) -> kernels.Fused | None:
         """Return the fused GPU kernels if they can process this tensor; otherwise None."""
-        return self.fused() if x.dtype == torch.float32 and kernels.usable(x, self.block) else None
+        return self.fused_kernels() if x.dtype == torch.float32 and kernels.usable(x, self.block) else None
 
-    def _numbers(self, head: Tensor, side: Side, like: Tensor) -> Tensor:
+    def _validate_block_parameters(self, head: Tensor, side: Side, like: Tensor) -> Tensor:
         """Validate a message's shapes and values, and return its block parameters.
 
         Raises:
@@ -231,15 +231,15 @@ class Quantizer(Plain, ABC):
             raise QuorateError(f"the numbers of a message of {self} are not finite: it is damaged")
         return numbers
 
-    def _unpacked(self, head: Tensor, side: Side, like: Tensor) -> Iterator[tuple[slice, Tensor, Tensor]]:
+    def _unpack_chunks(self, head: Tensor, side: Side, like: Tensor) -> Iterator[tuple[slice, Tensor, Tensor]]:
         """Validate a message, and yield each chunk's slice, unpacked codes and block parameters."""
-        numbers = self._numbers(head, side, like)
+        numbers = self._validate_block_parameters(head, side, like)
         for place, blocks, width in pieces(len(like), self.block, like.device):
             packed = head[place.start * self.bits // 8 : bit_packing.size(place.stop, self.bits)]
             codes = bit_packing.unpack(packed, place.stop - place.start, self.bits)
             yield place, codes.view(-1, width), numbers[blocks]
 
-    def _longest(self, x: Tensor) -> int:
+    def _longest_chunk(self, x: Tensor) -> int:
         """Return the number of entries in the longest chunk of x."""
         return max((place.stop - place.start for place, _, _ in pieces(len(x), self.block, x.device)), default=0)
 
@@ -273,7 +273,7 @@ class UniformQuantizer(Quantizer):
         """
         kind = anatomy(rows.dtype)
         edge = self.most * (1 - 4 * torch.finfo(rows.dtype).eps)  # no random number rounds it above `most`
-        numbers.copy_(normal(self.ranges(rows, spare).div_(edge), self.most))
+        numbers.copy_(clamp_steps(self.ranges(rows, spare).div_(edge), self.most))
         torch.mul(rows, numbers.reciprocal(), out=spare)
         if self.clipped:
             spare.clamp_(-edge, edge)
@@ -291,7 +291,7 @@ class UniformQuantizer(Quantizer):
             codes = codes.bitwise_left_shift(unused).view(torch.int8).bitwise_right_shift_(unused)
         out.copy_(codes.view(torch.int8)).mul_(numbers)  # a product of two dtypes would allocate a converted copy
 
-    def _weight_numbers(self, numbers: Tensor, share: float) -> Tensor | None:
+    def _fold_weight_into_scales(self, numbers: Tensor, share: float) -> Tensor | None:
         """Multiply the blocks' steps by `share` if it is a power of two and no step is rounded; otherwise return
         None.
         """
@@ -321,7 +321,7 @@ class SignQuantizer(Quantizer):
         """Return 1 - 1 / b for blocks of b entries, which a single entry among zeros reaches."""
         return 1 - 1 / min(self.block, d) if d else 0.0
 
-    def fused(self) -> kernels.Fused:
+    def fused_kernels(self) -> kernels.Fused:
         """Return the fused GPU kernels, which `sign` and `one_bit` share."""
         from quorate.exchange.encoding.kernels import signs
 
@@ -336,13 +336,13 @@ def sign_bits(rows: Tensor, codes: Tensor, spare: Tensor) -> None:
     codes.copy_(integers).bitwise_and_(1)
 
 
-def normal(steps: Tensor, most: float) -> Tensor:
+def clamp_steps(steps: Tensor, most: float) -> Tensor:
     """Clamp quantisation steps in place, so that neither dividing by them nor multiplying them by `most` overflows."""
     numbers = torch.finfo(steps.dtype)
     return steps.clamp_(numbers.tiny, numbers.max / most * (1 - numbers.eps))
 
 
-def widened(codes: Tensor, mantissa: int, bias: int, out: Tensor) -> None:
+def decode_minifloats(codes: Tensor, mantissa: int, bias: int, out: Tensor) -> None:
     """Decode 8-bit floating-point codes, with `mantissa` mantissa bits and the given exponent bias, into `out`.
 
     Subnormal values are included; the codes that other formats use for infinity and NaN are ordinary values.

@@ -15,7 +15,7 @@ from quorate.core.cluster import Seconds
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.messages import MessageProperties, require
 from quorate.core.prng import StepContext
-from quorate.exchange.codec_candidates import LADDER, codec_of
+from quorate.exchange.codec_candidates import LADDER, build_candidate
 from quorate.exchange.codecs import Plain, Side, State
 
 
@@ -61,7 +61,7 @@ class Adaptive(Plain):
         )
         require(bool(self.candidates), "adaptive has no candidates to choose from", 'candidates = ["dense", "bf16"]')
         for candidate in self.candidates:
-            codec_of(candidate)
+            build_candidate(candidate)
         return before
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
@@ -71,16 +71,16 @@ class Adaptive(Plain):
             RunError: if it is enabled, since no codec has been chosen.
         """
         if self.enabled:
-            self._unresolved()
+            self._raise_unresolved()
         return x, (), state
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
         """Return the head unchanged if compression is disabled; otherwise raise, as `encode` does."""
         if self.enabled:
-            self._unresolved()
+            self._raise_unresolved()
         return head
 
-    def _unresolved(self) -> NoReturn:
+    def _raise_unresolved(self) -> NoReturn:
         """Raise the error that this placeholder was used before a real codec had been chosen."""
         raise RunError(
             "`adaptive` is a placeholder for a codec: `quorate run` chooses one, or, in your own training loop,"

@@ -54,7 +54,7 @@ class BlockTopK(Sparsifier):
 
     def encode_indices(self, indices: Tensor, d: int) -> Tensor:
         """Return the entries' positions in their blocks, packed."""
-        return index_coding.packed(indices % self.block, self._bits)
+        return index_coding.pack_integers(indices % self.block, self._bits)
 
     def decode_indices(self, head: Tensor, side: Side, like: Tensor) -> Tensor:
         """Return the indices (k,) of a message's entries, ascending.
@@ -66,7 +66,7 @@ class BlockTopK(Sparsifier):
         expected, got = self.emits(like.to("meta")), (head, encoded)
         if [each.shape for each in got] != [each.shape for each in expected] or encoded.dtype != index_coding.DTYPE:
             raise QuorateError(f"a message of {self} has the wrong length: it is damaged")
-        inside = index_coding.unpacked(encoded, len(head), self._bits)
+        inside = index_coding.unpack_integers(encoded, len(head), self._bits)
         index = inside + torch.arange(len(head)) * self.block
         if len(index) and (int(inside.max()) >= self.block or int(index[-1]) >= len(like)):
             raise QuorateError(f"a message of {self} has an index outside its block: it is damaged")

@@ -155,17 +155,17 @@ class Chain:
         if not self.parts:
             total.add_(head, alpha=share)
             return
-        first, own, like, rest = self._first(side, total, self.parts)
+        first, own, like, rest = self._split_off_first(side, total, self.parts)
         first.add(total, self._decode(head, rest, like, at, self.parts[1:]), own, share, at)
 
     def entries(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> tuple[Tensor, Tensor]:
         """Return the indices and decoded values of a message's entries, if the first codec is a sparsifier."""
-        first, own, inner, rest = self._first(side, like, self.parts)
+        first, own, inner, rest = self._split_off_first(side, like, self.parts)
         assert isinstance(first, Sparsifier)
         values = self._decode(head, rest, inner, at, self.parts[1:])
         return first.decode_indices(values, own, like), values
 
-    def _first(self, side: Side, like: Tensor, parts: Sequence[Codec]) -> tuple[Codec, Side, Tensor, Side]:
+    def _split_off_first(self, side: Side, like: Tensor, parts: Sequence[Codec]) -> tuple[Codec, Side, Tensor, Side]:
         """Return the first codec of `parts`, its side information, a template of its head, and the remaining sides."""
         first, emitted = parts[0], parts[0].emits(like)
         width = len(emitted) - 1
@@ -180,7 +180,7 @@ class Chain:
         """Decode a message through the given codecs, last one first."""
         if not parts:
             return head
-        first, own, inner, rest = self._first(side, like, parts)
+        first, own, inner, rest = self._split_off_first(side, like, parts)
         return first.decode(self._decode(head, rest, inner, at, parts[1:]), own, like, at)
 
 

@@ -79,16 +79,16 @@ class CountSketch(CollectiveCodecBase):
             rand: the random stream of the hash functions; sketches from the same stream can be added.
         """
         tables = values.new_zeros(shape[0], 2 * shape[1])  # sums of the entries with the sign +, and of those with -
-        for table, chunk, cells in _hashed(indices, tables, len(values), rand):
+        for table, chunk, cells in _hash_to_cells(indices, tables, len(values), rand):
             table.index_add_(0, cells, values[chunk])
         plus, minus = tables.split(shape[1], dim=1)
         sums: Tensor = plus - minus
         return sums
 
-    def estimated(self, sketch: Tensor, out: Tensor, rand: Rand) -> Tensor:
+    def estimate_entries(self, sketch: Tensor, out: Tensor, rand: Rand) -> Tensor:
         """Estimate all d entries of the vector behind a sketch, write them to `out` (d,), and return it."""
         tables, estimates = torch.cat([sketch, -sketch], dim=1), []
-        for table, chunk, cells in _hashed(None, tables, len(out), rand):
+        for table, chunk, cells in _hash_to_cells(None, tables, len(out), rand):
             estimates.append(table.index_select(0, cells))
             if len(estimates) == len(tables):
                 out[chunk] = _median(estimates)
@@ -110,7 +110,7 @@ class CountSketch(CollectiveCodecBase):
         if self.error_feedback:
             own = leaf(state, "sketch").add_(own)
         total = await collective(node, own.clone().view(-1))
-        estimates = self.estimated(total.view(shape), update, rand)
+        estimates = self.estimate_entries(total.view(shape), update, rand)
         largest = estimates.abs().topk(count(self.ratio, d), sorted=False).indices
         result = estimates[largest]
         update.zero_()[largest] = result
@@ -119,7 +119,7 @@ class CountSketch(CollectiveCodecBase):
         return update, state
 
 
-def _hashed(indices: Tensor | None, tables: Tensor, numel: int, rand: Rand) -> Iterator[tuple[Tensor, slice, Tensor]]:
+def _hash_to_cells(indices: Tensor | None, tables: Tensor, numel: int, rand: Rand) -> Iterator[tuple[Tensor, slice, Tensor]]:
     """Yield (sketch row, slice of entries, each entry's cell in that row), for all rows of one chunk at a time.
 
     The cell is the highest bits of a * index + b modulo 2**64, for random a and b: any two entries' cells are

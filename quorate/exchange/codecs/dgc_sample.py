@@ -47,11 +47,11 @@ class DgcSample(Sparsifier):
         if not d:
             return torch.empty(0, dtype=torch.int64, device=x.device)
         drawn = torch.randint(d, (size,), generator=at.own.fold("dgc_sample", d).generator()).to(x.device)
-        threshold = top_k.threshold_of(top_k.entries(x, drawn), count(self.ratio, size))
+        threshold = top_k.kth_largest_magnitude(top_k.entries(x, drawn), count(self.ratio, size))
         candidates = top_k.above(x, threshold * _JUST_BELOW)
         if not len(candidates.indices):
             return top_k.largest(x, k).indices
-        return (top_k.most(candidates, k) if 3 * len(candidates.indices) > 4 * k else candidates).indices
+        return (top_k.keep_largest(candidates, k) if 3 * len(candidates.indices) > 4 * k else candidates).indices
 
 
 EXAMPLES = (DgcSample(0.1), DgcSample(0.1, sample=0.5), DgcSample())

@@ -31,7 +31,7 @@ from quorate.core.layout import Layout
 from quorate.core.messages import Message, MessageProperties, Ragged, require
 from quorate.core.prng import StepContext
 from quorate.core.trees import branch, leaf
-from quorate.exchange.codecs import Codec, Side, State, named
+from quorate.exchange.codecs import Codec, Side, State, describe_codec
 from quorate.exchange.codecs._sparsifier import Sparsifier
 from quorate.exchange.codecs.chain import Chain
 
@@ -83,16 +83,16 @@ class ErrorFeedback:
     unbiased: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
-        if self.warm_up and not hasattr(sparsifier_of(self.codec), "ratio"):
+        if self.warm_up and not hasattr(find_sparsifier(self.codec), "ratio"):
             raise RecipeError(f"a warm-up lowers a sparsifier's ratio, but {self.codec} has none", "warm_up = 0")
-        if self.momentum and sparsifier_of(self.codec) is None:
+        if self.momentum and find_sparsifier(self.codec) is None:
             raise RecipeError(
                 f"momentum correction resets the velocity of entries that were sent, but {self.codec} sends all",
                 "momentum = 0, and give the optimizer its momentum",
             )
 
     def __str__(self) -> str:
-        return named(self)
+        return describe_codec(self)
 
     def wire(self, before: MessageProperties) -> MessageProperties:
         """Return the codec's properties, for updates of unbounded norm."""
@@ -133,8 +133,8 @@ class ErrorFeedback:
         """Return the wrapped codec's first-step bound b; if its messages are scaled, b / (1 + b), or 1 if it is
         biased.
         """
-        codec = self._at(0)
-        bound, scale = codec.bound(d), _scale(codec, d)
+        codec = self._codec_at_step(0)
+        bound, scale = codec.bound(d), _contraction_scale(codec, d)
         return bound if scale == 1 else bound * scale if codec.unbiased else 1.0
 
     def laid_out(self, layout: Layout) -> Self:
@@ -152,20 +152,20 @@ class ErrorFeedback:
         """Return what the codec emits; with a warm-up, messages of any length up to that of the first step."""
         if not self.warm_up:
             return self.codec.emits(like)
-        return Ragged(tensor.to("meta") for tensor in self._with_ratio(self._ratio(0)).emits(like))
+        return Ragged(tensor.to("meta") for tensor in self._with_ratio(self._warm_up_ratio(0)).emits(like))
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
         """Encode the sum of update and residual."""
         after: dict[str, Tensor | State] = {}
         if self.momentum:
             after["momentum"] = x = leaf(state, "momentum").mul_(self.momentum).add_(x)
-        residual, codec = leaf(state, "residual"), self._at(at.step)
+        residual, codec = leaf(state, "residual"), self._codec_at_step(at.step)
         if self.decay != 1:
             residual.mul_(self.decay)
         residual.add_(x)
         # `take` subtracts what the message holds: the rest is the new residual.
         head, side, after["codec"] = codec.take(residual, branch(state, "codec"), at)
-        scale = _scale(codec, len(x))
+        scale = _contraction_scale(codec, len(x))
         if scale != 1:
             codec.add(residual, head.clone(), side, 1 - scale, at)
         if self.momentum:
@@ -179,9 +179,9 @@ class ErrorFeedback:
 
         See `SumTaker.take_sum` for arguments and result; None also if the codec or the tensors don't allow it.
         """
-        residual, codec = leaf(state, "residual"), self._at(at.step)
+        residual, codec = leaf(state, "residual"), self._codec_at_step(at.step)
         # A subclass may encode in another way than the method that it would inherit.
-        if "take_sum" not in vars(type(codec)) or self.momentum or self.decay != 1 or _scale(codec, len(x)) != 1:
+        if "take_sum" not in vars(type(codec)) or self.momentum or self.decay != 1 or _contraction_scale(codec, len(x)) != 1:
             return None
         if not all(each.is_cpu and each.dtype == torch.float32 and each.is_contiguous() for each in (x, residual)):
             return None
@@ -195,29 +195,29 @@ class ErrorFeedback:
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
         """Decode a message with the wrapped codec, and apply the stabilising scale factor, if any."""
-        codec = self._at(at.step)
-        decoded, scale = codec.decode(head, side, like, at), _scale(codec, len(like))
+        codec = self._codec_at_step(at.step)
+        decoded, scale = codec.decode(head, side, like, at), _contraction_scale(codec, len(like))
         return decoded if scale == 1 else decoded.mul_(scale)
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
         """Add a message to `total` with the wrapped codec, times `share` and the stabilising scale factor."""
-        codec = self._at(at.step)
-        codec.add(total, head, side, share * _scale(codec, len(total)), at)
+        codec = self._codec_at_step(at.step)
+        codec.add(total, head, side, share * _contraction_scale(codec, len(total)), at)
 
     def add_to_residual(self, state: State, indices: Tensor, values: Tensor) -> State:
         """Add entries that a collective dropped, (k,) indices and their values, to the residual, in place."""
         leaf(state, "residual").index_add_(0, indices, values)
         return state
 
-    def _ratio(self, step: int) -> float:
+    def _warm_up_ratio(self, step: int) -> float:
         """Return the sparsifier's ratio in a warm-up step, falling geometrically from 0.25 to its own."""
-        sparsifier = sparsifier_of(self.codec)
+        sparsifier = find_sparsifier(self.codec)
         own: float = getattr(sparsifier, "ratio", 1.0)
         return max(own, _FIRST_RATIO * (own / _FIRST_RATIO) ** (step / self.warm_up)) if own < _FIRST_RATIO else own
 
-    def _at(self, step: int) -> Codec:
+    def _codec_at_step(self, step: int) -> Codec:
         """Return the wrapped codec for a step; during the warm-up, with a larger ratio."""
-        return self._with_ratio(self._ratio(step)) if step < self.warm_up else self.codec
+        return self._with_ratio(self._warm_up_ratio(step)) if step < self.warm_up else self.codec
 
     def _with_ratio(self, ratio: float) -> Codec:
         """Return the wrapped codec with its sparsifier's ratio replaced."""
@@ -228,7 +228,7 @@ class ErrorFeedback:
 
 
 @lru_cache(maxsize=256)
-def _scale(codec: Codec, d: int) -> float:
+def _contraction_scale(codec: Codec, d: int) -> float:
     """Return the factor for a codec's messages that keeps its error below the update's norm; 1 for most codecs."""
     bound = codec.bound(d)
     diverges = bound >= 1 if codec.unbiased else bound > 1
@@ -239,28 +239,28 @@ def find_quantizer(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
     """Return the quantiser that decodes a codec's messages of d entries, and their scale; None if there is none."""
     from quorate.exchange.codecs._quantizer import Quantizer  # which a run without codecs does not load
 
-    inner, scale = (codec.codec, _scale(codec.codec, d)) if isinstance(codec, ErrorFeedback) else (codec, 1.0)
+    inner, scale = (codec.codec, _contraction_scale(codec.codec, d)) if isinstance(codec, ErrorFeedback) else (codec, 1.0)
     return (inner, scale) if isinstance(inner, Quantizer) and type(inner).add is Quantizer.add else None
 
 
-def parts_of(codec: Codec) -> tuple[Codec, ...]:
+def unwrap_codecs(codec: Codec) -> tuple[Codec, ...]:
     """Return the sequence of codecs inside a codec, unwrapping error feedback and chains."""
     inner = codec.codec if isinstance(codec, ErrorFeedback) else codec
     return inner.parts if isinstance(inner, Chain) else (inner,)
 
 
-def sparsifier_of(codec: Codec) -> Sparsifier | None:
+def find_sparsifier(codec: Codec) -> Sparsifier | None:
     """Return the sparsifier that a codec begins with; None if its first stage is not a sparsifier."""
-    first = next(iter(parts_of(codec)), None)
+    first = next(iter(unwrap_codecs(codec)), None)
     return first if isinstance(first, Sparsifier) else None
 
 
 def entries(codec: Codec, head: Tensor, side: Side, like: Tensor, at: StepContext) -> tuple[Tensor, Tensor]:
     """Return the indices, int64 and ascending, and the values (k,) of the entries in a sparsifier's message."""
     if isinstance(codec, ErrorFeedback):
-        inner = codec._at(at.step)
+        inner = codec._codec_at_step(at.step)
         indices, values = entries(inner, head, side, like, at)
-        scale = _scale(inner, len(like))
+        scale = _contraction_scale(inner, len(like))
         return indices, values if scale == 1 else values * scale
     if isinstance(codec, Chain):
         return codec.entries(head, side, like, at)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from quorate.exchange.codecs._quantizer import Block, Quantizer, largest, normal, widened
+from quorate.exchange.codecs._quantizer import Block, Quantizer, largest, clamp_steps, decode_minifloats
 
 _LARGEST = 448.0
 _SUBNORMAL = 2.0**-10  # half of the distance between subnormal numbers
@@ -40,11 +40,11 @@ class Fp8(Quantizer):
 
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:
         """Scale each block, and round its entries to the nearest float8 value; see `Quantizer`."""
-        numbers.copy_(normal(largest(rows, spare).div_(_LARGEST), _LARGEST))
+        numbers.copy_(clamp_steps(largest(rows, spare).div_(_LARGEST), _LARGEST))
         torch.mul(rows, numbers.reciprocal(), out=spare)
         codes.view(torch.float8_e4m3fn).copy_(spare)
 
     def dequantize(self, codes: Tensor, numbers: Tensor, out: Tensor) -> None:
         """Decode the float8 codes, and multiply them by each block's scale."""
-        widened(codes, 3, 7, out)
+        decode_minifloats(codes, 3, 7, out)
         out.mul_(numbers)

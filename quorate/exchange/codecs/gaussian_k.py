@@ -68,25 +68,25 @@ class GaussianK(Sparsifier):
         d, k = len(x), count(self.ratio, len(x))
         if not d:
             return torch.empty(0, dtype=torch.int64, device=x.device)
-        sample = x if d < 2 * self.sample else top_k.strided(x, self.sample, at.own.fold("gaussian_k", d).seed, 1)
+        sample = x if d < 2 * self.sample else top_k.strided_sample(x, self.sample, at.own.fold("gaussian_k", d).seed, 1)
         mean, deviation = top_k.moments(sample)
         lowest = threshold = abs(mean) + deviation * NormalDist().inv_cdf(1 - k / (2 * d))
         find = top_k.plain_largest if d < _SHORT else top_k.at_least
         candidates = find(x, min(d, self.at_most(d) + 1))
         magnitudes = candidates.magnitudes.cpu().numpy()
 
-        def exceed(threshold: float) -> int:
+        def count_above(threshold: float) -> int:
             return int(np.count_nonzero(magnitudes > threshold))
 
-        chosen = exceed(threshold)
+        chosen = count_above(threshold)
         for _ in range(self.corrections):
             if 2 * k <= 3 * chosen <= 4 * k:
                 break
             threshold *= _LOWER if chosen < k else _HIGHER
-            lowest, chosen = min(lowest, threshold), exceed(threshold)
+            lowest, chosen = min(lowest, threshold), count_above(threshold)
         if 3 * chosen < 2 * k:
-            chosen = min(k, exceed(lowest))
-        return top_k.most(candidates, min(chosen, self.at_most(d))).indices
+            chosen = min(k, count_above(lowest))
+        return top_k.keep_largest(candidates, min(chosen, self.at_most(d))).indices
 
 
 EXAMPLES = (GaussianK(0.1), GaussianK(1.0), GaussianK(), GaussianK(0.1, sample=8))

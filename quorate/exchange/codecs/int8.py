@@ -52,7 +52,7 @@ class Int8(UniformQuantizer):
         """
         return max(0, min(self.block, d) - 1) / (4 * 127**2)
 
-    def fused(self) -> Fused | None:
+    def fused_kernels(self) -> Fused | None:
         """Return the fused GPU kernels; None with stochastic rounding."""
         if self.stochastic:
             return None
@@ -73,7 +73,7 @@ class Int8(UniformQuantizer):
         if self.stochastic:
             return None
         head, steps = self.emits(residual)
-        spare = residual.new_empty(self._longest(residual))
+        spare = residual.new_empty(self._longest_chunk(residual))
         for place, blocks, width in pieces(len(residual), self.block, residual.device):
             rows = residual[place].add_(update[place]).view(-1, width)
             codes, its_steps = spare[: rows.numel()].view_as(rows), steps[blocks]

@@ -13,7 +13,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from quorate.exchange.codecs._quantizer import Block, Quantizer, anatomy, largest, widened
+from quorate.exchange.codecs._quantizer import Block, Quantizer, anatomy, largest, decode_minifloats
 
 _CODES = 127
 _BIAS = 127
@@ -59,5 +59,5 @@ class Natural(Quantizer):
 
     def dequantize(self, codes: Tensor, numbers: Tensor, out: Tensor) -> None:
         """Multiply powers of two by the scale."""
-        widened(codes, 0, _BIAS, out)
+        decode_minifloats(codes, 0, _BIAS, out)
         out.mul_(numbers)

@@ -40,7 +40,7 @@ class _Stack(NamedTuple):
     offset: int
     spacing: int
 
-    def of(self, x: Tensor) -> Tensor:
+    def view_matrices(self, x: Tensor) -> Tensor:
         """Return the stack's matrices as a view (number, rows, columns) of a flat update."""
         shape, strides = (self.number, self.rows, self.columns), (self.spacing, self.columns, 1)
         return x.as_strided(shape, strides, x.storage_offset() + self.offset)
@@ -60,7 +60,7 @@ class _Plan(NamedTuple):
         """Return the total number of rows of all right factors, or of all left factors."""
         return sum(stack.number * stack.side(right) for stack in self.stacks)
 
-    def uncompressed(self, x: Tensor) -> list[Tensor]:
+    def uncompressed_views(self, x: Tensor) -> list[Tensor]:
         """Return views of the slices of x that are sent uncompressed."""
         return [x[each] for each in self.whole]
 
@@ -119,7 +119,7 @@ class PowerSgd(CollectiveCodecBase):
     def plan(self, d: int) -> _Plan:
         """Plan how an update of shape (d,) is factorised: as one matrix that is as square as possible."""
         rows = math.isqrt(d)
-        return _planned([(torch.Size((rows, d // rows)), 0), (torch.Size((d % rows,)), d - d % rows)], self.rank)
+        return _plan_factorisation([(torch.Size((rows, d // rows)), 0), (torch.Size((d % rows,)), d - d % rows)], self.rank)
 
     def init(self, like: Tensor) -> State:
         """Return a residual of zeros, and random factors, the same on all workers."""
@@ -129,9 +129,9 @@ class PowerSgd(CollectiveCodecBase):
         if self.error_feedback:
             state["residual"] = like.new_zeros(len(like))
         if self.warm_start:
-            state["q"] = self._random(like, True, Rand(0))
+            state["q"] = self._random_factors(like, True, Rand(0))
         if self.alternate:
-            state["p"] = self._random(like, False, Rand(0))
+            state["p"] = self._random_factors(like, False, Rand(0))
         return state
 
     def emits(self, like: Tensor) -> Message:
@@ -140,7 +140,7 @@ class PowerSgd(CollectiveCodecBase):
             return (like,)
         plan = self.plan(len(like))
         left, right = (self.rank * plan.length(each) for each in (False, True))
-        whole = sum(len(each) for each in plan.uncompressed(like))
+        whole = sum(len(each) for each in plan.uncompressed_views(like))
         if self.alternate:
             return (like.new_empty(max(left, right) + whole),)
         return like.new_empty(left + whole), like.new_empty(right)
@@ -160,19 +160,19 @@ class PowerSgd(CollectiveCodecBase):
         right = self.alternate and at.step % 2 == 0
         if self.alternate:
             bases = self._bases(plan, leaf(state, "q" if right else "p"), right)
-            message = _projected(plan, x, bases, right, plan.uncompressed(x))
+            message = _project_onto_bases(plan, x, bases, right, plan.uncompressed_views(x))
         else:
-            start = leaf(state, "q") if self.warm_start else self._random(update, True, at.shared)
-            first = _projected(plan, x, plan.factors(start, True, self.rank), True, plan.uncompressed(x))
+            start = leaf(state, "q") if self.warm_start else self._random_factors(update, True, at.shared)
+            first = _project_onto_bases(plan, x, plan.factors(start, True, self.rank), True, plan.uncompressed_views(x))
             rest = await collective(node, first, share)
             bases = self._bases(plan, rest, False)
-            message = _projected(plan, x, bases, right)
+            message = _project_onto_bases(plan, x, bases, right)
         own = plan.factors(message.clone(), not right, self.rank) if self.error_feedback else []
         summed = collective(node, message, share) if len(message) else None
         if self.error_feedback:
             for view, left_factor, right_factor in _products(plan, x, bases, own, right):
                 view.baddbmm_(left_factor.mT, right_factor, alpha=-1)
-            for entries in plan.uncompressed(x):
+            for entries in plan.uncompressed_views(x):
                 entries.zero_()
         total = message if summed is None else await summed
         factors = plan.factors(total, not right, self.rank)
@@ -180,21 +180,21 @@ class PowerSgd(CollectiveCodecBase):
             view.baddbmm_(left_factor.mT, right_factor, beta=0)
         if self.alternate:
             rest = total
-        _spread(rest[self.rank * plan.length(self.alternate and not right) :], plan.uncompressed(update))
+        _copy_into_views(rest[self.rank * plan.length(self.alternate and not right) :], plan.uncompressed_views(update))
         after = {"residual": x} if self.error_feedback else {}
         if self.alternate:
             new, kept = ("p", "q") if right else ("q", "p")
-            return update, {**after, kept: leaf(state, kept), new: _normal(factors, x)}
-        return update, {**after, "q": _normal(factors, x)} if self.warm_start else after
+            return update, {**after, kept: leaf(state, kept), new: _normalise_factors(factors, x)}
+        return update, {**after, "q": _normalise_factors(factors, x)} if self.warm_start else after
 
-    def _random(self, like: Tensor, right: bool, rand: Rand) -> Tensor:
+    def _random_factors(self, like: Tensor, right: bool, rand: Rand) -> Tensor:
         """Return random flat factors that are the same on all workers and devices."""
         length = self.rank * self.plan(len(like)).length(right)
         return torch.randn(length, generator=rand.fold("power_sgd", int(right)).generator()).to(like)
 
     def _bases(self, plan: _Plan, flat: Tensor, right: bool) -> list[Tensor]:
         """Return an orthonormal basis for each stack's factors in a flat tensor."""
-        return [_orthonormal(each) for each in plan.factors(flat, right, self.rank)]
+        return [_orthonormalise(each) for each in plan.factors(flat, right, self.rank)]
 
 
 @dataclass(frozen=True, repr=False)
@@ -214,10 +214,10 @@ class _LaidOut(PowerSgd):
 
     @cached_property
     def _of_layout(self) -> _Plan:
-        return _planned([(shape, offset) for _, shape, offset in self.layout.places], self.rank)
+        return _plan_factorisation([(shape, offset) for _, shape, offset in self.layout.places], self.rank)
 
 
-def _planned(places: Sequence[tuple[torch.Size, int]], rank: int) -> _Plan:
+def _plan_factorisation(places: Sequence[tuple[torch.Size, int]], rank: int) -> _Plan:
     """Sort tensors, given as (shape, offset), into matrices that are worth factorising and uncompressed slices."""
     matrices: dict[tuple[int, int], list[int]] = {}
     whole: list[slice] = []
@@ -244,13 +244,13 @@ def _evenly_spaced(offsets: Sequence[int]) -> Iterator[tuple[int, int, int]]:
         offsets = offsets[count:]
 
 
-def _projected(plan: _Plan, x: Tensor, bases: Sequence[Tensor], right: bool, whole: Sequence[Tensor] = ()) -> Tensor:
+def _project_onto_bases(plan: _Plan, x: Tensor, bases: Sequence[Tensor], right: bool, whole: Sequence[Tensor] = ()) -> Tensor:
     """Build a flat message of each matrix's projection, M B^T for right bases or B M for left, followed by `whole`."""
     rank = bases[0].shape[1] if bases else 0
     length = rank * plan.length(not right)
     message = x.new_empty(length + sum(len(each) for each in whole))
     for stack, base, out in zip(plan.stacks, bases, plan.factors(message, not right, rank), strict=True):
-        matrices = stack.of(x)
+        matrices = stack.view_matrices(x)
         torch.bmm(base, matrices.mT if right else matrices, out=out)
     if whole:
         torch.cat(list(whole), out=message[length:])
@@ -262,23 +262,23 @@ def _products(
 ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
     """Yield for each stack its matrices in x, their left factors and their right factors."""
     for stack, base, factor in zip(plan.stacks, bases, factors, strict=True):
-        yield (stack.of(x), factor, base) if right else (stack.of(x), base, factor)
+        yield (stack.view_matrices(x), factor, base) if right else (stack.view_matrices(x), base, factor)
 
 
-def _spread(flat: Tensor, entries: Sequence[Tensor]) -> None:
+def _copy_into_views(flat: Tensor, entries: Sequence[Tensor]) -> None:
     """Copy consecutive pieces of a flat tensor into the given views."""
     for view, piece in zip(entries, flat.split([len(each) for each in entries]), strict=True):
         view.copy_(piece)
 
 
-def _orthonormal(factors: Tensor) -> Tensor:
+def _orthonormalise(factors: Tensor) -> Tensor:
     """Orthonormalise the rows of factors (number, rank, n) by QR; the span is kept where they have full rank."""
     precise = factors if factors.dtype == torch.float64 else factors.float()
     columns: Tensor = torch.linalg.qr(precise.mT).Q
     return columns.mT.to(factors.dtype)
 
 
-def _normal(factors: Sequence[Tensor], like: Tensor) -> Tensor:
+def _normalise_factors(factors: Sequence[Tensor], like: Tensor) -> Tensor:
     """Scale each factor to norm 1, so that it doesn't vanish with small gradients, and concatenate them."""
     scaled = [
         each / torch.linalg.vector_norm(each, dim=(1, 2), keepdim=True).clamp_min(torch.finfo(each.dtype).tiny)

@@ -56,11 +56,11 @@ class RandomK(Plain):
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
         """Return the drawn entries."""
-        return x[self._drawn(x, at)].mul_(self._scale(len(x))), (), state
+        return x[self._draw_indices(x, at)].mul_(self._scale(len(x))), (), state
 
     def take(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
         """Return the drawn entries, and leave the others in x; O(k)."""
-        drawn = self._drawn(x, at)
+        drawn = self._draw_indices(x, at)
         own = x[drawn]
         sent = own * self._scale(len(x))
         x[drawn] = own - sent
@@ -68,23 +68,23 @@ class RandomK(Plain):
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
         """Return a vector with the sent entries; all others are zero."""
-        return like.new_zeros(len(like)).scatter_(0, self._drawn(like, at), head)
+        return like.new_zeros(len(like)).scatter_(0, self._draw_indices(like, at), head)
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
         """Add `share` times the message's entries to `total`, in O(k)."""
-        total.index_add_(0, self._drawn(total, at), head, alpha=share)
+        total.index_add_(0, self._draw_indices(total, at), head, alpha=share)
 
     def _scale(self, d: int) -> float:
         """Return the factor of the sent entries: d / k if scaled, otherwise 1."""
         return d / count(self.ratio, d) if self.scaled and d else 1.0
 
-    def _drawn(self, like: Tensor, at: StepContext) -> Tensor:
+    def _draw_indices(self, like: Tensor, at: StepContext) -> Tensor:
         """Draw this step's k random indices, which are the same on all workers."""
         d = len(like)
-        return distinct(count(self.ratio, d), d, at.shared.fold("random_k", d)).to(like.device)
+        return draw_distinct(count(self.ratio, d), d, at.shared.fold("random_k", d)).to(like.device)
 
 
-def distinct(k: int, d: int, rand: Rand) -> Tensor:
+def draw_distinct(k: int, d: int, rand: Rand) -> Tensor:
     """Draw k distinct integers below d, uniformly at random; O(k log k) if k is at most half of d.
 
     Returns:

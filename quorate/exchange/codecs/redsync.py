@@ -62,7 +62,7 @@ class Redsync(Sparsifier):
             if k < exceed < 2 * k:
                 break
             low, high = (low, middle) if exceed <= k else (middle, high)
-        return top_k.most(candidates.above(threshold), self.at_most(d)).indices
+        return top_k.keep_largest(candidates.above(threshold), self.at_most(d)).indices
 
 
 EXAMPLES = (Redsync(0.1), Redsync(0.1, trim=True), Redsync(0.3, tolerance=0.2))

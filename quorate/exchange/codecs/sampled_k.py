@@ -53,7 +53,7 @@ class SampledK(Sparsifier):
         """Return the indices of the entries above the threshold, ascending."""
         sample = self._sample(x, at)
         rank = self._threshold_rank(len(sample), len(x))
-        return self._choose(x, top_k.above(x, top_k.threshold_of(sample, rank)) if rank else None)
+        return self._choose(x, top_k.above(x, top_k.kth_largest_magnitude(sample, rank)) if rank else None)
 
     def take_sum(
         self, residual: Tensor, update: Tensor, at: StepContext, require_finite: Callable[[Tensor], None]
@@ -65,7 +65,7 @@ class SampledK(Sparsifier):
         rank = self._threshold_rank(len(sample), len(residual))
         if not rank:
             return None
-        threshold = top_k.threshold_of(sample + self._sample(update, at), rank)
+        threshold = top_k.kth_largest_magnitude(sample + self._sample(update, at), rank)
         if not math.isfinite(threshold):
             return None
         candidates = top_k.move_and_find_above(residual, update, threshold)
@@ -76,7 +76,7 @@ class SampledK(Sparsifier):
 
     def _sample(self, x: Tensor, at: StepContext) -> Tensor:
         """Return evenly spaced entries of x, from a random start that depends on step and worker."""
-        return top_k.strided(x, self.sample, at.own.fold("sampled_k", len(x)).seed)
+        return top_k.strided_sample(x, self.sample, at.own.fold("sampled_k", len(x)).seed)
 
     def _threshold_rank(self, sampled: int, d: int) -> int:
         """Return which largest entry of a sample serves as the threshold; 0 if the sample has too few large entries."""
@@ -88,7 +88,7 @@ class SampledK(Sparsifier):
         k = count(self.ratio, len(x))
         if candidates is None or len(candidates.indices) < _FEWEST * k:
             return top_k.largest(x, k).indices
-        return top_k.most(candidates, self.at_most(len(x))).indices
+        return top_k.keep_largest(candidates, self.at_most(len(x))).indices
 
 
 EXAMPLES = (SampledK(0.1), SampledK(1.0), SampledK())

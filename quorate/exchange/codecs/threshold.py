@@ -41,7 +41,7 @@ class Threshold(Sparsifier):
 
     def select(self, x: Tensor, at: StepContext) -> Tensor:
         """Return the indices of the entries above the threshold, ascending."""
-        return top_k.most(top_k.above(x, self.value), self.at_most(len(x))).indices
+        return top_k.keep_largest(top_k.above(x, self.value), self.at_most(len(x))).indices
 
 
 EXAMPLES = (Threshold(0.5, most_ratio=0.5), Threshold(0.0, most_ratio=1.0), Threshold(1e9))

@@ -56,7 +56,7 @@ def exclusive(
     """
 
     @wraps(collective)
-    async def guarded(node: Node, tensor: Tensor, scale: float = 1.0, **settings: Any) -> Tensor:
+    async def run_exclusively(node: Node, tensor: Tensor, scale: float = 1.0, **settings: Any) -> Tensor:
         """Run the collective, or raise a `RunError` if another exclusive one is running on this node."""
         if node in _RUNNING:
             raise RunError(
@@ -70,13 +70,13 @@ def exclusive(
         finally:
             _RUNNING.discard(node)
 
-    return guarded
+    return run_exclusively
 
 
 _RUNNING: WeakSet[Node] = WeakSet()
 
 
-def cost_of(collective: Any) -> Cost | None:
+def find_cost_function(collective: Any) -> Cost | None:
     """Return the `cost` function defined in a collective's module; None if there is none."""
     while isinstance(collective, partial):
         collective = collective.func

@@ -50,24 +50,24 @@ def all_gather(node: Node, share: Tensor, sizes: Sequence[int]) -> Awaitable[Ten
         share: this worker's shard, which may be modified after the await.
         sizes: the length of each worker's shard; they may be 0.
     """
-    if between_gpus(node, share) and (at_once := _of_gpus(node)):
-        return _concatenated(at_once([(share,)] * node.size, [(share.new_empty(size),) for size in sizes]))
+    if between_gpus(node, share) and (at_once := _native_all_to_all(node)):
+        return _await_and_concatenate(at_once([(share,)] * node.size, [(share.new_empty(size),) for size in sizes]))
     others = [rank for rank in range(node.size) if rank != node.rank]
     coming = {rank: node.recv(rank, (share.new_empty(sizes[rank]),)) for rank in others if sizes[rank]}
     sending = [node.send(rank, (share,)) for rank in others if len(share)]
-    return _joined(node.rank, share, coming, sending)
+    return _finish_gather(node.rank, share, coming, sending)
 
 
-def _of_gpus(node: Node) -> Callable[[Sequence[Message], Sequence[Message]], Awaitable[list[Message]]] | None:
+def _native_all_to_all(node: Node) -> Callable[[Sequence[Message], Sequence[Message]], Awaitable[list[Message]]] | None:
     """Return the engine's own all-to-all, if any; between GPUs, point-to-point messages go through host memory."""
     return getattr(node, "all_to_all", None)
 
 
-async def _concatenated(coming: Awaitable[list[Message]]) -> Tensor:
+async def _await_and_concatenate(coming: Awaitable[list[Message]]) -> Tensor:
     return torch.cat([each for (each,) in await coming])
 
 
-async def _joined(
+async def _finish_gather(
     rank: int, share: Tensor, coming: dict[int, Awaitable[tuple[int, Message]]], sending: Sequence[Awaitable[None]]
 ) -> Tensor:
     """Await the pending receives and sends, and concatenate all workers' shards in rank order."""
@@ -85,15 +85,15 @@ def all_to_all(node: Node, messages: Sequence[Message]) -> Awaitable[list[Messag
             sent.
     """
     own = messages[node.rank]
-    if any(between_gpus(node, each) for message in messages for each in message) and (at_once := _of_gpus(node)):
+    if any(between_gpus(node, each) for message in messages for each in message) and (at_once := _native_all_to_all(node)):
         return at_once(messages, [own] * node.size)
     others = [rank for rank in range(node.size) if rank != node.rank]
-    coming = {rank: node.recv(rank, own) for rank in others if _entries(own)}
-    sending = [node.send(rank, messages[rank]) for rank in others if _entries(messages[rank])]
-    return _received(node, own, coming, sending)
+    coming = {rank: node.recv(rank, own) for rank in others if _count_elements(own)}
+    sending = [node.send(rank, messages[rank]) for rank in others if _count_elements(messages[rank])]
+    return _finish_all_to_all(node, own, coming, sending)
 
 
-async def _received(
+async def _finish_all_to_all(
     node: Node, own: Message, coming: dict[int, Awaitable[tuple[int, Message]]], sending: Sequence[Awaitable[None]]
 ) -> list[Message]:
     """Await the pending receives and sends, and return the received messages in rank order."""
@@ -103,7 +103,7 @@ async def _received(
     return [found.get(rank, own) for rank in range(node.size)]
 
 
-def _entries(message: Message) -> int:
+def _count_elements(message: Message) -> int:
     return sum(tensor.numel() for tensor in message)
 
 
@@ -115,4 +115,4 @@ async def gather(node: Node, share: Tensor, sizes: Sequence[int], root: int) -> 
         return None
     others = [rank for rank in range(node.size) if rank != root and sizes[rank]]
     coming = {rank: node.recv(rank, (share.new_empty(sizes[rank]),)) for rank in others}
-    return await _joined(root, share, coming, ())
+    return await _finish_gather(root, share, coming, ())

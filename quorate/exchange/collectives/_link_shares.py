@@ -73,7 +73,7 @@ def plan(cluster: Cluster, ranks: Sequence[int], size: float) -> Plan:
     hops, chunk = 2 * (n - 1), size / n
     # At least: the slowest link passes all chunks, and each chunk passes all links.
     ring = max(hops * chunk / slowest + nearest, hops * (nearest + chunk / fastest))
-    shares, per_byte = _shares(up, down)
+    shares, per_byte = _shares_and_time(up, down)
     start = most_distant + (hops * _MESSAGE if cluster.transport == "gloo" else 0.0)  # of each piece
     moving = per_byte * size
     most = min(_MOST_PIECES, _MOST_MESSAGES // n)
@@ -93,7 +93,7 @@ def _links(cluster: Cluster, ranks: Sequence[int]) -> tuple[tuple[float, ...], t
 
 
 @lru_cache(maxsize=64)
-def _shares(up: tuple[float, ...], down: tuple[float, ...]) -> tuple[tuple[float, ...], float]:
+def _shares_and_time(up: tuple[float, ...], down: tuple[float, ...]) -> tuple[tuple[float, ...], float]:
     """Return the fraction that each worker sums, and the seconds per byte if transfers share the links fairly.
 
     A transfer is always limited by one of its two links, which is saturated meanwhile. So it takes at most the time of

@@ -34,7 +34,7 @@ async def load_balanced(
     cut = [piece.tensor_split(pieces) for piece in own.split(sizes(shares, len(own)))]
     mine = cut[node.rank]
     others = [(node.rank + distance) % node.size for distance in range(1, node.size)]
-    parts, sums = _receives(node, cut, others, pieces)
+    parts, sums = _post_receives(node, cut, others, pieces)
     sent: list[list[Awaitable[None]]] = []
     totals = []
     for number in range(pieces + 1):
@@ -66,7 +66,7 @@ def sizes(shares: Sequence[float], d: int) -> list[int]:
 _Received = Awaitable[tuple[int, Message]]
 
 
-def _receives(
+def _post_receives(
     node: Node, cut: Sequence[Sequence[Tensor]], others: Sequence[int], pieces: int
 ) -> tuple[dict[tuple[int, int], _Received], dict[int, list[_Received]]]:
     """Post all receives in sending order: for the chunks to sum, by (rank, chunk), and for the other workers' sums."""

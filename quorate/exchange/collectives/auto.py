@@ -67,14 +67,14 @@ def auto(
     """
     if between_gpus(node, tensor):
         return backend.backend(node, tensor, scale)
-    choice = chosen(node.size, size_in_bytes((tensor,)), latency, rate, overlapping)
+    choice = choose_algorithm(node.size, size_in_bytes((tensor,)), latency, rate, overlapping)
     if choice == "direct" and not node.supports_point_to_point:
         choice = "backend" if overlapping else "naive"
     collective, _ = _ALGORITHMS[choice]
     return collective(node, tensor, scale)
 
 
-def chosen(n: int, bytes: float, latency: float = 100e-6, rate: float = 125e6, overlapping: bool = False) -> str:
+def choose_algorithm(n: int, bytes: float, latency: float = 100e-6, rate: float = 125e6, overlapping: bool = False) -> str:
     """Return the name of the fastest algorithm on real processes: `backend`, unless another saves a fifth of its time.
 
     `tree` is never the best: `halving_doubling` has its latencies and fewer bytes. `direct` is `naive` without waiting
@@ -113,4 +113,4 @@ def overlapping(collective: Any) -> Collective | None:
 
 def cost(n: int, bytes: float, latency: float, rate: float) -> float:
     """Return the predicted seconds of the algorithm that `auto` would choose."""
-    return _ALGORITHMS[chosen(n, bytes, latency, rate)][1](n, bytes, latency, rate)
+    return _ALGORITHMS[choose_algorithm(n, bytes, latency, rate)][1](n, bytes, latency, rate)

@@ -71,7 +71,7 @@ def unpack(packed: Tensor, count: int, bits: int) -> Tensor:
     if bits == 8:
         return packed
     if bits == 1:
-        words = (packed.to(torch.int64) * _EACH_BYTE).bitwise_and_(_signed(_SPREAD))
+        words = (packed.to(torch.int64) * _EACH_BYTE).bitwise_and_(_to_signed_int64(_SPREAD))
         return words.view(DTYPE).ne_(0)[:count]
     words, width, lane = _lanes(packed, bits)
     while lane > 8:
@@ -109,8 +109,8 @@ def _words(codes: Tensor) -> Tensor:
 
 def _mask(width: int, lane: int, shift: int) -> int:
     """Return a signed 64-bit mask with `width` one-bits, shifted left by `shift`, in each lane of `lane` bits."""
-    return _signed(sum((((1 << width) - 1) << shift) << place for place in range(0, 64, lane)))
+    return _to_signed_int64(sum((((1 << width) - 1) << shift) << place for place in range(0, 64, lane)))
 
 
-def _signed(number: int) -> int:
+def _to_signed_int64(number: int) -> int:
     return number - (1 << 64) if number >> 63 else number

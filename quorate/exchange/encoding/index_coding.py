@@ -44,7 +44,7 @@ def encode(indices: Tensor, d: int) -> Tensor:
     ones[(numbers >> low) + np.arange(count)] = 1
     parts = [np.packbits(ones, bitorder="little")]
     if low:
-        parts.append(_packed(numbers, low))
+        parts.append(_pack_array(numbers, low))
     return torch.from_numpy(np.concatenate(parts))
 
 
@@ -61,13 +61,13 @@ def decode(coded: Tensor, count: int, d: int) -> Tensor:
         raise QuorateError(
             f"{count} indices below {d} can't be encoded by {coded.dtype}{list(coded.shape)}: the message is damaged"
         )
-    found = _decoded(coded.cpu().numpy(), count, d)
+    found = _decode_unchecked(coded.cpu().numpy(), count, d)
     if len(found) != count or (count and (found[0] < 0 or found[-1] >= d or (np.diff(found) <= 0).any())):
         raise QuorateError(f"a message's indices are not {count} different ones below {d}: the message is damaged")
     return torch.from_numpy(found)
 
 
-def _decoded(coded: npt.NDArray[np.uint8], count: int, d: int) -> npt.NDArray[np.int64]:
+def _decode_unchecked(coded: npt.NDArray[np.uint8], count: int, d: int) -> npt.NDArray[np.int64]:
     """Decode int32 or Elias-Fano indices without validating them; empty if the count of high bits is wrong."""
     if 4 * count <= _low_bytes(count, d) + _high_bytes(count, d):
         return np.frombuffer(coded.tobytes(), "<i4").astype(np.int64)
@@ -77,11 +77,11 @@ def _decoded(coded: npt.NDArray[np.uint8], count: int, d: int) -> npt.NDArray[np
         return np.empty(0, np.int64)
     indices = (ones - np.arange(count)) << low
     if low:
-        indices |= _unpacked(coded[split:], count, low)
+        indices |= _unpack_array(coded[split:], count, low)
     return indices
 
 
-def packed(numbers: Tensor, bits: int) -> Tensor:
+def pack_integers(numbers: Tensor, bits: int) -> Tensor:
     """Pack the lowest `bits` bits of each integer into bytes.
 
     Args:
@@ -91,20 +91,20 @@ def packed(numbers: Tensor, bits: int) -> Tensor:
     Returns:
         (ceil(k * bits / 8),), uint8, on the CPU.
     """
-    return torch.from_numpy(_packed(numbers.cpu().numpy(), bits))
+    return torch.from_numpy(_pack_array(numbers.cpu().numpy(), bits))
 
 
-def unpacked(coded: Tensor, count: int, bits: int) -> Tensor:
+def unpack_integers(coded: Tensor, count: int, bits: int) -> Tensor:
     """Unpack `count` integers of `bits` bits each from bytes, as an int64 tensor on the CPU."""
-    return torch.from_numpy(_unpacked(coded.cpu().numpy(), count, bits))
+    return torch.from_numpy(_unpack_array(coded.cpu().numpy(), count, bits))
 
 
-def _packed(numbers: npt.NDArray[np.int64], bits: int) -> npt.NDArray[np.uint8]:
+def _pack_array(numbers: npt.NDArray[np.int64], bits: int) -> npt.NDArray[np.uint8]:
     each = (numbers.astype(np.uint32)[:, None] >> np.arange(bits, dtype=np.uint32)) & 1
     return np.packbits(each.astype(np.uint8).reshape(-1), bitorder="little")
 
 
-def _unpacked(coded: npt.NDArray[np.uint8], count: int, bits: int) -> npt.NDArray[np.int64]:
+def _unpack_array(coded: npt.NDArray[np.uint8], count: int, bits: int) -> npt.NDArray[np.int64]:
     each = np.unpackbits(coded, count=count * bits, bitorder="little").reshape(count, bits)
     return each.astype(np.int64) @ (1 << np.arange(bits, dtype=np.int64))
 

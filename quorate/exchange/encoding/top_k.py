@@ -41,9 +41,9 @@ class Chosen(NamedTuple):
 
     def above(self, threshold: float) -> Chosen:
         """Return the entries that exceed a threshold; O(m)."""
-        return self._at(_true(self.magnitudes > threshold))
+        return self._subset(_true_indices(self.magnitudes > threshold))
 
-    def _at(self, places: Tensor) -> Chosen:
+    def _subset(self, places: Tensor) -> Chosen:
         """Return the selected entries at the given positions within this selection."""
         return Chosen(entries(self.indices, places), entries(self.magnitudes, places))
 
@@ -64,7 +64,7 @@ def above(x: Tensor, threshold: float) -> Chosen:
             found += start
             indices.append(found)
     if not indices:
-        return Chosen(torch.empty(0, dtype=torch.int64), x.new_empty(0, dtype=_computed(x)))
+        return Chosen(torch.empty(0, dtype=torch.int64), x.new_empty(0, dtype=_compute_dtype(x)))
     return Chosen(torch.from_numpy(np.concatenate(indices)), torch.from_numpy(np.concatenate(magnitudes)))
 
 
@@ -76,7 +76,7 @@ def move_and_find_above(x: Tensor, update: Tensor, threshold: float) -> Chosen:
         update: the vector to add, of the same form as x.
         threshold: a finite float32, at least 0. Unlike in `above`, NaN exceeds it.
     """
-    sums, added = _array(x), _array(update)
+    sums, added = _to_numpy(x), _to_numpy(update)
     # Without their signs, the bits of floating-point numbers are ordered like their values, and NaN is the largest.
     limit = np.float32(threshold).view(np.int32)
     magnitudes, mask = np.empty(min(_PIECE, len(x)), np.int32), np.empty(min(_PIECE, len(x)), np.bool_)
@@ -98,12 +98,12 @@ def move_and_find_above(x: Tensor, update: Tensor, threshold: float) -> Chosen:
 def plain_above(x: Tensor, threshold: float) -> Chosen:
     """Return the entries of x whose absolute values exceed a threshold; the plain torch reference for `above`."""
     index = (x.abs() > threshold).nonzero()[:, 0]
-    return Chosen(index, x[index].abs().to(_computed(x)))
+    return Chosen(index, x[index].abs().to(_compute_dtype(x)))
 
 
 def largest(x: Tensor, k: int) -> Chosen:
     """Return exactly the k entries with the largest absolute values; ties are broken arbitrarily. See `at_least`."""
-    return most(at_least(x, k), k)
+    return keep_largest(at_least(x, k), k)
 
 
 def at_least(x: Tensor, k: int) -> Chosen:
@@ -117,19 +117,19 @@ def at_least(x: Tensor, k: int) -> Chosen:
         x: the vector, of shape (d,).
         k: the minimum number of entries, from 0 to d.
     """
-    d, sample = len(x), strided(x, _SAMPLE)
+    d, sample = len(x), strided_sample(x, _SAMPLE)
     expected = k * len(sample) / d if d else 0.0
     rank = math.ceil(expected + _SURE * math.sqrt(expected) + _SURE)
     if k and k < _DENSE * d and rank <= len(sample):
-        threshold = threshold_of(sample, rank)
+        threshold = kth_largest_magnitude(sample, rank)
         candidates = above(x, threshold)
         if len(candidates.indices) >= k:
             return candidates
         if threshold == 0:
-            return _filled(candidates, k)
+            return _pad_with_zeros(candidates, k)
     if x.device.type != "cpu":
         return plain_largest(x, k)
-    magnitudes = np.abs(_array(x))
+    magnitudes = np.abs(_to_numpy(x))
     magnitudes[np.isnan(magnitudes)] = np.inf
     places = _largest_places(magnitudes, k)
     return Chosen(torch.from_numpy(places), torch.from_numpy(magnitudes[places]))
@@ -138,19 +138,19 @@ def at_least(x: Tensor, k: int) -> Chosen:
 def plain_largest(x: Tensor, k: int) -> Chosen:
     """Return the k largest-magnitude entries of x by `torch.topk`; the plain reference for `largest`."""
     index = x.abs().topk(k).indices.sort().values
-    return Chosen(index, x[index].abs().to(_computed(x)))
+    return Chosen(index, x[index].abs().to(_compute_dtype(x)))
 
 
-def most(chosen: Chosen, k: int) -> Chosen:
+def keep_largest(chosen: Chosen, k: int) -> Chosen:
     """Keep the k largest of the selected entries, or all if there are at most k; ties are broken arbitrarily."""
     if len(chosen.indices) <= k:
         return chosen
     if chosen.magnitudes.device.type != "cpu":
-        return chosen._at(chosen.magnitudes.topk(k, sorted=False).indices.sort().values)
-    return chosen._at(torch.from_numpy(_largest_places(chosen.magnitudes.numpy(), k)))
+        return chosen._subset(chosen.magnitudes.topk(k, sorted=False).indices.sort().values)
+    return chosen._subset(torch.from_numpy(_largest_places(chosen.magnitudes.numpy(), k)))
 
 
-def strided(x: Tensor, size: int, offset: int = 0, part: int = _THINNED) -> Tensor:
+def strided_sample(x: Tensor, size: int, offset: int = 0, part: int = _THINNED) -> Tensor:
     """Return a view of evenly spaced entries of x (d,), as a sample.
 
     Args:
@@ -163,11 +163,11 @@ def strided(x: Tensor, size: int, offset: int = 0, part: int = _THINNED) -> Tens
     return x[offset % stride :: stride] if size else x[:0]
 
 
-def threshold_of(sample: Tensor, rank: int) -> float:
+def kth_largest_magnitude(sample: Tensor, rank: int) -> float:
     """Return the rank-th largest absolute value of a sample (m,); rank from 1 to m."""
     if sample.device.type != "cpu":
         return float(sample.abs().topk(rank).values[-1])
-    return _kth_largest(np.abs(_array(sample)), rank)
+    return _kth_largest(np.abs(_to_numpy(sample)), rank)
 
 
 def entries(x: Tensor, places: Tensor) -> Tensor:
@@ -196,7 +196,7 @@ def moments(x: Tensor) -> tuple[float, float]:
 
         total, square = sums.moments(x)
     elif x.device.type != "cpu":
-        wide = x.to(_computed(x))
+        wide = x.to(_compute_dtype(x))
         total, square = float(wide.sum()), float(torch.dot(wide, wide))
     else:
         total = square = 0.0
@@ -215,7 +215,7 @@ def mean_and_largest_magnitude(x: Tensor) -> tuple[float, float]:
         total, top = sums.magnitudes(x)
         return total / len(x), top
     if x.device.type != "cpu":
-        wide = x.to(_computed(x)).abs()
+        wide = x.to(_compute_dtype(x)).abs()
         return float(wide.mean()), float(wide.max())
     total = top = 0.0
     for _, piece in _magnitudes(x):
@@ -242,7 +242,7 @@ def largest_of_blocks(x: Tensor, block: int) -> Tensor:
     else:
         at_once, positions = max(1, _PIECE // block), [np.empty(0, np.int64)]
         for start in range(0, whole, at_once):
-            rows = _array(x[start * block : min(whole, start + at_once) * block])
+            rows = _to_numpy(x[start * block : min(whole, start + at_once) * block])
             positions.append(np.abs(rows).reshape(-1, block).argmax(axis=1))
         inside = torch.from_numpy(np.concatenate(positions))
     index = inside + torch.arange(0, whole * block, block, device=x.device)
@@ -251,7 +251,7 @@ def largest_of_blocks(x: Tensor, block: int) -> Tensor:
     return index
 
 
-def _filled(chosen: Chosen, k: int) -> Chosen:
+def _pad_with_zeros(chosen: Chosen, k: int) -> Chosen:
     """Extend a selection of all non-zero entries to k entries, by adding the first entries that are zero."""
     index, magnitude = chosen
     free = torch.ones(k, dtype=torch.bool, device=index.device)
@@ -261,7 +261,7 @@ def _filled(chosen: Chosen, k: int) -> Chosen:
     return Chosen(both, torch.cat([magnitude, magnitude.new_zeros(len(zeros))])[order])
 
 
-def _true(mask: Tensor) -> Tensor:
+def _true_indices(mask: Tensor) -> Tensor:
     return torch.from_numpy(np.flatnonzero(mask.numpy())) if mask.device.type == "cpu" else mask.nonzero()[:, 0]
 
 
@@ -287,23 +287,23 @@ def _prime_up_to(number: int) -> int:
     return max(1, number)
 
 
-def _computed(x: Tensor) -> torch.dtype:
+def _compute_dtype(x: Tensor) -> torch.dtype:
     """Return the dtype to compute in: x's own if it is float32 or float64, otherwise float32."""
     return x.dtype if x.dtype in (torch.float32, torch.float64) else torch.float32
 
 
-def _array(x: Tensor) -> Array:
-    array: Array = x.detach().to(_computed(x)).numpy()
+def _to_numpy(x: Tensor) -> Array:
+    array: Array = x.detach().to(_compute_dtype(x)).numpy()
     return array
 
 
 def _pieces(x: Tensor) -> Iterator[tuple[int, Array]]:
     """Yield (start offset, numpy chunk) for cache-sized chunks of x, in at least float32."""
-    if x.dtype == _computed(x):
-        array = _array(x)
+    if x.dtype == _compute_dtype(x):
+        array = _to_numpy(x)
         yield from ((start, array[start : start + _PIECE]) for start in range(0, len(x), _PIECE))
     else:
-        yield from ((start, _array(x[start : start + _PIECE])) for start in range(0, len(x), _PIECE))
+        yield from ((start, _to_numpy(x[start : start + _PIECE])) for start in range(0, len(x), _PIECE))
 
 
 def _magnitudes(x: Tensor) -> Iterator[tuple[int, Array]]:

@@ -13,8 +13,8 @@ from torch import Tensor
 
 from quorate.exchange.aggregators import withstands
 from quorate.exchange.aggregators._cache_blocks import norms
-from quorate.exchange.aggregators._finite_rows import check_f, check_updates, screened
-from quorate.exchange.pre_aggregators.norm_clipping import clipped
+from quorate.exchange.aggregators._finite_rows import check_f, check_updates, screen_updates
+from quorate.exchange.pre_aggregators.norm_clipping import clip_rows
 
 
 @withstands(lambda n: (n - 1) // 2)
@@ -35,10 +35,10 @@ def adaptive_clipping(updates: Tensor, *, f: int) -> Tensor:
     """
     check_updates("adaptive_clipping", updates)
     check_f(adaptive_clipping, len(updates), f)
-    rows, f = screened(updates, f)
+    rows, f = screen_updates(updates, f)
     n, values = len(rows), norms(updates, rows)
     radius = sorted(values, reverse=True)[2 * f * (n - f) // n]
-    return clipped(updates, dict(zip(rows, values, strict=True)), radius)
+    return clip_rows(updates, dict(zip(rows, values, strict=True)), radius)
 
 
 EXAMPLES = (partial(adaptive_clipping, f=2), partial(adaptive_clipping, f=3))

@@ -15,7 +15,7 @@ from math import inf
 import torch
 from torch import Tensor
 
-from quorate.exchange.aggregators._cache_blocks import SMALL, compute_dtype, in_blocks, norms, one_thread_each, scaled
+from quorate.exchange.aggregators._cache_blocks import SMALL, compute_dtype, in_blocks, norms, one_thread_each, scale_into
 from quorate.exchange.aggregators._finite_rows import check_updates
 
 
@@ -35,10 +35,10 @@ def norm_clipping(updates: Tensor, *, radius: float) -> Tensor:
     check_updates("norm_clipping", updates)
     if not 0 < radius < inf:
         raise ValueError(f"norm_clipping needs a positive radius, got {radius}")
-    return clipped(updates, dict(enumerate(norms(updates, range(len(updates))))), radius)
+    return clip_rows(updates, dict(enumerate(norms(updates, range(len(updates))))), radius)
 
 
-def clipped(updates: Tensor, norm_of: Mapping[int, float], radius: float) -> Tensor:
+def clip_rows(updates: Tensor, norm_of: Mapping[int, float], radius: float) -> Tensor:
     """Scale down each row of updates (n, d) whose given norm exceeds the radius to that norm.
 
     Args:
@@ -61,7 +61,7 @@ def clipped(updates: Tensor, norm_of: Mapping[int, float], radius: float) -> Ten
         for block in blocks:
             torch.mul(updates[:, block], column, out=result[:, block])
             for row, factor in tiny.items():
-                scaled(updates[row, block], factor, result[row, block])
+                scale_into(updates[row, block], factor, result[row, block])
 
     in_blocks(updates, one_thread_each(work))
     return result

@@ -69,13 +69,13 @@ def locate_errors(
     places, finite = sorted(rows), sorted(rows)
     known: dict[tuple[int, ...], tuple[Tensor, Tensor, Tensor]] = {}
 
-    def measured(kept: list[int]) -> tuple[Tensor, Tensor, Tensor]:
+    def measure_subset(kept: list[int]) -> tuple[Tensor, Tensor, Tensor]:
         """Return the kept results' syndrome power and squared norms, and the other results' error norms, in one
         pass.
         """
         if tuple(kept) not in known:
             others = [place for place in finite if place not in kept]
-            checks, implied = _roots_of_unity.checks(span, kept), _implied(span, kept, others)
+            checks, implied = _roots_of_unity.checks(span, kept), _interpolation_weights(span, kept, others)
             weights = torch.block_diag(checks, torch.eye(len(others), dtype=span.dtype))
             weights[len(checks) :, : len(kept)] = -implied
             power, squares = _row_sums.gram([rows[place] for place in kept + others], weights)
@@ -85,13 +85,13 @@ def locate_errors(
 
     def syndromes(kept: list[int]) -> Syndromes:
         """Compute the `Syndromes` of the kept workers."""
-        power, squares, _ = measured(kept)
+        power, squares, _ = measure_subset(kept)
         checks = _roots_of_unity.checks(span, kept)
         change = _roots_of_unity.moments(n, s, real, kept) @ checks.mH.to(node.dtype)
         floor = rounding**2 * float(squares.sum()) + _SUBNORMAL
         return Syndromes(power, floor, checks, change, node[kept])
 
-    squares = dict(zip(places, measured(places)[1].tolist(), strict=True))
+    squares = dict(zip(places, measure_subset(places)[1].tolist(), strict=True))
     finite = [place for place in places if squares[place] < torch.inf]
     most = s - (n - len(finite))
     kept = consistent_workers(syndromes, finite, most) if most >= 0 else None
@@ -99,16 +99,16 @@ def locate_errors(
         return None
     others = [place for place in finite if place not in kept]
     norms = torch.tensor([squares[place] for place in kept], dtype=torch.float64).sqrt()
-    allowed = rounding * (_implied(span, kept, others).abs() @ norms)
+    allowed = rounding * (_interpolation_weights(span, kept, others).abs() @ norms)
     wrong = {
         place
-        for place, error, most in zip(others, measured(kept)[2].tolist(), allowed.tolist(), strict=True)
+        for place, error, most in zip(others, measure_subset(kept)[2].tolist(), allowed.tolist(), strict=True)
         if error > most + rounding * squares[place] ** 0.5 + _SUBNORMAL**0.5
     }
     return kept, set(places) - set(finite) | wrong
 
 
-def _implied(span: Tensor, kept: list[int], others: list[int]) -> Tensor:
+def _interpolation_weights(span: Tensor, kept: list[int], others: list[int]) -> Tensor:
     """Return the weights (o, m) that predict the results of o other workers from those of m kept ones."""
     weights: Tensor = span[others] @ torch.linalg.pinv(span[kept])
     return weights
@@ -129,7 +129,7 @@ def consistent_workers(syndromes: Callable[[list[int]], Syndromes], workers: lis
             continue
         seen.add(kept)
         found = syndromes(list(kept))
-        if _total(found.power) <= found.floor:
+        if _real_trace(found.power) <= found.floor:
             return list(kept)
         if most:
             for faulty in reversed(_suspects(found, most)):
@@ -138,7 +138,7 @@ def consistent_workers(syndromes: Callable[[list[int]], Syndromes], workers: lis
     return None
 
 
-def _total(power: Tensor) -> float:
+def _real_trace(power: Tensor) -> float:
     return float(power.diagonal().real.sum())
 
 
@@ -148,40 +148,40 @@ def _suspects(found: Syndromes, most: int) -> list[tuple[int, ...]]:
     change = found.powers.to(torch.complex128)
     smoothed = (change @ power @ change.mH).unfold(0, most + 1, 1).unfold(1, most + 1, 1).diagonal().sum(-1)
     steps = found.node ** -torch.arange(most + 1)[:, None]
-    orders = _by_subspace(power, columns, most), _by_subspace(smoothed, steps, most)
+    orders = _rank_by_subspace(power, columns, most), _rank_by_subspace(smoothed, steps, most)
     sets = [torch.stack([order[size - 1, :size] for order in orders]) for size in range(1, most + 1)]
-    rests = [_unexplained(power, columns, each) for each in sets]
+    rests = [_unexplained_power(power, columns, each) for each in sets]
     proposals = []
     for floor, part in ((found.floor * _USUAL, _UNEXPLAINED[0]), *((found.floor, part) for part in _UNEXPLAINED)):
-        limit = max(floor, part * _total(power))
+        limit = max(floor, part * _real_trace(power))
         for each, rest in zip(sets, rests, strict=True):
             if float(rest.min()) <= limit:
                 proposals.append(tuple(sorted(each[int(rest.argmin())].tolist())))
                 break
         else:
-            proposals += _by_enumeration(power, columns, orders[-1][most - 1], most, limit)
-            proposals += _by_beam_search(power, columns, most, limit)
+            proposals += _search_by_enumeration(power, columns, orders[-1][most - 1], most, limit)
+            proposals += _search_by_beam(power, columns, most, limit)
     return list(dict.fromkeys(proposals))
 
 
-def _by_subspace(power: Tensor, columns: Tensor, most: int) -> Tensor:
+def _rank_by_subspace(power: Tensor, columns: Tensor, most: int) -> Tensor:
     """For each error-subspace dimension up to `most`, sort the workers by their column's distance from it."""
     vectors = torch.linalg.eigh(power).eigenvectors.flip(1)
     outside = [(vectors[:, size:].mH @ columns).norm(dim=0) / columns.norm(dim=0) for size in range(1, most + 1)]
     return torch.stack(outside).argsort(dim=1, stable=True)
 
 
-def _by_enumeration(power: Tensor, columns: Tensor, order: Tensor, size: int, limit: float) -> list[tuple[int, ...]]:
+def _search_by_enumeration(power: Tensor, columns: Tensor, order: Tensor, size: int, limit: float) -> list[tuple[int, ...]]:
     """Try all sets of `size` among the first workers in `order`; return the best if it leaves at most `limit` power."""
     first = size
     while first < len(order) and comb(first + 1, size) <= _TRIALS:
         first += 1
     sets = torch.tensor(list(combinations(order[:first].tolist(), size)))
-    rest = torch.cat([_unexplained(power, columns, some) for some in sets.split(_BATCH)])
+    rest = torch.cat([_unexplained_power(power, columns, some) for some in sets.split(_BATCH)])
     return [tuple(sorted(sets[int(rest.argmin())].tolist()))] if float(rest.min()) <= limit else []
 
 
-def _unexplained(power: Tensor, columns: Tensor, sets: Tensor) -> Tensor:
+def _unexplained_power(power: Tensor, columns: Tensor, sets: Tensor) -> Tensor:
     """Return for each of b candidate sets of faulty workers (b, k) the syndrome power that it leaves unexplained."""
     rest = _complement(columns, sets)
     unexplained: Tensor = (rest @ power @ rest).diagonal(dim1=1, dim2=2).real.sum(1)
@@ -195,7 +195,7 @@ def _complement(columns: Tensor, sets: Tensor) -> Tensor:
     return rest
 
 
-def _by_beam_search(power: Tensor, columns: Tensor, most: int, limit: float) -> list[tuple[int, ...]]:
+def _search_by_beam(power: Tensor, columns: Tensor, most: int, limit: float) -> list[tuple[int, ...]]:
     """Beam-search for a set of faulty workers that leaves at most `limit` power unexplained; [] if none is found."""
     m = columns.shape[1]
     sets: list[tuple[int, ...]] = [()]
@@ -208,7 +208,7 @@ def _by_beam_search(power: Tensor, columns: Tensor, most: int, limit: float) -> 
         left = (rest @ power @ rest).diagonal(dim1=1, dim2=2).real.sum(1)[:, None] - gain
         best = left.flatten().argsort(stable=True)[: 4 * _BEAM].tolist()
         sets = sorted({tuple(sorted((*sets[place // m], place % m))) for place in best})
-        found = _unexplained(power, columns, torch.tensor(sets))
+        found = _unexplained_power(power, columns, torch.tensor(sets))
         order = found.argsort(stable=True).tolist()
         if float(found[order[0]]) <= limit:
             return [sets[order[0]]]

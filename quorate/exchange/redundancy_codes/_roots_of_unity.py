@@ -37,7 +37,7 @@ def weights(n: int, s: int, real: bool) -> Tensor:
     Columns and rows sum to 1; W[i, j] = 0 where i does not compute j. The dtype is float64 or complex128.
     """
     node, matrix = nodes(n), torch.zeros(n, n, dtype=torch.complex128)
-    turn = node ** _first(n, s, real)
+    turn = node ** _lowest_frequency(n, s, real)
     for batch, held_by in enumerate(holders(n, s)):
         for i in held_by:
             matrix[i, batch] = turn[i] / math.prod(
@@ -54,7 +54,7 @@ def nodes(n: int) -> Tensor:
 
 def basis(n: int, s: int, real: bool) -> Tensor:
     """Return an orthonormal basis (n, n - 2s) of the results that honest workers can have."""
-    angle, first = nodes(n).angle()[:, None], _first(n, s, real)
+    angle, first = nodes(n).angle()[:, None], _lowest_frequency(n, s, real)
     if not real:
         return torch.polar(torch.full((), n**-0.5, dtype=torch.float64), angle * torch.arange(n - 2 * s))
     turns = angle * torch.arange(1, 1 - first)
@@ -82,7 +82,7 @@ def moments(n: int, s: int, real: bool, ranks: Sequence[int]) -> Tensor:
     excluded workers.
     """
     node, kept = nodes(n), set(ranks)
-    start = node ** -(_first(n, s, real) + n - 2 * s)
+    start = node ** -(_lowest_frequency(n, s, real) + n - 2 * s)
     for rank in range(n):
         if rank not in kept:
             start = start * (1 - node[rank] / node)
@@ -101,6 +101,6 @@ def combination(span: Tensor, ranks: Sequence[int], mean: Tensor) -> Tensor:
     return found
 
 
-def _first(n: int, s: int, real: bool) -> int:
+def _lowest_frequency(n: int, s: int, real: bool) -> int:
     """Return the lowest power of z in honest results: negative for the real code, 0 for the complex one."""
     return -((n - 2 * s - 1) // 2) if real else 0

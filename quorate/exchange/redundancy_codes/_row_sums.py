@@ -23,7 +23,7 @@ def sum_in_order(rows: Sequence[Tensor]) -> Tensor:
     return total
 
 
-def combined(rows: Sequence[Tensor], weights: Tensor, out: Tensor) -> Tensor:
+def weighted_sum_into(rows: Sequence[Tensor], weights: Tensor, out: Tensor) -> Tensor:
     """Write the weighted sum of rows (d,) to `out` (d,), and return it.
 
     Args:

@@ -58,16 +58,16 @@ class Cyclic:
         Raises:
             Incompatible: if n is less than 2s + 1, or is even and `numbers` is "real".
         """
-        self._real(n)
-        node = _node(n, rank)
+        self._validate_and_is_real(n)
+        node = _circle_position(n, rank)
         return tuple(batch for batch, held_by in enumerate(_roots_of_unity.holders(n, self.s)) if node in held_by)
 
     def encode(self, gradients: Sequence[Tensor], n: int, rank: int) -> Tensor:
         """Return the combination of the batches' gradients (d,): (d,), or (2d,) if W is complex; see `transport`."""
-        real, like = self._real(n), gradients[0]
-        weights = _roots_of_unity.weights(n, self.s, real)[_node(n, rank), list(self.batches(n, rank))]
+        real, like = self._validate_and_is_real(n), gradients[0]
+        weights = _roots_of_unity.weights(n, self.s, real)[_circle_position(n, rank), list(self.batches(n, rank))]
         dtype = self._dtype if real else self._dtype.to_complex()
-        result = _row_sums.combined(gradients, weights, torch.empty(len(like), dtype=dtype, device=like.device))
+        result = _row_sums.weighted_sum_into(gradients, weights, torch.empty(len(like), dtype=dtype, device=like.device))
         return result if real else torch.view_as_real(result).view(-1)
 
     def decode(self, results: Sequence[Tensor | None], like: Tensor) -> Decoded:
@@ -78,14 +78,14 @@ class Cyclic:
             RunError: if more than s results are wrong or missing, and this is detected.
         """
         n = len(results)
-        real, malformed, rows = self._real(n), set(), {}
+        real, malformed, rows = self._validate_and_is_real(n), set(), {}
         for rank, result in enumerate(results):
             if result is None:
                 continue
             if result.dtype != self._dtype or result.shape != (len(like) * (1 if real else 2),):
-                malformed.add(_node(n, rank))
+                malformed.add(_circle_position(n, rank))
             else:
-                rows[_node(n, rank)] = result if real else torch.view_as_complex(result.contiguous().view(-1, 2))
+                rows[_circle_position(n, rank)] = result if real else torch.view_as_complex(result.contiguous().view(-1, 2))
         located = _error_locator.locate_errors(rows, n, self.s, real, self._rounding)
         if located is None:
             raise RunError(
@@ -96,8 +96,8 @@ class Cyclic:
         weights = _roots_of_unity.combination(
             _roots_of_unity.basis(n, self.s, real), kept, torch.full((n,), 1 / n, dtype=torch.float64)
         )
-        mean = _row_sums.combined([rows[node] for node in kept], weights, torch.empty_like(like))
-        return Decoded(mean, tuple(rank for rank in range(n) if _node(n, rank) in malformed | faulty))
+        mean = _row_sums.weighted_sum_into([rows[node] for node in kept], weights, torch.empty_like(like))
+        return Decoded(mean, tuple(rank for rank in range(n) if _circle_position(n, rank) in malformed | faulty))
 
     @property
     def _dtype(self) -> torch.dtype:
@@ -108,7 +108,7 @@ class Cyclic:
         """The largest relative error of an honest result."""
         return self.tolerance + (2.0**-24 * 1.01 if self.transport == "single" else 2.0**-44)
 
-    def _real(self, n: int) -> bool:
+    def _validate_and_is_real(self, n: int) -> bool:
         """Check that the code exists for n workers, and return whether it uses real weights."""
         require(
             n > 2 * self.s,
@@ -123,7 +123,7 @@ class Cyclic:
         return self.numbers == "real"
 
 
-def _node(n: int, rank: int) -> int:
+def _circle_position(n: int, rank: int) -> int:
     """Return a worker's position on the circle of n nodes; consecutive ranks are a golden-ratio step apart."""
     step = next(each for each in range(round(n * (5**0.5 - 1) / 2), n + 1) if gcd(each, n) == 1)
     return rank * step % n

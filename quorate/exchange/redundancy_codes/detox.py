@@ -69,7 +69,7 @@ class Detox:
             Incompatible: if n is not a multiple of r, or there are too few groups for the aggregator.
         """
         groups = replica_votes.worker_groups("detox", n, self.r)
-        limit = max_byzantine(self._rule(self.f), len(groups))
+        limit = max_byzantine(self._build_aggregator(self.f), len(groups))
         require(
             not self.f or self.f <= limit,
             f"{self.s} Byzantine workers can control {self.f} of {len(groups)} groups, but {self.aggregator} withstands"
@@ -112,7 +112,7 @@ class Detox:
             raise RunError(
                 f"{missing} groups sent no result, but {self.s} Byzantine workers can control {self.f} at most"
             )
-        return self._rule(self.f - missing)(torch.stack(list(winners))).div_(self.r)
+        return self._build_aggregator(self.f - missing)(torch.stack(list(winners))).div_(self.r)
 
     def decode(self, results: Sequence[Tensor | None], like: Tensor) -> Decoded:
         """Return the aggregate of the groups' winning results.
@@ -123,13 +123,13 @@ class Detox:
             Incompatible: see `groups`.
             RunError: see `mean`.
         """
-        expected, malformed = replica_votes.well_formed(results, like)
+        expected, malformed = replica_votes.filter_malformed(results, like)
         vote = self.vote(expected)
         winners = replica_votes.winning_results(vote, expected)
         mean = self.mean(winners, len(vote.majorities) - len(winners))
         return Decoded(mean, tuple(sorted({*vote.faulty, *malformed})))
 
-    def _rule(self, f: int) -> Aggregator:
+    def _build_aggregator(self, f: int) -> Aggregator:
         """Return the configured aggregator, with `f` bound if it takes that setting."""
         rule = registry.find("aggregator", self.aggregator)
         return partial(rule, f=f) if "f" in registry.settings(rule) else rule

@@ -106,7 +106,7 @@ class Repetition:
             Incompatible: if the number of workers is not a multiple of r.
             RunError: naming the group, if one has no majority, or its winning result is not finite.
         """
-        expected, malformed = replica_votes.well_formed(results, like)
+        expected, malformed = replica_votes.filter_malformed(results, like)
         if self.by_digest:
             vote = self.vote(expected)
         else:

@@ -28,7 +28,7 @@ from quorate.exchange import collectives
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs._sparsifier import Sparsifier, count
 from quorate.exchange.codecs.chain import Chain
-from quorate.exchange.codecs.error_feedback import ErrorFeedback, entries, find_quantizer, parts_of, sparsifier_of
+from quorate.exchange.codecs.error_feedback import ErrorFeedback, entries, find_quantizer, unwrap_codecs, find_sparsifier
 from quorate.exchange.encoding import index_coding
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -135,7 +135,7 @@ class SparseMessage:
 
     def load(self) -> Load:
         """Return the size of the messages."""
-        return load_of(self.codec, self.update)
+        return estimate_load(self.codec, self.update)
 
     @property
     def has_error_feedback(self) -> bool:
@@ -187,22 +187,22 @@ def is_lossy(collective: Any) -> bool:
     return bool(getattr(getattr(collective, "func", collective), "lossy", False))
 
 
-def cost_of(collective: Any) -> SparseCost | None:
+def find_sparse_cost_function(collective: Any) -> SparseCost | None:
     """Return the `cost` function defined in a sparse collective's module; None if there is none."""
-    return collectives.cost_of(collective)  # type: ignore[return-value]
+    return collectives.find_cost_function(collective)  # type: ignore[return-value]
 
 
 def sends_entries(codec: Codec) -> bool:
     """Return whether a codec's messages are sparse (values and indices), i.e. it begins with a sparsifier."""
-    return sparsifier_of(codec) is not None
+    return find_sparsifier(codec) is not None
 
 
-def load_of(codec: Codec, like: Tensor) -> Load:
+def estimate_load(codec: Codec, like: Tensor) -> Load:
     """Estimate the message size of a codec that begins with a sparsifier, for updates shaped like `like` (d,).
 
     If messages differ in length, the number of entries is taken from the sparsifier's ratio, as after a warm-up.
     """
-    first, *rest = parts_of(codec)
+    first, *rest = unwrap_codecs(codec)
     assert isinstance(first, Sparsifier)
     meta, width = like.to("meta"), like.element_size()
     if first.exact:

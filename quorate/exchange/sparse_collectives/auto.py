@@ -45,11 +45,11 @@ def auto(node: Node, mine: SparseMessage, *, latency: Seconds = 100e-6, rate: Ra
         latency: seconds one way between two workers.
         rate: bytes per second that a worker can send, and receive at the same time.
     """
-    algorithm, _ = _ALGORITHMS[chosen(node.size, mine.load(), latency, rate, tree_too=mine.has_error_feedback)]
+    algorithm, _ = _ALGORITHMS[choose_algorithm(node.size, mine.load(), latency, rate, tree_too=mine.has_error_feedback)]
     return algorithm(node, mine)
 
 
-def chosen(n: int, load: Load, latency: float = 100e-6, rate: float = 125e6, *, tree_too: bool = False) -> str:
+def choose_algorithm(n: int, load: Load, latency: float = 100e-6, rate: float = 125e6, *, tree_too: bool = False) -> str:
     """Return the name of the fastest algorithm on real processes: `gather`, unless another saves a fifth of its time.
 
     Args:
@@ -75,4 +75,4 @@ def on_gloo(name: str, n: int, load: Load, latency: float, rate: float) -> float
 
 def cost(n: int, load: Load, latency: float, rate: float) -> float:
     """Return the predicted seconds of the lossless algorithm that `auto` would choose."""
-    return _ALGORITHMS[chosen(n, load, latency, rate)][1](n, load, latency, rate)
+    return _ALGORITHMS[choose_algorithm(n, load, latency, rate)][1](n, load, latency, rate)

@@ -41,7 +41,7 @@ async def ring(node: Node, mine: SparseMessage) -> SparseSum:
     total = mine.zeros()
     edges = [len(total) * c // n for c in range(n + 1)]
     lengths = [edges[c + 1] - edges[c] for c in range(n)]
-    parts = _cut(own, edges)
+    parts = _split_by_range(own, edges)
     after, before, sent = (rank + 1) % n, (rank - 1) % n, []
     messages: list[Message] = [()] * n
     with next_tag(node) as tag:
@@ -60,11 +60,11 @@ async def ring(node: Node, mine: SparseMessage) -> SparseSum:
         for every in sent:
             await every
     for c, message in enumerate(messages):
-        _fill(total[edges[c] : edges[c + 1]], message)
+        _decode_into(total[edges[c] : edges[c + 1]], message)
     return SparseSum(total)
 
 
-def _cut(own: Entries, edges: list[int]) -> list[Entries]:
+def _split_by_range(own: Entries, edges: list[int]) -> list[Entries]:
     """Split sparse entries at the index boundaries `edges`; in each range, indices count from its start."""
     places = torch.searchsorted(own.indices, torch.tensor(edges)).tolist()
     return [
@@ -73,7 +73,7 @@ def _cut(own: Entries, edges: list[int]) -> list[Entries]:
     ]
 
 
-def _fill(place: Tensor, message: Message) -> None:
+def _decode_into(place: Tensor, message: Message) -> None:
     """Decode a message of entries, and write them into a slice of the result."""
     indices, values = decode_entries(message, len(place))
     if len(values) == len(place):

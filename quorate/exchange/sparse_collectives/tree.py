@@ -51,7 +51,7 @@ async def tree(node: Node, mine: SparseMessage) -> SparseSum:
         down = node.recv(rank - to_parent, like_entries(own.values, d), tag) if rank else None
         for every in coming:
             piece = decode_entries((await every)[1], d)
-            part, off = _largest(add_entries(part, piece, d), max(len(part.indices), len(piece.indices)))
+            part, off = _split_largest(add_entries(part, piece, d), max(len(part.indices), len(piece.indices)))
             cut.append(off)
         chosen: Message = encode_entries(part, d)
         if down is not None:
@@ -62,17 +62,17 @@ async def tree(node: Node, mine: SparseMessage) -> SparseSum:
             await node.send(child, chosen, tag)
     indices, values = decode_entries(chosen, d)
     total[indices.to(total.device)] = values.to(total.device)
-    return SparseSum(total, _dropped(own, mine.share, indices, cut, d))
+    return SparseSum(total, _collect_dropped(own, mine.share, indices, cut, d))
 
 
-def _largest(part: Entries, count: int) -> tuple[Entries, Entries]:
+def _split_largest(part: Entries, count: int) -> tuple[Entries, Entries]:
     """Split sparse entries into the `count` with the largest absolute values, and the rest."""
     kept = torch.zeros(len(part.indices), dtype=torch.bool)
     kept[part.values.abs().topk(min(count, len(kept)), sorted=False).indices] = True
     return Entries(part.indices[kept], part.values[kept]), Entries(part.indices[~kept], part.values[~kept])
 
 
-def _dropped(own: Entries, share: float, result: Tensor, cut: Sequence[Entries], d: int) -> Entries:
+def _collect_dropped(own: Entries, share: float, result: Tensor, cut: Sequence[Entries], d: int) -> Entries:
     """Return the entries that go into this worker's residual, in the units of its own update.
 
     Args:

@@ -13,10 +13,10 @@ from quorate.exchange.topologies import Neighbors, periodic, regular
 @periodic(1)
 def complete(rank: int, size: int, step: int) -> Neighbors:
     """Return all workers, with equal weights."""
-    return _all(size)
+    return _all_workers(size)
 
 
 @lru_cache(maxsize=16)
-def _all(size: int) -> Neighbors:
+def _all_workers(size: int) -> Neighbors:
     """Return (rank, weight) for all workers, with equal weights; cached."""
     return regular(0, range(size))

@@ -18,9 +18,9 @@ from quorate.exchange.topologies import Neighbors, periodic, regular
 @periodic(1)
 def directed_exponential(rank: int, size: int, step: int) -> Neighbors:
     """Return the workers `rank - 2^k`, modulo size, for 2^k < size, and the worker itself, with equal weights."""
-    return _weighted(rank, size)
+    return _cached_neighbors(rank, size)
 
 
 @lru_cache(maxsize=2**16)
-def _weighted(rank: int, size: int) -> Neighbors:
+def _cached_neighbors(rank: int, size: int) -> Neighbors:
     return regular(rank, [(rank - (1 << k)) % size for k in range((size - 1).bit_length())])

@@ -16,10 +16,10 @@ from quorate.exchange.topologies import Neighbors, periodic, regular
 @periodic(1)
 def exponential(rank: int, size: int, step: int) -> Neighbors:
     """Return the workers `rank - 2^k` and `rank + 2^k`, modulo size, for 2^k < size, and itself, with equal weights."""
-    return _weighted(rank, size)
+    return _cached_neighbors(rank, size)
 
 
 @lru_cache(maxsize=2**16)
-def _weighted(rank: int, size: int) -> Neighbors:
+def _cached_neighbors(rank: int, size: int) -> Neighbors:
     hops = [1 << k for k in range((size - 1).bit_length())]
     return regular(rank, [(rank + sign * hop) % size for hop in hops for sign in (-1, 1)])

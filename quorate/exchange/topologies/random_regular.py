@@ -32,11 +32,11 @@ def random_regular(rank: int, size: int, step: int, *, degree: int = 4, seed: in
     Raises:
         RecipeError: if there is no such connected graph: if the degree is less than 2, or degree and size are odd.
     """
-    return _graph(size, degree, seed)[rank]
+    return _build_graph(size, degree, seed)[rank]
 
 
 @lru_cache(maxsize=16)
-def _graph(size: int, degree: int, seed: int) -> list[Neighbors]:
+def _build_graph(size: int, degree: int, seed: int) -> list[Neighbors]:
     """Draw a connected random regular graph, and return each worker's neighbours with their weights; cached."""
     if degree < 2:
         raise RecipeError(f"`degree` must be at least 2 to connect all workers, got {degree}", "degree = 4")
@@ -50,7 +50,7 @@ def _graph(size: int, degree: int, seed: int) -> list[Neighbors]:
     rand, tries = Rand(seed).fold("random_regular", size, degree), 0
     while True:
         peers = _draw(size, degree, rand.fold(tries))
-        if peers is not None and _connected(peers):
+        if peers is not None and _is_connected(peers):
             return [regular(rank, each) for rank, each in enumerate(peers)]
         tries += 1
 
@@ -58,7 +58,7 @@ def _graph(size: int, degree: int, seed: int) -> list[Neighbors]:
 def _draw(size: int, degree: int, rand: Rand) -> list[set[int]] | None:
     """Draw a random regular graph, possibly disconnected, as each worker's set of neighbours; None on failure."""
     if degree == 2:  # a connected one is a cycle through all workers
-        order = _shuffled(list(range(size)), rand)
+        order = _shuffle_copy(list(range(size)), rand)
         edges: Edges | None = {(rank, order[position - 1]) for position, rank in enumerate(order)}
     elif 2 * degree >= size:  # the complement has fewer edges, and is regular, too
         complement = _pair(size, size - 1 - degree, rand)
@@ -79,7 +79,7 @@ def _pair(size: int, degree: int, rand: Rand) -> Edges | None:
     edges: Edges = set()
     ends, rounds = [rank for rank in range(size) for _ in range(degree)], 0
     while ends:
-        left, ends = _shuffled(ends, rand.fold(rounds)), []
+        left, ends = _shuffle_copy(ends, rand.fold(rounds)), []
         for pair in zip(left[::2], left[1::2], strict=True):
             edge = min(pair), max(pair)
             if edge[0] == edge[1] or edge in edges:
@@ -92,11 +92,11 @@ def _pair(size: int, degree: int, rand: Rand) -> Edges | None:
     return edges
 
 
-def _shuffled(items: list[int], rand: Rand) -> list[int]:
+def _shuffle_copy(items: list[int], rand: Rand) -> list[int]:
     return [items[index] for index in torch.randperm(len(items), generator=rand.generator()).tolist()]
 
 
-def _connected(peers: list[set[int]]) -> bool:
+def _is_connected(peers: list[set[int]]) -> bool:
     reached, frontier = {0}, [0]
     while frontier:
         found = peers[frontier.pop()] - reached

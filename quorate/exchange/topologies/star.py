@@ -16,10 +16,10 @@ HUB = 0
 @periodic(1)
 def star(rank: int, size: int, step: int) -> Neighbors:
     """Return all workers for the hub, the hub and the worker itself for others; with Metropolis-Hastings weights."""
-    return _weighted(rank, size)
+    return _cached_neighbors(rank, size)
 
 
 @lru_cache(maxsize=2**16)
-def _weighted(rank: int, size: int) -> Neighbors:
+def _cached_neighbors(rank: int, size: int) -> Neighbors:
     peers = range(size) if rank == HUB else (HUB,)
     return metropolis(rank, peers, lambda peer: size - 1 if peer == HUB else 1)

@@ -28,7 +28,7 @@ def torus(rank: int, size: int, step: int, *, rows: int | None = None, columns: 
     Raises:
         RecipeError: if rows * columns is not the number of workers.
     """
-    return _weighted(rank, size, rows, columns)
+    return _cached_neighbors(rank, size, rows, columns)
 
 
 def shape(size: int, rows: int | None = None, columns: int | None = None) -> tuple[int, int]:
@@ -50,7 +50,7 @@ def shape(size: int, rows: int | None = None, columns: int | None = None) -> tup
 
 
 @lru_cache(maxsize=2**16)
-def _weighted(rank: int, size: int, rows: int | None, columns: int | None) -> Neighbors:
+def _cached_neighbors(rank: int, size: int, rows: int | None, columns: int | None) -> Neighbors:
     height, width = shape(size, rows, columns)
     row, column = divmod(rank, width)
     left_and_right = [row * width + (column + shift) % width for shift in (-1, 1)]

@@ -7,7 +7,7 @@ from operator import index
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.registry import short
-from quorate.exchange.aggregators import name_of
+from quorate.exchange.aggregators import aggregator_name
 from quorate.programs.cuts import Cut, UnitCosts
 
 
@@ -22,10 +22,10 @@ def checked(cut: Cut, units: Sequence[UnitCosts], holders: Sequence[int]) -> lis
     except QuorateError:
         raise
     except Exception as error:
-        raise RecipeError(f"cut `{name_of(cut)}` failed: {short(error)}") from error
+        raise RecipeError(f"cut `{aggregator_name(cut)}` failed: {short(error)}") from error
     if len(counts) != len(holders) or min(counts) < 1 or sum(counts) != len(units):
         raise RecipeError(
-            f"cut `{name_of(cut)}` divides {len(units)} units into {len(holders)} parts as {counts}",
+            f"cut `{aggregator_name(cut)}` divides {len(units)} units into {len(holders)} parts as {counts}",
             f"return {len(holders)} numbers of at least 1, whose sum is {len(units)}",
         )
     return counts

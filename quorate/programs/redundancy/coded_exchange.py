@@ -15,7 +15,7 @@ from quorate.core.digests import DIGEST_BYTES
 from quorate.core.errors import RecipeError
 from quorate.core.messages import Message, Ragged
 from quorate.core.node import Node, once_in_simulation
-from quorate.exchange.aggregators import name_of
+from quorate.exchange.aggregators import aggregator_name
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives.backend import backend
@@ -47,7 +47,7 @@ def require_plain(exchange: Exchange, *, excludes: bool, without: str, instead: 
         )
     if exchange.aggregator is not mean:
         raise RecipeError(
-            f"faulty gradients are found by comparison, and {name_of(exchange.aggregator)} has nothing to aggregate",
+            f"faulty gradients are found by comparison, and {aggregator_name(exchange.aggregator)} has nothing to aggregate",
             instead,
         )
     if exchange.collective is not backend:

@@ -7,7 +7,7 @@ from operator import index
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.registry import short
-from quorate.exchange.aggregators import name_of
+from quorate.exchange.aggregators import aggregator_name
 from quorate.programs.schedules import Action, Kind, Schedule
 from quorate.programs.schedules._timeline import makespan
 
@@ -26,7 +26,7 @@ def checked(schedule: Schedule, ranks: int, micro_batches: int) -> list[list[Act
         RecipeError: if the schedule fails, omits or repeats a computation, changes the order of micro-batches, gives a
             part to several ranks, or has a deadlock.
     """
-    where = f"schedule `{name_of(schedule)}` for {ranks} ranks and {micro_batches} micro-batches"
+    where = f"schedule `{aggregator_name(schedule)}` for {ranks} ranks and {micro_batches} micro-batches"
     if micro_batches < 1:
         raise RecipeError(f"a step needs at least one micro-batch, got {micro_batches}", f"micro_batches = {ranks}")
     try:

@@ -18,7 +18,7 @@ from quorate.core.settings import (
     PrivacySettings,
 )
 from quorate.exchange.adversary import Adversary
-from quorate.exchange.aggregators import Aggregator, configured_f, max_byzantine, name_of, runtime_arguments
+from quorate.exchange.aggregators import Aggregator, configured_f, max_byzantine, aggregator_name, runtime_arguments
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives import Collective
@@ -442,5 +442,5 @@ def require_within_tolerance(aggregator: Aggregator, n: int) -> None:
     f, most = configured_f(aggregator), max_byzantine(aggregator, n)
     if f > most:
         raise RecipeError(
-            f"{name_of(aggregator)} tolerates at most {most} Byzantine updates of {n}, not f = {f}", f"f = {most}"
+            f"{aggregator_name(aggregator)} tolerates at most {most} Byzantine updates of {n}, not f = {f}", f"f = {most}"
         )

@@ -12,7 +12,7 @@ import tomli_w
 from quorate.core import registry
 from quorate.core.cluster import Cluster, bytes_per_second, seconds
 from quorate.core.terminal import escape_controls
-from quorate.exchange.codec_candidates import DENSE, codec_of
+from quorate.exchange.codec_candidates import DENSE, build_candidate
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.recipe.schema import DEFAULTS, OF_PROGRAM, filled
@@ -90,7 +90,7 @@ def codec_tables(candidate: str) -> list[Tables]:
     """Return the [[codec]] tables of a candidate of `quorate.exchange.codec_candidates`."""
     if candidate == DENSE:
         return []
-    feedback = [{"name": "error_feedback"}] if isinstance(codec_of(candidate), ErrorFeedback) else []
+    feedback = [{"name": "error_feedback"}] if isinstance(build_candidate(candidate), ErrorFeedback) else []
     name, *numbers = candidate.split()
     settings = zip(registry.settings(registry.find("codec", name)), map(json.loads, numbers), strict=False)
     return [*feedback, {"name": name, **dict(settings)}]

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from quorate.core.cluster import find_missing_units
-from quorate.exchange.aggregators import configured_f, is_robust, name_of
-from quorate.exchange.cost_model import route
+from quorate.exchange.aggregators import configured_f, is_robust, aggregator_name
+from quorate.exchange.cost_model import describe_route
 from quorate.runs import workloads
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.script import training_on_import
@@ -61,7 +61,7 @@ def summary(recipe: Recipe) -> list[tuple[str, str]]:
         alike = "the mean of the workers' losses, whatever their numbers of samples"
         lines.append(("objective", alike if recipe.objective == "workers" else "the mean loss of all samples"))
     if plan.collective and not recipe.chooses_codec:
-        lines.append(("aggregation", f"updates are {route(exchange, collective_name(recipe))}"))
+        lines.append(("aggregation", f"updates are {describe_route(exchange, collective_name(recipe))}"))
         if exchange.uses_all_reduce:
             lines.append(("all-reduce", collective_name(recipe)))
     lines += attack_lines(recipe)
@@ -117,7 +117,7 @@ def attack_lines(recipe: Recipe) -> list[tuple[str, str]]:
     plan, aggregator, lines = recipe.plan(recipe.workers), recipe.exchange.aggregator, []
     f, adversary = configured_f(aggregator), recipe.adversary(recipe.workers)
     if f:
-        lines.append(("aggregator", f"{name_of(aggregator)}, tolerates {f} Byzantine updates"))
+        lines.append(("aggregator", f"{aggregator_name(aggregator)}, tolerates {f} Byzantine updates"))
     if adversary is None:
         return lines
     drawn = f"{adversary.f} workers, drawn anew in each step"

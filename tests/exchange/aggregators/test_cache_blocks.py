@@ -8,7 +8,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from quorate.exchange.aggregators import _cache_blocks
-from quorate.exchange.aggregators._cache_blocks import BLOCK, in_blocks, norm, norms, scaled
+from quorate.exchange.aggregators._cache_blocks import BLOCK, in_blocks, norm, norms, scale_into
 from tests.threads import on_threads
 from tests.tiny import randn
 
@@ -76,7 +76,7 @@ def test_norms_of_some_rows_on_any_number_of_threads(dtype):
 @given(size=st.sampled_from([1.0, 1e10, 3e38]), target=st.floats(1e-6, 1.0))
 def test_scales_by_a_factor_too_small_for_float32(size, target):
     x = torch.full((3,), size)
-    scaled(x, target / size, x)
+    scale_into(x, target / size, x)
     torch.testing.assert_close(x, torch.full((3,), target), rtol=1e-5, atol=0)
 
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import RunError
 from quorate.exchange.aggregators import withstands
-from quorate.exchange.aggregators._finite_rows import BLOCK, check, finite_rows, screened
+from quorate.exchange.aggregators._finite_rows import BLOCK, check, finite_rows, screen_updates
 from tests.tiny import randn
 
 BAD = [torch.nan, torch.inf, -torch.inf]
@@ -45,14 +45,14 @@ def test_infinities_of_both_signs_do_not_cancel():
 
 def test_each_row_that_is_not_finite_counts_as_one_of_f():
     updates = torch.ones(6, 2)
-    assert screened(updates, 2) == ([0, 1, 2, 3, 4, 5], 2)
+    assert screen_updates(updates, 2) == ([0, 1, 2, 3, 4, 5], 2)
     updates[4, 1] = torch.nan
-    assert screened(updates, 2) == ([0, 1, 2, 3, 5], 1)
+    assert screen_updates(updates, 2) == ([0, 1, 2, 3, 5], 1)
     updates[0] = torch.inf
-    assert screened(updates, 2) == ([1, 2, 3, 5], 0)
+    assert screen_updates(updates, 2) == ([1, 2, 3, 5], 0)
     updates[2, 0] = torch.nan
     with pytest.raises(RunError, match=r"3 of 6 updates are not finite, .* ranks \[0, 2, 4\], but f = 2") as refused:
-        screened(updates, 2)
+        screen_updates(updates, 2)
     assert "set f = 3" in refused.value.hint
 
 

@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.exchange.aggregators.krum import by_score, krum
+from quorate.exchange.aggregators.krum import rank_by_score, krum
 from quorate.exchange.aggregators.multi_krum import multi_krum
 from tests.tiny import randn
 
@@ -39,8 +39,8 @@ def test_of_two_mutual_neighbours_the_one_closer_to_the_others_is_first():
     assert krum(updates, f=0).item() == 1.0
     assert krum(updates.flip(0), f=0).item() == 1.0
     squares = (updates - updates.T).square()
-    assert by_score(squares, 1) == [1, 0, 2]
-    assert by_score(torch.zeros(4, 4), 2) == [0, 1, 2, 3]
+    assert rank_by_score(squares, 1) == [1, 0, 2]
+    assert rank_by_score(torch.zeros(4, 4), 2) == [0, 1, 2, 3]
 
 
 def test_returns_a_copy_of_a_row():

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from quorate.core import registry
 from quorate.core.messages import Visibility
 from quorate.core.prng import Rand, StepContext
-from quorate.exchange.aggregators import name_of, required_visibility
+from quorate.exchange.aggregators import aggregator_name, required_visibility
 from quorate.exchange.exchange import Exchange
 from tests import emulated_gpu
 from tests.tiny import randn
@@ -137,7 +137,7 @@ def test_of_equal_updates_is_that_update(name, n, d, seed, number):
 def test_declares_its_visibility_and_name(name):
     for aggregate in examples(name):
         assert required_visibility(aggregate) in Visibility
-        assert name_of(aggregate) == name
+        assert aggregator_name(aggregate) == name
 
 
 @pytest.mark.parametrize("name", NAMES)

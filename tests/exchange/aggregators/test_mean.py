@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.messages import Visibility
-from quorate.exchange.aggregators import name_of, needs, required_visibility
+from quorate.exchange.aggregators import aggregator_name, needs, required_visibility
 from quorate.exchange.aggregators.mean import mean
 from tests.tiny import randn
 
@@ -41,7 +41,7 @@ def test_one_byzantine_update_moves_it_arbitrarily_far():
 
 def test_needs_the_sum_only():
     assert required_visibility(mean) == required_visibility(partial(partial(mean))) == Visibility.AGGREGATE_ONLY
-    assert name_of(partial(mean)) == "mean"
+    assert aggregator_name(partial(mean)) == "mean"
     assert required_visibility(lambda updates, weights=None: updates[0]) == Visibility.INDIVIDUAL
     assert required_visibility(needs(Visibility.INDIVIDUAL)(slow_mean)) == Visibility.INDIVIDUAL
 

@@ -8,7 +8,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from quorate.exchange.aggregators._cache_blocks import BLOCK
-from quorate.exchange.aggregators._order_statistics import LANES, average, combine_order_statistics, network, planned
+from quorate.exchange.aggregators._order_statistics import LANES, average, combine_order_statistics, network, plan_selection
 from tests.threads import on_threads
 from tests.tiny import randn
 
@@ -49,17 +49,17 @@ def test_requested_ranks_are_those_of_sorting(data, n, seed):
 @example(n=LANES)
 @settings(max_examples=20)
 def test_needs_at_most_one_buffer_more_than_rows(n):
-    plan = planned(n, frozenset(), frozenset((n // 2,)))
+    plan = plan_selection(n, frozenset(), frozenset((n // 2,)))
     assert plan.spare <= n + 1
     assert all(step.to >= n for step in plan.steps)
 
 
 def test_unneeded_comparators_are_removed():
     """Sorting 45 takes 684 steps; the best known median network of 9, Paeth's, takes 19 comparators."""
-    assert len(planned(9, frozenset(), frozenset((4,))).steps) <= 36
-    assert len(planned(45, frozenset(), frozenset((22,))).steps) <= 452
-    assert len(planned(45, frozenset(), frozenset(range(5, 40))).steps) <= 530
-    assert planned(45, frozenset(), frozenset(range(45))).steps == ()
+    assert len(plan_selection(9, frozenset(), frozenset((4,))).steps) <= 36
+    assert len(plan_selection(45, frozenset(), frozenset((22,))).steps) <= 452
+    assert len(plan_selection(45, frozenset(), frozenset(range(5, 40))).steps) <= 530
+    assert plan_selection(45, frozenset(), frozenset(range(45))).steps == ()
 
 
 @pytest.mark.parametrize("n", [5, LANES, LANES + 1])

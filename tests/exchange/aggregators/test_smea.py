@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import RunError
 from quorate.exchange.aggregators import smea as module
-from quorate.exchange.aggregators.smea import least_eigenvalue, sets, smea
+from quorate.exchange.aggregators.smea import least_eigenvalue, enumerate_subsets, smea
 from tests.tiny import randn
 
 sizes = st.integers(0, 4).flatmap(lambda f: st.tuples(st.just(f), st.integers(2 * f + 1, 9)))
@@ -52,7 +52,7 @@ def test_of_many_sets_one_within_the_tolerance_is_found(f_n, seed, tolerance):
 @given(m=st.integers(1, 9), f=st.integers(0, 5))
 def test_enumerates_all_sets(m, f):
     f = min(f, m - 1)
-    assert [tuple(each) for each in sets(m, f).T.tolist()] == list(combinations(range(m), f))
+    assert [tuple(each) for each in enumerate_subsets(m, f).T.tolist()] == list(combinations(range(m), f))
 
 
 def test_excludes_colluders_along_one_direction():

@@ -50,8 +50,8 @@ def test_no_sum_overflows(codec, size, value):
 
 
 def test_half_precision_reaches_up_to_its_largest_number_over_the_workers():
-    assert Fp16().most(1) == pytest.approx(65504, rel=1e-3)
-    assert Fp16().most(16) == pytest.approx(65504 / 16, rel=1e-2)
+    assert Fp16().max_summable(1) == pytest.approx(65504, rel=1e-3)
+    assert Fp16().max_summable(16) == pytest.approx(65504 / 16, rel=1e-2)
 
 
 @every

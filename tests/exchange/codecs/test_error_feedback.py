@@ -13,7 +13,7 @@ from quorate.core.trees import leaf
 from quorate.exchange.aggregators.majority_vote import majority_vote
 from quorate.exchange.codecs.adaptive import Adaptive
 from quorate.exchange.codecs.chain import Chain
-from quorate.exchange.codecs.error_feedback import ErrorFeedback, entries, sparsifier_of
+from quorate.exchange.codecs.error_feedback import ErrorFeedback, entries, find_sparsifier
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.power_sgd import PowerSgd
@@ -142,7 +142,7 @@ def test_the_residual_stays_bounded_although_the_codec_errs_by_more_than_the_upd
     for step in range(300):
         _, _, state = feedback.encode(randn(d, seed=step), state, at(0, 0, step))
         sizes.append(float(leaf(state, "residual").norm()) / d**0.5)
-    delta = 1 / (1 + codec.bound(d)) * getattr(sparsifier_of(codec), "ratio", 1.0)
+    delta = 1 / (1 + codec.bound(d)) * getattr(find_sparsifier(codec), "ratio", 1.0)
     assert max(sizes) <= 2 / delta  # Karimireddy et al. (2019), lemma 3: 2 sqrt(1 - delta) / delta
     assert max(sizes[200:]) <= 1.5 * max(sizes[:200])
 
@@ -186,9 +186,9 @@ def test_stands_first_and_not_around_noise():
 def test_finds_the_sparsifier():
     top = TopK(0.5)
     for codec in (top, ErrorFeedback(top), Chain((top, Int8())), ErrorFeedback(Chain((top, Int8())))):
-        assert sparsifier_of(codec) == top
+        assert find_sparsifier(codec) == top
     for codec in (Int8(), Chain(()), Chain((Identity(), top)), ErrorFeedback(Sign())):
-        assert sparsifier_of(codec) is None
+        assert find_sparsifier(codec) is None
 
 
 @pytest.mark.parametrize(

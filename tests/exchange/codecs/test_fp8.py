@@ -4,7 +4,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.exchange.codecs._quantizer import widened
+from quorate.exchange.codecs._quantizer import decode_minifloats
 from quorate.exchange.codecs.fp8 import Fp8
 from tests.exchange.codecs.laws import at, decoded_of
 from tests.tiny import randn
@@ -26,7 +26,7 @@ def test_every_code_is_read_as_torch_reads_it():
     numbers = ~wanted.float().isnan()
     for dtype in (torch.float32, torch.float64):
         found = torch.empty(256, dtype=dtype)
-        widened(codes, 3, 7, found)
+        decode_minifloats(codes, 3, 7, found)
         assert torch.equal(found[numbers], wanted.to(dtype)[numbers])
         assert found.isfinite().all()
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from quorate.core.messages import MessageProperties, size_in_bytes
 from quorate.core.prng import Rand, StepContext
-from quorate.exchange.codecs.random_k import RandomK, distinct
+from quorate.exchange.codecs.random_k import RandomK, draw_distinct
 from quorate.exchange.exchange import Exchange
 from tests.exchange.codecs.sparse import AT
 from tests.tiny import randn, simulate
@@ -16,7 +16,7 @@ from tests.tiny import randn, simulate
 @given(d=st.integers(0, 2000), part=st.floats(0, 1), seed=st.integers(0, 999))
 def test_distinct_numbers_are_drawn_ascending(d, part, seed):
     k = round(part * d)
-    drawn = distinct(k, d, Rand(seed))
+    drawn = draw_distinct(k, d, Rand(seed))
     assert (len(drawn), drawn.dtype) == (k, torch.int64)
     assert (drawn.diff() > 0).all()
     assert not k or (int(drawn[0]) >= 0 and int(drawn[-1]) < d)
@@ -27,7 +27,7 @@ def test_every_number_and_every_pair_is_drawn_equally_often(k):
     d, rounds = 12, 2000
     drawn = torch.zeros(rounds, d)
     for number in range(rounds):
-        drawn[number, distinct(k, d, Rand(number))] = 1
+        drawn[number, draw_distinct(k, d, Rand(number))] = 1
     singles, pairs = drawn.mean(dim=0), drawn.T @ drawn / rounds
     chance = k / d
     torch.testing.assert_close(singles, torch.full((d,), chance), atol=5 * (chance / rounds) ** 0.5, rtol=0)
@@ -53,7 +53,7 @@ def test_nothing_but_k_values_travels_and_they_are_summed_on_their_way():
         at = StepContext(0, node.rank, node.size, Rand(3))
         return (await exchange(node, updates[node.rank].clone(), {}, at))[0]
 
-    drawn = distinct(20, 200, StepContext(0, 0, 3, Rand(3)).shared.fold("random_k", 200))
+    drawn = draw_distinct(20, 200, StepContext(0, 0, 3, Rand(3)).shared.fold("random_k", 200))
     mean = torch.stack(updates).mean(dim=0)
     for total in simulate(program, 3):
         torch.testing.assert_close(total[drawn], mean[drawn])

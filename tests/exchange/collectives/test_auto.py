@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.node import MAX_FULL_MESH
-from quorate.exchange.collectives import cost_of
-from quorate.exchange.collectives.auto import auto, chosen, on_gloo, overlapping
+from quorate.exchange.collectives import find_cost_function
+from quorate.exchange.collectives.auto import auto, choose_algorithm, on_gloo, overlapping
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.collectives.ring import ring
@@ -36,7 +36,7 @@ OTHERS = sorted(registry.names("collective").keys() - {"auto"})
     ],
 )
 def test_few_bytes_on_slow_links_use_an_algorithm_of_few_latencies(n, bytes, latency, rate, wanted):
-    assert chosen(n, bytes, latency, rate) == wanted
+    assert choose_algorithm(n, bytes, latency, rate) == wanted
 
 
 @given(
@@ -47,14 +47,14 @@ def test_few_bytes_on_slow_links_use_an_algorithm_of_few_latencies(n, bytes, lat
 )
 def test_nothing_is_predicted_to_be_more_than_a_fifth_faster_than_the_choice(n, bytes, latency, rate):
     taken = {name: on_gloo(name, n, bytes, latency, rate) for name in OTHERS if name != "direct" or n <= MAX_FULL_MESH}
-    assert 0.8 * taken[chosen(n, bytes, latency, rate)] <= min(taken.values()) * (1 + 1e-12)
-    choice = registry.find("collective", chosen(n, bytes, latency, rate))
-    assert cost_of(auto)(n, bytes, latency, rate) == cost_of(choice)(n, bytes, latency, rate)
+    assert 0.8 * taken[choose_algorithm(n, bytes, latency, rate)] <= min(taken.values()) * (1 + 1e-12)
+    choice = registry.find("collective", choose_algorithm(n, bytes, latency, rate))
+    assert find_cost_function(auto)(n, bytes, latency, rate) == find_cost_function(choice)(n, bytes, latency, rate)
 
 
 @pytest.mark.parametrize("choice", OTHERS)
 def test_it_sends_the_same_as_its_choice(choice, monkeypatch):
-    monkeypatch.setattr("quorate.exchange.collectives.auto.chosen", lambda *_: choice)
+    monkeypatch.setattr("quorate.exchange.collectives.auto.choose_algorithm", lambda *_: choice)
 
     async def program(node, collective):
         return await collective(node, torch.rand(5, generator=torch.Generator().manual_seed(node.rank))), node.now()
@@ -67,7 +67,7 @@ def test_it_sends_the_same_as_its_choice(choice, monkeypatch):
 
 @given(n=st.integers(1, 200), bytes=st.integers(0, 10**9), latency=st.floats(0, 1), rate=st.floats(1e3, 1e12))
 def test_where_collectives_overlap_only_those_that_can_are_chosen(n, bytes, latency, rate):
-    choice = chosen(n, bytes, latency, rate, overlapping=True)
+    choice = choose_algorithm(n, bytes, latency, rate, overlapping=True)
     assert choice in ({"backend", "direct"} if n <= MAX_FULL_MESH else {"backend"})
     if choice == "backend" and n <= MAX_FULL_MESH:
         taken = on_gloo("direct", n, bytes, latency, rate)
@@ -96,7 +96,7 @@ def test_without_point_to_point_connections_the_order_of_addition_is_the_same():
         return await auto(node, randn(5, seed=node.rank), latency=10.0)
 
     one, other = (simulate(lambda node, each=each: program(node, each), 5) for each in (True, False))
-    assert chosen(5, 20, 10.0) == "direct"
+    assert choose_algorithm(5, 20, 10.0) == "direct"
     assert all(torch.equal(a, b) for a, b in zip(one, other, strict=True))
 
 

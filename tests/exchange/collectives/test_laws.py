@@ -11,8 +11,8 @@ from safetensors.torch import load_file
 
 from quorate.core import registry
 from quorate.core.cluster import Cluster
-from quorate.exchange.collectives import cost_of
-from quorate.exchange.collectives.auto import chosen
+from quorate.exchange.collectives import find_cost_function
+from quorate.exchange.collectives.auto import choose_algorithm
 from tests.exchange.collectives import real_workers
 from tests.exchange.collectives.real_workers import DTYPES, LENGTHS, all_sums, given, scale
 from tests.forked import ranks
@@ -100,8 +100,8 @@ def test_the_simulated_time_is_that_of_the_closed_form(name, n, latency, rate):
 
     links = Cluster(seconds_per_sample=0.0, uplink=rate, downlink=rate, latency=latency / 2)
     took = max(simulate(program, n, links))
-    predicted = cost_of(collective)(n, 4 * DIVISIBLE, latency, rate)
-    used = chosen(n, 4 * DIVISIBLE, latency, rate) if name == "auto" else name
+    predicted = find_cost_function(collective)(n, 4 * DIVISIBLE, latency, rate)
+    used = choose_algorithm(n, 4 * DIVISIBLE, latency, rate) if name == "auto" else name
     least, more = (1.0, 0.0) if n & (n - 1) == 0 else BOUNDS.get(used, (1.0, 0.0))
     uneven = 0 if DIVISIBLE % n == 0 else 2 * (n - 1) * 4 / rate  # an entry a hop
     assert predicted * least * (1 - 1e-6) <= took <= (predicted + more * 4 * DIVISIBLE / rate) * (1 + 1e-6) + uneven

@@ -111,6 +111,6 @@ def test_the_memory_of_decoding_is_bounded_by_the_count():
 @given(bits=st.integers(1, 32), seed=st.integers(0, 99), count=st.integers(0, 50))
 def test_packed_numbers_are_unpacked(bits, seed, count):
     numbers = torch.randint(1 << bits, (count,), generator=torch.Generator().manual_seed(seed))
-    coded = index_coding.packed(numbers, bits)
+    coded = index_coding.pack_integers(numbers, bits)
     assert len(coded) == (count * bits + 7) // 8
-    assert torch.equal(index_coding.unpacked(coded, count, bits), numbers)
+    assert torch.equal(index_coding.unpack_integers(coded, count, bits), numbers)

@@ -61,7 +61,7 @@ def test_largest_finds_entries_as_large_as_its_definition_does(d, seed, dtype, k
     assert torch.equal(found.magnitudes.sort().values, wanted.magnitudes.sort().values)
     more = top_k.at_least(x, k)
     assert torch.equal(more.magnitudes, x[more.indices].abs().to(more.magnitudes.dtype))
-    assert torch.equal(top_k.most(more, k).indices, found.indices)
+    assert torch.equal(top_k.keep_largest(more, k).indices, found.indices)
 
 
 @given(d=lengths.filter(bool), seed=st.integers(0, 99), wrong=st.sampled_from([math.nan, math.inf, -math.inf]))
@@ -82,7 +82,7 @@ def test_a_sample_that_misleads_costs_time_only():
     """The largest entries stand where the sample does not look, or only there."""
     d, k = 100_000, 100
     seen = torch.zeros(d, dtype=torch.bool)
-    top_k.strided(seen, top_k._SAMPLE)[:] = True
+    top_k.strided_sample(seen, top_k._SAMPLE)[:] = True
     for hidden in (seen, ~seen):
         x = torch.where(hidden, torch.ones(()), 10 + randn(d))
         found = top_k.largest(x, k)
@@ -91,7 +91,7 @@ def test_a_sample_that_misleads_costs_time_only():
 
 @given(d=st.integers(0, 300_000), size=st.integers(1, 20_000), offset=st.integers(0, 2**63 - 1))
 def test_a_sample_is_about_as_large_as_asked_for_and_never_half_of_all(d, size, offset):
-    sample = top_k.strided(torch.empty(d), size, offset)
+    sample = top_k.strided_sample(torch.empty(d), size, offset)
     wanted = min(size, d // 16)
     assert wanted - 1 <= len(sample) <= 2 * wanted
     assert len(sample) <= d / 8
@@ -99,14 +99,14 @@ def test_a_sample_is_about_as_large_as_asked_for_and_never_half_of_all(d, size, 
 
 @given(d=st.integers(0, 300_000), size=st.integers(1, 20_000), offset=st.integers(0, 2**63 - 1))
 def test_where_a_sample_may_be_all_it_is_never_smaller_than_asked_for(d, size, offset):
-    sample = top_k.strided(torch.empty(d), size, offset, part=1)
+    sample = top_k.strided_sample(torch.empty(d), size, offset, part=1)
     assert len(sample) >= min(d, size)
     assert len(sample) <= max(2 * size, 1) or len(sample) == d < 2 * size
 
 
 def test_a_stride_does_not_keep_step_with_rows():
     x = torch.arange(784).repeat(1000)
-    assert len(top_k.strided(x, 10_000).unique()) == 784
+    assert len(top_k.strided_sample(x, 10_000).unique()) == 784
 
 
 @given(d=lengths.filter(bool), seed=st.integers(0, 99), dtype=dtypes, kind=kinds)
@@ -136,7 +136,7 @@ def test_each_block_gives_its_largest(d, seed, dtype, kind, block):
 @given(d=st.integers(1, 60), seed=st.integers(0, 99), number=st.integers(0, 59), dtype=dtypes)
 def test_a_threshold_is_the_entry_of_that_rank(d, seed, number, dtype):
     x, rank = randn(d, seed=seed).to(dtype), number % d + 1
-    assert top_k.threshold_of(x, rank) == float(x.abs().sort(descending=True).values[rank - 1])
+    assert top_k.kth_largest_magnitude(x, rank) == float(x.abs().sort(descending=True).values[rank - 1])
     places = torch.arange(0, d, 2)
     assert torch.equal(top_k.entries(x, places), x[places])
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import RunError
 from quorate.core.messages import Incompatible
-from quorate.exchange.redundancy_codes.cyclic import Cyclic, _node
+from quorate.exchange.redundancy_codes.cyclic import Cyclic, _circle_position
 from tests.exchange.redundancy_codes.forgeries import KINDS, gradients, honest_results, relative_error, with_forged
 from tests.tiny import randn
 
@@ -129,7 +129,7 @@ def test_2s_plus_1_workers_compute_all_batches_each():
 
 def test_neighbouring_ranks_are_far_apart_on_the_circle():
     for n in range(10, 60):
-        nodes = [_node(n, rank) for rank in range(n)]
+        nodes = [_circle_position(n, rank) for rank in range(n)]
         assert sorted(nodes) == list(range(n))
         steps = {(other - one) % n for one, other in pairwise(nodes)}
         assert all(n / 4 <= step <= n * 3 / 4 for step in steps)

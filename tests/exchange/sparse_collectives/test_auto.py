@@ -16,8 +16,8 @@ from quorate.exchange.codecs.sampled_k import SampledK
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.encoding import index_coding
 from quorate.exchange.exchange import Exchange
-from quorate.exchange.sparse_collectives import Load, cost_of, density, is_lossy
-from quorate.exchange.sparse_collectives.auto import auto, chosen, on_gloo
+from quorate.exchange.sparse_collectives import Load, find_sparse_cost_function, density, is_lossy
+from quorate.exchange.sparse_collectives.auto import auto, choose_algorithm, on_gloo
 from tests.tiny import randn, simulate
 
 WAYS = ("gather", "ring", "tree", "dense")
@@ -43,17 +43,17 @@ loads = st.integers(1, 10**8).flatmap(lambda d: st.builds(load, st.just(d), st.i
     ],
 )
 def test_the_choice_follows_workers_density_and_links(n, k, latency, rate, tree_too, wanted):
-    assert chosen(n, load(10**6, k), latency, rate, tree_too=tree_too) == wanted
+    assert choose_algorithm(n, load(10**6, k), latency, rate, tree_too=tree_too) == wanted
 
 
 @given(n=st.integers(1, 500), load=loads, latency=st.floats(0, 1), rate=st.floats(1e3, 1e12), tree_too=st.booleans())
 def test_nothing_is_predicted_to_be_more_than_a_fifth_faster_than_the_choice(n, load, latency, rate, tree_too):
     taken = {name: on_gloo(name, n, load, latency, rate) for name in WAYS if tree_too or name != "tree"}
-    choice = chosen(n, load, latency, rate, tree_too=tree_too)
+    choice = choose_algorithm(n, load, latency, rate, tree_too=tree_too)
     assert 0.8 * taken[choice] <= min(taken.values()) * (1 + 1e-12)
     if not tree_too:
         part = registry.find("sparse_collective", choice)
-        assert cost_of(auto)(n, load, latency, rate) == cost_of(part)(n, load, latency, rate)
+        assert find_sparse_cost_function(auto)(n, load, latency, rate) == find_sparse_cost_function(part)(n, load, latency, rate)
 
 
 @given(share=st.floats(0, 1), few=st.integers(1, 50), more=st.integers(0, 50))
@@ -90,7 +90,7 @@ def test_the_load_is_the_size_of_a_message(codec):
 def test_it_sends_the_same_as_its_choice(choice, feedback, monkeypatch):
     asked = []
     monkeypatch.setattr(
-        "quorate.exchange.sparse_collectives.auto.chosen", lambda *_, tree_too: asked.append(tree_too) or choice
+        "quorate.exchange.sparse_collectives.auto.choose_algorithm", lambda *_, tree_too: asked.append(tree_too) or choice
     )
     codec = ErrorFeedback(TopK(0.2)) if feedback else TopK(0.2)
     part = registry.find("sparse_collective", choice)

@@ -18,7 +18,7 @@ from quorate.engines.trace import Trace
 from quorate.exchange.codecs.chain import Chain
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.top_k import TopK
-from quorate.exchange.sparse_collectives import AT_ONCE, cost_of, is_lossy
+from quorate.exchange.sparse_collectives import AT_ONCE, find_sparse_cost_function, is_lossy
 from tests.exchange.sparse_collectives import workers
 from tests.exchange.sparse_collectives.workers import all_sums, gathered, given, made
 from tests.forked import ranks
@@ -124,7 +124,7 @@ def test_the_simulated_time_is_that_of_the_closed_form(name, n, ratio, latency, 
     exchange = made(name, ErrorFeedback(TopK(ratio)))
     links = Cluster(seconds_per_sample=0.0, uplink=rate, downlink=rate, latency=latency / 2)
     took = max(seconds for _, _, seconds in meet(exchange, updates, cluster=links))
-    predicted = cost_of(exchange.sparse_collective)(n, exchange.load(updates[0]), latency, rate)
+    predicted = find_sparse_cost_function(exchange.sparse_collective)(n, exchange.load(updates[0]), latency, rate)
     longest = 1.15 if name == "ring" else 1.0  # ranges are not equally full, and all wait for the fullest
     assert 0.97 * predicted <= took <= longest * predicted * 1.001
 

@@ -83,13 +83,13 @@ def test_is_a_function_with_the_declared_period(name, size):
     for step in range(period + 1):
         for rank in range(size):
             assert built(rank, size, step) == again(rank, size, step) == built(rank, size, step + period)
-    assert topology_spectrum.period_of(built, size) == period
+    assert topology_spectrum.find_period(built, size) == period
 
 
 @every_topology
 @every_size
 def test_is_connected(name, size):
-    assert topology_spectrum.connected(topology(name), size)
+    assert topology_spectrum.is_connected(topology(name), size)
     assert topology_spectrum.spectral_gap(topology(name), size) > 0
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from quorate.core.errors import RecipeError
 from quorate.exchange.topologies.random_regular import random_regular
-from quorate.exchange.topology_spectrum import connected, spectral_gap
+from quorate.exchange.topology_spectrum import is_connected, spectral_gap
 
 PINNED = [{1, 5, 6}, {0, 3, 4}, {4, 5, 6}, {1, 4, 7}, {1, 2, 3}, {0, 2, 7}, {0, 2, 7}, {3, 5, 6}]
 
@@ -26,7 +26,7 @@ def test_is_a_connected_graph_of_the_given_degree(size, degree):
         peers = neighbors(size, degree, seed)
         assert {len(each) for each in peers} == {degree}
         assert all(rank in peers[peer] for rank in range(size) for peer in peers[rank])
-        assert connected(partial(random_regular, degree=degree, seed=seed), size)
+        assert is_connected(partial(random_regular, degree=degree, seed=seed), size)
 
 
 @pytest.mark.parametrize("size", [1, 2, 4, 5])

@@ -40,15 +40,15 @@ class Fused(Protocol):
 
 def usable(x: Tensor, block: int = 1) -> bool:
     """Return whether the Triton kernels can run on x (d,) with the given block size, on its device."""
-    return x.is_cuda and fitting(x, block) and _there(x.device)
+    return x.is_cuda and supports_tensor(x, block) and _has_triton(x.device)
 
 
-def fitting(x: Tensor, block: int = 1) -> bool:
+def supports_tensor(x: Tensor, block: int = 1) -> bool:
     """Return whether the kernels support the shape and dtype of x and the block size, whatever the device."""
     return x.dtype in _DTYPES and x.is_contiguous() and block <= LONGEST and len(x) > 0
 
 
 @cache
-def _there(device: torch.device) -> bool:
+def _has_triton(device: torch.device) -> bool:
     """Return whether Triton is installed and supports a CUDA device's compute capability."""
     return find_spec("triton") is not None and torch.cuda.get_device_capability(device) >= _OLDEST

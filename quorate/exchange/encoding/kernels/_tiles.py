@@ -12,7 +12,7 @@ EXACT = {"enable_fp_fusion": False}  # a product is rounded before it is added, 
 
 
 @triton.jit
-def loaded(x: tl.tensor, first: tl.tensor, d: int, TILE: tl.constexpr) -> tl.tensor:
+def load_tile(x: tl.tensor, first: tl.tensor, d: int, TILE: tl.constexpr) -> tl.tensor:
     """Load one tile of x from offset `first` as float32, with zeros beyond d; full tiles use unmasked loads."""
     place = first + tl.arange(0, TILE)
     piece = tl.load(x + place) if first + TILE <= d else tl.load(x + place, mask=place < d, other=0.0)
@@ -20,13 +20,13 @@ def loaded(x: tl.tensor, first: tl.tensor, d: int, TILE: tl.constexpr) -> tl.ten
 
 
 @triton.jit
-def fetched(x: tl.tensor, place: tl.tensor, fits: tl.tensor, d: int, whole: tl.tensor) -> tl.tensor:
+def load_masked(x: tl.tensor, place: tl.tensor, fits: tl.tensor, d: int, whole: tl.tensor) -> tl.tensor:
     """Load x at the positions where `fits` holds and that are below d, else 0; `whole` skips the bounds check."""
     return tl.load(x + place, mask=fits, other=0) if whole else tl.load(x + place, mask=fits & (place < d), other=0)
 
 
 @triton.jit
-def put(x: tl.tensor, place: tl.tensor, value: tl.tensor, fits: tl.tensor, d: int, whole: tl.tensor) -> None:
+def store_masked(x: tl.tensor, place: tl.tensor, value: tl.tensor, fits: tl.tensor, d: int, whole: tl.tensor) -> None:
     """Store values at the positions where `fits` holds and that are below d; `whole` skips the bounds check."""
     if whole:
         tl.store(x + place, value, mask=fits)
@@ -34,7 +34,7 @@ def put(x: tl.tensor, place: tl.tensor, value: tl.tensor, fits: tl.tensor, d: in
         tl.store(x + place, value, mask=fits & (place < d))
 
 
-def rows_of(block: int) -> tuple[int, int, int]:
+def launch_shape(block: int) -> tuple[int, int, int]:
     """Return for a block size the number of blocks per kernel program, the padded block length, and the warps."""
     width = triton.next_power_of_2(block)
     rows = max(1, TILE // width)

@@ -13,7 +13,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import loaded, on
+from quorate.exchange.encoding.kernels._tiles import load_tile, on
 
 _TILE = 2048
 _ROOM = 32  # 16 times the expected number in a tile if one in 1,000 entries is chosen
@@ -56,7 +56,7 @@ def _find(
     tile = tl.program_id(0).to(tl.int64)
     first = tile * TILE
     inside = tl.arange(0, TILE)
-    chosen = (tl.abs(loaded(x, first, d, TILE)) > threshold) & (first + inside < d)
+    chosen = (tl.abs(load_tile(x, first, d, TILE)) > threshold) & (first + inside < d)
     count = tl.sum(chosen.to(tl.int32), 0)
     tl.store(counts + tile, count)
     if count > 0:
@@ -108,7 +108,7 @@ def _reread(
     count = tl.load(counts + tile)
     if count > ROOM:
         index = tile * TILE + tl.arange(0, TILE)
-        magnitude = tl.abs(loaded(x, tile * TILE, d, TILE))
+        magnitude = tl.abs(load_tile(x, tile * TILE, d, TILE))
         chosen = (magnitude > threshold) & (index < d)
         target = tl.load(ends + tile) - count + tl.cumsum(chosen.to(tl.int32), 0) - 1
         tl.store(indices + target, index, mask=chosen)

@@ -11,7 +11,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import fetched, on, rows_of
+from quorate.exchange.encoding.kernels._tiles import load_masked, on, launch_shape
 
 
 def largest_of_blocks(x: Tensor, block: int) -> Tensor:
@@ -21,7 +21,7 @@ def largest_of_blocks(x: Tensor, block: int) -> Tensor:
         x: the vector, of shape (d,).
         block: the number of entries per block, at most `LONGEST`; the last block may be shorter.
     """
-    blocks, (rows, width, warps) = triton.cdiv(len(x), block), rows_of(block)
+    blocks, (rows, width, warps) = triton.cdiv(len(x), block), launch_shape(block)
     indices = x.new_empty(blocks, dtype=torch.int64)
     with on(x):
         _largest[(triton.cdiv(blocks, rows),)](x, indices, len(x), blocks, block, rows, width, num_warps=warps)
@@ -37,7 +37,7 @@ def _largest(
     inside = tl.arange(0, WIDTH)[None, :]
     place = row[:, None] * BLOCK + inside
     whole = (tl.program_id(0).to(tl.int64) + 1) * (ROWS * BLOCK) <= d
-    piece = fetched(x, place, inside < BLOCK, d, whole).to(tl.float32)
+    piece = load_masked(x, place, inside < BLOCK, d, whole).to(tl.float32)
     bits = piece.to(tl.int32, bitcast=True) & 0x7FFFFFFF
     key = tl.where((inside < BLOCK) & (place < d), (bits.to(tl.int64) << 32) | (WIDTH - inside), -1)
     best = WIDTH - (tl.max(key, 1) & 0xFFFFFFFF)

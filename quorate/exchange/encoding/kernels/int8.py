@@ -10,7 +10,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import EXACT, fetched, on, put, rows_of
+from quorate.exchange.encoding.kernels._tiles import EXACT, load_masked, on, store_masked, launch_shape
 
 MOST = 127
 _NUMBERS = torch.finfo(torch.float32)
@@ -21,7 +21,7 @@ _ROUNDING = tl.constexpr(1.5 * 2**23)  # floats of this size are whole numbers: 
 
 def encode(x: Tensor, codes: Tensor, numbers: Tensor, block: int, *, take: bool) -> None:
     """Quantise x to int8 codes and one step per block on the GPU; see `Fused`."""
-    rows, width, warps = rows_of(block)
+    rows, width, warps = launch_shape(block)
     with on(x):
         _encode[(triton.cdiv(len(numbers), rows),)](
             x, codes.view(torch.int8), numbers, len(x), len(numbers), _EDGE, _NUMBERS.tiny, _LARGEST_STEP,
@@ -31,7 +31,7 @@ def encode(x: Tensor, codes: Tensor, numbers: Tensor, block: int, *, take: bool)
 
 def decode(total: Tensor, codes: Tensor, numbers: Tensor, block: int, share: float | None) -> None:
     """Decode int8 codes on the GPU, and add them to `total` or overwrite it; see `Fused`."""
-    rows, width, warps = rows_of(block)
+    rows, width, warps = launch_shape(block)
     with on(total):
         _decode[(triton.cdiv(len(numbers), rows),)](
             total, codes.view(torch.int8), numbers, len(total), len(numbers), share or 0.0,
@@ -59,15 +59,15 @@ def _encode(
     inside = tl.arange(0, WIDTH)[None, :]
     place, fits = row[:, None] * BLOCK + inside, inside < BLOCK
     whole = (tl.program_id(0).to(tl.int64) + 1) * (ROWS * BLOCK) <= d
-    piece = fetched(x, place, fits, d, whole)
+    piece = load_masked(x, place, fits, d, whole)
     step = tl.div_rn(tl.max(tl.abs(piece), 1), edge)
     step = tl.minimum(tl.maximum(step, least), most)
     level = piece * tl.div_rn(tl.full((ROWS,), 1.0, tl.float32), step)[:, None]
     level = (level + _ROUNDING) - _ROUNDING
-    put(codes, place, level.to(tl.int8), fits, d, whole)
+    store_masked(codes, place, level.to(tl.int8), fits, d, whole)
     tl.store(steps + row, step, mask=row < blocks)
     if TAKE:
-        put(x, place, piece - level * step[:, None], fits, d, whole)
+        store_masked(x, place, piece - level * step[:, None], fits, d, whole)
 
 
 @triton.jit
@@ -89,7 +89,7 @@ def _decode(
     place, fits = row[:, None] * BLOCK + inside, inside < BLOCK
     whole = (tl.program_id(0).to(tl.int64) + 1) * (ROWS * BLOCK) <= d
     step = tl.load(steps + row, mask=row < blocks, other=0.0)
-    value = fetched(codes, place, fits, d, whole).to(tl.float32) * step[:, None]
+    value = load_masked(codes, place, fits, d, whole).to(tl.float32) * step[:, None]
     if ADD:
-        value = fetched(total, place, fits, d, whole) + share * value
-    put(total, place, value, fits, d, whole)
+        value = load_masked(total, place, fits, d, whole) + share * value
+    store_masked(total, place, value, fits, d, whole)

@@ -10,14 +10,14 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import EXACT, fetched, on, put, rows_of
+from quorate.exchange.encoding.kernels._tiles import EXACT, load_masked, on, store_masked, launch_shape
 
 _MOST = torch.finfo(torch.float32).max
 
 
 def encode(x: Tensor, codes: Tensor, numbers: Tensor, block: int, *, take: bool) -> None:
     """Quantise x to packed sign bits and per-block means on the GPU; see `Fused`."""
-    rows, width, warps = rows_of(block)
+    rows, width, warps = launch_shape(block)
     with on(x):
         _encode[(triton.cdiv(len(numbers), rows),)](
             x, codes, numbers, len(x), len(numbers), _MOST,
@@ -27,7 +27,7 @@ def encode(x: Tensor, codes: Tensor, numbers: Tensor, block: int, *, take: bool)
 
 def decode(total: Tensor, codes: Tensor, numbers: Tensor, block: int, share: float | None) -> None:
     """Decode packed sign bits on the GPU, and add them to `total` or overwrite it; see `Fused`."""
-    rows, width, warps = rows_of(block)
+    rows, width, warps = launch_shape(block)
     with on(total):
         _decode[(triton.cdiv(len(numbers), rows),)](
             total, codes, numbers, len(total), len(numbers), share or 0.0,
@@ -36,7 +36,7 @@ def decode(total: Tensor, codes: Tensor, numbers: Tensor, block: int, share: flo
 
 
 @triton.jit
-def _decoded(negative: tl.tensor, first: tl.tensor, second: tl.tensor, PAIR: tl.constexpr) -> tl.tensor:
+def _decode_signs(negative: tl.tensor, first: tl.tensor, second: tl.tensor, PAIR: tl.constexpr) -> tl.tensor:
     """Map sign bits (rows, bytes, 8) to values, given each block's means (rows,), rounding as the CPU codecs do."""
     plus = first[:, None, None]
     minus = (second - first)[:, None, None] + plus if PAIR else -plus
@@ -64,7 +64,7 @@ def _encode(
     inside = byte[None, :, None] * 8 + bit
     place, fits = row[:, None, None] * BLOCK + inside, inside < BLOCK
     whole = (tl.program_id(0).to(tl.int64) + 1) * (ROWS * BLOCK) <= d
-    piece = fetched(x, place, fits, d, whole)
+    piece = load_masked(x, place, fits, d, whole)
     negative = piece.to(tl.int32, bitcast=True) < 0
     packed = tl.sum(tl.where(negative, 1 << bit, 0), 2)
     start = row[:, None] * BLOCK + byte[None, :] * 8
@@ -87,7 +87,7 @@ def _encode(
         second = first
         tl.store(numbers + row, first, mask=row < blocks)
     if TAKE:
-        put(x, place, piece - _decoded(negative, first, second, PAIR), fits, d, whole)
+        store_masked(x, place, piece - _decode_signs(negative, first, second, PAIR), fits, d, whole)
 
 
 @triton.jit
@@ -121,7 +121,7 @@ def _decode(
     else:
         first = tl.abs(tl.load(numbers + row, mask=row < blocks, other=0.0))
         second = first
-    value = _decoded(negative, first, second, PAIR)
+    value = _decode_signs(negative, first, second, PAIR)
     if ADD:
-        value = fetched(total, place, fits, d, whole) + share * value
-    put(total, place, value, fits, d, whole)
+        value = load_masked(total, place, fits, d, whole) + share * value
+    store_masked(total, place, value, fits, d, whole)

@@ -10,25 +10,25 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import TILE, loaded, on
+from quorate.exchange.encoding.kernels._tiles import TILE, load_tile, on
 
 _PROGRAMS = 1024  # about 8 for each multiprocessor of a large GPU; each has a sum per lane, so that a sum has few terms
 
 
 def moments(x: Tensor) -> tuple[float, float]:
     """Return the sum of the entries of x (d,), and the sum of their squares."""
-    total, square = _partial(x, magnitudes=False).double().sum(dim=0).tolist()
+    total, square = _partial_reductions(x, magnitudes=False).double().sum(dim=0).tolist()
     return total, square
 
 
 def magnitudes(x: Tensor) -> tuple[float, float]:
     """Return the sum and the maximum of the absolute values of x (d,)."""
-    partial = _partial(x, magnitudes=True)
+    partial = _partial_reductions(x, magnitudes=True)
     total, top = partial[:, 0].double().sum(), partial[:, 1].max().double()
     return float(total), float(top)
 
 
-def _partial(x: Tensor, *, magnitudes: bool) -> Tensor:
+def _partial_reductions(x: Tensor, *, magnitudes: bool) -> Tensor:
     """Launch the reduction kernel, and return two partial results per kernel program, (programs, 2)."""
     programs = min(triton.cdiv(len(x), TILE), _PROGRAMS)
     partial = x.new_empty(programs, 2, dtype=torch.float32)
@@ -48,7 +48,7 @@ def _reduce(
     total = tl.zeros((TILE,), tl.float32)
     other = tl.zeros((TILE,), tl.float32)
     for _ in range(rounds):
-        piece = loaded(x, first, d, TILE)
+        piece = load_tile(x, first, d, TILE)
         if MAGNITUDES:
             piece = tl.abs(piece)
             other = tl.maximum(other, piece)

@@ -67,8 +67,8 @@ def main() -> None:
     JITFunction.run = compiled
     for dtype in (torch.float32, torch.float16, torch.bfloat16):
         x = torch.zeros(D, dtype=dtype)
-        sums._partial(x, magnitudes=False)
-        sums._partial(x, magnitudes=True)
+        sums._partial_reductions(x, magnitudes=False)
+        sums._partial_reductions(x, magnitudes=True)
         above.above(x, 1.0)
         take.take(x, torch.arange(1024))
         for block in (8, 4096):

@@ -54,7 +54,7 @@ def frame_of(x: Tensor) -> Tensor:
 def use_kernels(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Let the library run kernels on `DEVICE`; return the lengths it will have run them for."""
     lengths: list[int] = []
-    usable = kernels.fitting if INTERPRETED else kernels.usable
+    usable = kernels.supports_tensor if INTERPRETED else kernels.usable
 
     def noted(x: Tensor, block: int = 1) -> bool:
         if usable(x, block):

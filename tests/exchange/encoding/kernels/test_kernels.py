@@ -74,11 +74,11 @@ def test_no_kernels_are_used_on_the_cpu():
 
 
 def test_kernels_support_some_shapes_and_dtypes_only():
-    assert kernels.fitting(torch.ones(9), block=kernels.LONGEST)
-    assert not kernels.fitting(torch.ones(9), block=kernels.LONGEST + 1)
-    assert not kernels.fitting(torch.ones(0))
-    assert not kernels.fitting(torch.ones(9, dtype=torch.float64))
-    assert not kernels.fitting(torch.ones(9)[::2])
+    assert kernels.supports_tensor(torch.ones(9), block=kernels.LONGEST)
+    assert not kernels.supports_tensor(torch.ones(9), block=kernels.LONGEST + 1)
+    assert not kernels.supports_tensor(torch.ones(0))
+    assert not kernels.supports_tensor(torch.ones(9, dtype=torch.float64))
+    assert not kernels.supports_tensor(torch.ones(9)[::2])
 
 
 @pytest.mark.parametrize("codec", QUANTISERS, ids=str)
