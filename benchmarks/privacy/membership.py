@@ -31,7 +31,7 @@ from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import Knowledge, View
 from quorate.privacy.leakage.federated_membership import attacks_on_updates
-from quorate.privacy.leakage.membership import joined, likelihood_ratio
+from quorate.privacy.leakage.membership import concatenate_samples, likelihood_ratio
 from quorate.privacy.leakage.roc import area_under_curve, true_positive_rate
 from quorate.privacy.leakage.sample_losses import adversary_training
 from quorate.privacy.leakage.shadow_models import ShadowLosses, shadow_losses
@@ -151,7 +151,7 @@ def main() -> None:
     }
     for name, (task, settings) in recipes.items():
         knowledge = Knowledge(task, Layout.from_module(task.model()), **settings)
-        samples = joined(task.train, task.test)
+        samples = concatenate_samples(task.train, task.test)
         compare(name, knowledge, samples, count)
         cost(name, knowledge, samples, count, alone=count // 8)
     for clients in (10, 50):

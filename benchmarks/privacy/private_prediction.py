@@ -48,7 +48,7 @@ class Session:
 
     def deal(self, function: Callable[[], Any]) -> Any:
         """Call a function that deals, and hand over what it has dealt."""
-        made, dealt = function(), self.dealer.sent()
+        made, dealt = function(), self.dealer.take_outgoing()
         self.dealt += len(dealt)
         self.holders[1].receive(dealt)
         return made
@@ -78,7 +78,7 @@ def argmax(session: Session, x: Tensor) -> Tensor:
         holder.mask(numbers.shape)
     session.rounds, session.sent = 1, 2 * 8 * numbers.numel()  # the masked numbers
     one, other = session.run(*(comparisons.largest(holder, numbers + mask) for holder in session.holders))
-    return comparisons.unpacked(one ^ other).argmax(0)
+    return comparisons.unpack_bits(one ^ other).argmax(0)
 
 
 def relu(session: Session, x: Tensor) -> Tensor:
@@ -98,8 +98,8 @@ class Model:
     """A model whose weights have been shared once."""
 
     def __init__(self, session: Session, model: nn.Module) -> None:
-        self.session, public = session, layers.of(model, owner=False)
-        self.owners = session.deal(lambda: protocol.share_weights(session.dealer, layers.of(model, owner=True)))
+        self.session, public = session, layers.extract_layers(model, owner=False)
+        self.owners = session.deal(lambda: protocol.share_weights(session.dealer, layers.extract_layers(model, owner=True)))
         self.prepared = [protocol.take_weights(holder, public) for holder in session.holders]
 
     def classes(self, x: Tensor) -> Tensor:
@@ -112,7 +112,7 @@ class Model:
             protocol.evaluate(holder, layers_of_server, masked)
             for holder, layers_of_server in zip(session.holders, self.prepared, strict=True)
         )
-        return protocol.classes(*session.run(*evaluated), len(x))
+        return protocol.reconstruct_classes(*session.run(*evaluated), len(x))
 
 
 def megabytes(name: str, column: str, sent: int) -> None:

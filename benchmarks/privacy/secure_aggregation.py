@@ -138,7 +138,7 @@ def compare(given: argparse.Namespace, clients: int) -> None:
     if given.flower:
         from quorate.privacy.secure_aggregation.pairwise import Pairwise
 
-        shares, threshold = Pairwise(given.neighbors)._numbers(clients)
+        shares, threshold = Pairwise(given.neighbors)._holders_and_threshold(clients)
         peer = str(PEERS / "secagg_plus_peer.py")
         commands["Flower's SecAgg+"] = [given.flower, peer, *size, str(shares), str(threshold), str(given.lost)]
     found: dict[str, list[dict[str, float]]] = {name: [] for name in commands}

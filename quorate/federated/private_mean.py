@@ -199,7 +199,7 @@ class Accounts:
             }
         else:
             more = {Release(noise, self._sampling or "none", min(drawn, among), among): 1}
-        return epsilon(total(budget.ledger.spent(name), more), settings.delta) <= limit
+        return epsilon(total(budget.ledger.spent_releases(name), more), settings.delta) <= limit
 
     def selected(self, round: int, draw: int, drawn: int, among: int) -> None:
         """Charge all clients for one random selection, since any of them may have been drawn.

@@ -160,7 +160,7 @@ def train_privately(
         return train(
             private,
             gradient.layout,
-            replace(work, orders=private.marked(batches), batch="full", scheduler_steps=work.schedule),
+            replace(work, orders=private.prepend_placeholder(batches), batch="full", scheduler_steps=work.schedule),
             find_gpu(gradient),
         )
     except QuorateError as error:

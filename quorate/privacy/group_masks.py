@@ -38,12 +38,12 @@ SEALED_SECRET_BYTES = KEY_BYTES + SEALED_BYTES
 _LABEL = b"quorate group secret"
 
 
-def derived(secret: bytes, *purpose: str | int) -> bytes:
+def derive_key(secret: bytes, *purpose: str | int) -> bytes:
     """Derive a 32-byte key for a purpose by HKDF; it reveals neither the secret nor the keys for other purposes."""
     return HKDF(SHA256(), KEY_BYTES, None, f"quorate {purpose}".encode()).derive(secret)
 
 
-def sealed_to_all(secret: bytes, members: Sequence[bytes]) -> bytes:
+def seal_to_all(secret: bytes, members: Sequence[bytes]) -> bytes:
     """Encrypt a secret to each member of a group, in their order; equal arguments give equal bytes.
 
     Args:
@@ -53,13 +53,13 @@ def sealed_to_all(secret: bytes, members: Sequence[bytes]) -> bytes:
     sealed = []
     for index, public in enumerate(members):
         try:
-            sealed.append(seal(secret, public, _LABEL, derived(secret, "ephemeral", index)))
+            sealed.append(seal(secret, public, _LABEL, derive_key(secret, "ephemeral", index)))
         except ValueError:
             sealed.append(bytes(SEALED_SECRET_BYTES))
     return b"".join(sealed)
 
 
-def agreed_key(own: Unsealer, members: Sequence[bytes], sealed: Sequence[bytes]) -> bytes:
+def agree_on_key(own: Unsealer, members: Sequence[bytes], sealed: Sequence[bytes]) -> bytes:
     """Derive the group key from the members' sealed secrets, ignoring invalid ones; all honest members get the same.
 
     Args:
@@ -76,16 +76,16 @@ def agreed_key(own: Unsealer, members: Sequence[bytes], sealed: Sequence[bytes])
             secret = own.open(each[place : place + SEALED_SECRET_BYTES], _LABEL)
         except DataError:
             continue
-        if len(secret) == KEY_BYTES and sealed_to_all(secret, members) == each:
+        if len(secret) == KEY_BYTES and seal_to_all(secret, members) == each:
             secrets.append(secret)
     if not secrets:
         raise RunError("no member of the group has sent a valid secret", "check the connections between the workers")
-    return derived(b"".join(secrets), "group key")
+    return derive_key(b"".join(secrets), "group key")
 
 
 def public_key(group_key: bytes) -> bytes:
     """Return a group's public key, 32 bytes."""
-    return _private(group_key).public_key().public_bytes_raw()
+    return _derive_private_key(group_key).public_key().public_bytes_raw()
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,7 @@ class PairKeys:
         """
         named = (*purpose, "of groups", *sorted(groups))
         others = [other for other in groups if other != self.group]
-        return Masks(tuple((derived(self.keys[each], *named), 1 if self.group < each else -1) for each in others))
+        return Masks(tuple((derive_key(self.keys[each], *named), 1 if self.group < each else -1) for each in others))
 
 
 def pair_keys(group_key: bytes, group: int, publics: Sequence[bytes]) -> PairKeys:
@@ -140,7 +140,7 @@ def pair_keys(group_key: bytes, group: int, publics: Sequence[bytes]) -> PairKey
     Raises:
         RunError: if a public key is invalid.
     """
-    private, keys = _private(group_key), {}
+    private, keys = _derive_private_key(group_key), {}
     for other, public in enumerate(publics):
         if other != group:
             try:
@@ -148,10 +148,10 @@ def pair_keys(group_key: bytes, group: int, publics: Sequence[bytes]) -> PairKey
             except ValueError as error:
                 raise RunError(f"the majority of group {other} sent an invalid public key") from error
             both = sorted((publics[group].hex(), public.hex()))
-            keys[other] = derived(shared, "pair of groups", *both)
+            keys[other] = derive_key(shared, "pair of groups", *both)
     return PairKeys(group, keys)
 
 
-def _private(group_key: bytes) -> X25519PrivateKey:
+def _derive_private_key(group_key: bytes) -> X25519PrivateKey:
     """Derive a group's X25519 private key from its group key."""
-    return X25519PrivateKey.from_private_bytes(derived(group_key, "key exchange"))
+    return X25519PrivateKey.from_private_bytes(derive_key(group_key, "key exchange"))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from quorate.privacy.group_masks import derived
+from quorate.privacy.group_masks import derive_key
 from quorate.privacy.secure_aggregation._masks import add_mask
 
 SKETCH = 64
@@ -33,7 +33,7 @@ def inner_products(words: Tensor, seed: bytes) -> Tensor:
     total = torch.zeros(2, dtype=torch.int64)
     for block, part in enumerate(words.split(_BLOCK)):
         coefficients = torch.zeros(2, len(part), dtype=torch.int32)
-        add_mask((coefficients,), derived(seed, "coefficients", block))
+        add_mask((coefficients,), derive_key(seed, "coefficients", block))
         total += coefficients.long() @ part.long()
     return total
 
@@ -53,7 +53,7 @@ def sketch(words: Tensor, seed: bytes) -> Tensor:
     total = torch.zeros(SKETCH, dtype=torch.int64)
     for block, part in enumerate(words.split(_BLOCK)):
         places = torch.zeros(len(part), dtype=torch.int8)
-        add_mask((places,), derived(seed, "places", block))
+        add_mask((places,), derive_key(seed, "places", block))
         signed = torch.where(places < 0, -part.long(), part.long())
         total.index_add_(0, places.bitwise_and_(SKETCH - 1).int(), signed)
     return total

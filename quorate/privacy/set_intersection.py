@@ -57,9 +57,9 @@ class KeyEncryption:
         """Encrypt keys; return the points in ascending order, which looks random to others, and each one's key index
         (n,).
         """
-        points = _on_all_cores(lambda key: self._exponent.exchange(ec.ECDH(), _hashed(key)), keys)
+        points = _parallel_map(lambda key: self._exponent.exchange(ec.ECDH(), _hash_to_curve(key)), keys)
         order = sorted(range(len(points)), key=points.__getitem__)
-        return _tensor([points[place] for place in order]), torch.tensor(order, dtype=torch.int64)
+        return _points_to_tensor([points[place] for place in order]), torch.tensor(order, dtype=torch.int64)
 
     def encrypt_again(self, points: Tensor) -> Tensor:
         """Add this party's encryption to points that other parties have encrypted, keeping their order.
@@ -68,15 +68,15 @@ class KeyEncryption:
             RunError: if a row is not a point on the curve.
         """
         try:
-            rows = _rows(points)
-            return _tensor(_on_all_cores(lambda each: self._exponent.exchange(ec.ECDH(), _point(each)), rows))
+            rows = _points_to_bytes(points)
+            return _points_to_tensor(_parallel_map(lambda each: self._exponent.exchange(ec.ECDH(), _decode_point(each)), rows))
         except ValueError as error:
             raise RunError(
                 "another party has sent data that are not encrypted keys", "start all parties with the same version"
             ) from error
 
 
-def _on_all_cores(function: Callable[[T], bytes], rows: Sequence[T]) -> list[bytes]:
+def _parallel_map(function: Callable[[T], bytes], rows: Sequence[T]) -> list[bytes]:
     """Apply a function to each row in a thread pool; `cryptography` releases the GIL while it multiplies."""
     chunks = [rows[first : first + _CHUNK] for first in range(0, len(rows), _CHUNK)]
     if len(chunks) < 2:
@@ -87,42 +87,42 @@ def _on_all_cores(function: Callable[[T], bytes], rows: Sequence[T]) -> list[byt
 
 def common_points(lists: Sequence[Tensor]) -> Tensor:
     """Return the points (m, 32) that are in all lists, in ascending order."""
-    first, *others = (set(_rows(points)) for points in lists)
-    return _tensor(sorted(first.intersection(*others)))
+    first, *others = (set(_points_to_bytes(points)) for points in lists)
+    return _points_to_tensor(sorted(first.intersection(*others)))
 
 
-def contained(points: Tensor, common: Tensor) -> Tensor:
+def common_mask(points: Tensor, common: Tensor) -> Tensor:
     """Return a boolean mask (n,) of the points that are among the common points."""
-    held = set(_rows(common))
-    return torch.tensor([each in held for each in _rows(points)], dtype=torch.bool)
+    held = set(_points_to_bytes(common))
+    return torch.tensor([each in held for each in _points_to_bytes(points)], dtype=torch.bool)
 
 
 def sorted_points(points: Tensor) -> Tensor:
     """Sort points in ascending order, which hides the order that their owner knows."""
-    return _tensor(sorted(_rows(points)))
+    return _points_to_tensor(sorted(_points_to_bytes(points)))
 
 
-def _hashed(key: str) -> ec.EllipticCurvePublicKey:
+def _hash_to_curve(key: str) -> ec.EllipticCurvePublicKey:
     """Hash a key to a point on the curve, incrementing a counter until the hash is valid (about half are)."""
     content, counter = key.encode(), 0
     while True:
         try:
-            return _point(sha256(b"quorate key %d " % counter + content).digest())
+            return _decode_point(sha256(b"quorate key %d " % counter + content).digest())
         except ValueError:
             counter += 1
 
 
-def _point(x: bytes) -> ec.EllipticCurvePublicKey:
+def _decode_point(x: bytes) -> ec.EllipticCurvePublicKey:
     """Return the curve point with this x-coordinate and an even y; raise `ValueError` if there is none."""
     return ec.EllipticCurvePublicKey.from_encoded_point(_CURVE, _EVEN + x)
 
 
-def _rows(points: Tensor) -> list[bytes]:
+def _points_to_bytes(points: Tensor) -> list[bytes]:
     content = points.contiguous().numpy().tobytes()
     return [content[start : start + POINT_BYTES] for start in range(0, len(content), POINT_BYTES)]
 
 
-def _tensor(rows: Sequence[bytes]) -> Tensor:
+def _points_to_tensor(rows: Sequence[bytes]) -> Tensor:
     if not rows:
         return torch.empty(0, POINT_BYTES, dtype=torch.uint8)
     return torch.frombuffer(bytearray().join(rows), dtype=torch.uint8).view(-1, POINT_BYTES)

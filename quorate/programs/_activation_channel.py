@@ -16,7 +16,7 @@ from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.differential.noise import add_gaussian
-from quorate.privacy.differential.randomness import stream_of
+from quorate.privacy.differential.randomness import keyed_stream
 from quorate.programs._deltas import require_single_message
 from quorate.training.optimizer import Optimizer
 
@@ -89,5 +89,5 @@ def with_noise(activations: Tensor, deviation: float, secret: Rand) -> Tensor:
     if not deviation:
         return activations
     noisy = activations.clone(memory_format=torch.contiguous_format)
-    add_gaussian(noisy.view(-1), deviation, stream_of(secret.seed.to_bytes(32, "big")))
+    add_gaussian(noisy.view(-1), deviation, keyed_stream(secret.seed.to_bytes(32, "big")))
     return noisy

@@ -32,7 +32,7 @@ async def matched_rows(node: Node, keys: Sequence[str]) -> Tensor:
     if size == 1:
         return torch.tensor(sorted(range(len(keys)), key=keys.__getitem__), dtype=torch.int64)
     encryption = _encryption()
-    from quorate.privacy.set_intersection import common_points, contained, sorted_points
+    from quorate.privacy.set_intersection import common_points, common_mask, sorted_points
 
     own, order = await node.compute(encryption.encrypt, keys)
     points, following, previous = own, (rank + 1) % size, (rank - 1) % size
@@ -49,7 +49,7 @@ async def matched_rows(node: Node, keys: Sequence[str]) -> Tensor:
         lists = [points, *[await _receive(node, other, SORTED) for other in range(1, size)]]
         common = await node.compute(common_points, lists)
         await _all([each for other in range(1, size) for each in _send(node, other, common, COMMON)])
-    sending = [node.send(following, (await node.compute(contained, points, common),), PLACES)]
+    sending = [node.send(following, (await node.compute(common_mask, points, common),), PLACES)]
     _, (found,) = await node.recv(previous, (torch.empty(len(own), dtype=torch.bool),), PLACES)
     await _all(sending)
     if int(found.sum()) != len(common):

@@ -40,7 +40,7 @@ from quorate.core.node import Departed, Node
 from quorate.core.prng import Rand
 from quorate.core.trees import branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.privacy.differential.randomness import shuffled, stream_of
+from quorate.privacy.differential.randomness import shuffle_entries, keyed_stream
 from quorate.programs import Plan, planned
 from quorate.programs._activation_channel import ActivationChannel, require_activations_only
 from quorate.programs._key_matching import matched_rows
@@ -190,8 +190,8 @@ def _secret(layout: Layout, initial: Tensor, secret: Rand) -> Tensor:
 
     They are not drawn anew, because torch's generator has only 2^32 different seeds, which rank 0 could try.
     """
-    random = stream_of(secret.seed.to_bytes(32, "big"))
-    return torch.cat([shuffled(view, random).reshape(-1) for view in layout.views(initial).values()])
+    random = keyed_stream(secret.seed.to_bytes(32, "big"))
+    return torch.cat([shuffle_entries(view, random).reshape(-1) for view in layout.views(initial).values()])
 
 
 @contextmanager

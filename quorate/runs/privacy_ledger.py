@@ -15,7 +15,7 @@ from quorate.federated.private_updates import hides_losses, privacy_of
 from quorate.privacy import Privacy
 from quorate.privacy.differential.budget import Budget
 from quorate.privacy.differential.ledger import Charge, Ledger
-from quorate.privacy.differential.randomness import Randomness, stream_of
+from quorate.privacy.differential.randomness import Randomness, keyed_stream
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.run_folder import is_over as is_over
@@ -45,7 +45,7 @@ def with_simulated_noise(exchange: Exchange, rand: Rand) -> Exchange:
     key = rand.fold("privacy").seed.to_bytes(32, "big")
 
     def randomness(*names: str | int) -> Randomness:
-        return stream_of(key, *names)
+        return keyed_stream(key, *names)
 
     return replace(exchange, privacy=replace(privacy, randomness=randomness))
 

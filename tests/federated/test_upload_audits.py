@@ -194,7 +194,7 @@ def test_an_honest_update_fails_if_the_holders_receive_other_seeds(tmp_path, mon
 
 
 def test_an_honest_update_fails_if_the_neighbours_hold_shares_of_other_secrets(tmp_path, monkeypatch):
-    share = Pairwise._share
+    share = Pairwise._share_secrets
 
     def forged(self, stages, rows, memory, own):
         if own.number != FORGER or not own.minimum:
@@ -203,7 +203,7 @@ def test_an_honest_update_fails_if_the_neighbours_hold_shares_of_other_secrets(t
         replace(type(memory).read(own), seed=memory.seed).write(own)
         return sealed
 
-    monkeypatch.setattr(Pairwise, "_share", forged)
+    monkeypatch.setattr(Pairwise, "_share_secrets", forged)
     assert simulate(tmp_path, make_recipe("pairwise", program={"tolerance": 0.01}))[1] == [(FORGER, 1)]
 
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import RunError
 from quorate.core.keys import KEY_BYTES, Unsealer
-from quorate.privacy.group_masks import SEALED_SECRET_BYTES, agreed_key, pair_keys, public_key, sealed_to_all
+from quorate.privacy.group_masks import SEALED_SECRET_BYTES, agree_on_key, pair_keys, public_key, seal_to_all
 from tests.tiny import randn
 
 
@@ -28,9 +28,9 @@ def pairs(groups):
 
 def test_all_members_agree_on_a_key_that_depends_on_each_secret():
     own, publics = members()
-    sealed = [sealed_to_all(secret(index), publics) for index in range(3)]
-    keys = {agreed_key(each, publics, sealed) for each in own}
-    others = {agreed_key(own[0], publics, [*sealed[:2], sealed_to_all(secret(5), publics)])}
+    sealed = [seal_to_all(secret(index), publics) for index in range(3)]
+    keys = {agree_on_key(each, publics, sealed) for each in own}
+    others = {agree_on_key(own[0], publics, [*sealed[:2], seal_to_all(secret(5), publics)])}
     assert len(keys) == len(others) == len(keys | others) - 1 == 1
 
 
@@ -41,29 +41,29 @@ def test_all_members_agree_on_a_key_that_depends_on_each_secret():
 def test_a_malicious_member_can_t_make_honest_ones_disagree(spoilt, how):
     """The last member sends something else to some of the three."""
     own, publics = members()
-    sealed = [sealed_to_all(secret(index), publics) for index in range(3)]
+    sealed = [seal_to_all(secret(index), publics) for index in range(3)]
     parts = [sealed[2][place : place + SEALED_SECRET_BYTES] for place in range(0, 3 * SEALED_SECRET_BYTES, 80)]
-    other = sealed_to_all(secret(9), publics)
+    other = seal_to_all(secret(9), publics)
     for index in spoilt:
         place = index * SEALED_SECRET_BYTES
         another = other[place : place + SEALED_SECRET_BYTES]
         parts[index] = {"zeros": bytes(80), "another secret": another, "swapped": parts[index - 1]}.get(how, b"")
     sealed[2] = b"" if how == "none" else b"".join(parts)
-    first, second = (agreed_key(each, publics, sealed) for each in own[:2])
+    first, second = (agree_on_key(each, publics, sealed) for each in own[:2])
     assert first == second
 
 
 def test_an_invalid_public_key_harms_its_owner_only():
     own, publics = members()
     publics[2] = bytes(KEY_BYTES)
-    sealed = [sealed_to_all(secret(index), publics) for index in range(2)]
-    assert agreed_key(own[0], publics, [*sealed, b""]) == agreed_key(own[1], publics, [*sealed, b""])
+    sealed = [seal_to_all(secret(index), publics) for index in range(2)]
+    assert agree_on_key(own[0], publics, [*sealed, b""]) == agree_on_key(own[1], publics, [*sealed, b""])
 
 
 def test_altered_messages_are_found():
     own, publics = members()
     with pytest.raises(RunError, match="no member of the group has sent a valid secret"):
-        agreed_key(own[0], publics, [bytes(240)] * 3)
+        agree_on_key(own[0], publics, [bytes(240)] * 3)
 
 
 def test_an_invalid_key_of_a_group_is_refused():

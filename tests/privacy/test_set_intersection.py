@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from quorate.core.errors import RunError
-from quorate.privacy.set_intersection import KeyEncryption, common_points, contained, sorted_points
+from quorate.privacy.set_intersection import KeyEncryption, common_points, common_mask, sorted_points
 
 
 def rows(points):
@@ -32,7 +32,7 @@ def test_common_points_are_those_in_all_lists():
     a, b, c = torch.randint(0, 256, (3, 32), dtype=torch.uint8)
     lists = [torch.stack([a, b]), torch.stack([c, b]), torch.stack([b])]
     assert torch.equal(common_points(lists), b[None])
-    assert contained(lists[0], common_points(lists)).tolist() == [False, True]
+    assert common_mask(lists[0], common_points(lists)).tolist() == [False, True]
     assert common_points([lists[0], c[None]]).shape == (0, 32)
     assert rows(sorted_points(lists[1])) == sorted(rows(lists[1]))
 

@@ -20,7 +20,7 @@ from quorate.exchange.aggregators.median import median
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.fixed_point import FixedPoint
-from quorate.privacy.group_masks import Masks, derived
+from quorate.privacy.group_masks import Masks, derive_key
 from quorate.privacy.projections import SKETCH
 from quorate.programs import blind_vote as module
 from quorate.programs import plan_of
@@ -339,7 +339,7 @@ def test_the_server_can_decode_no_update_from_all_that_it_receives(monkeypatch):
         found = []
         for number, message in enumerate(message for group, message in messages if group == 2):
             streams = [
-                (derived(keys[3 * other].keys[2], "update", number, 0, "of groups", *range(5)), -1 if other > 2 else 1)
+                (derive_key(keys[3 * other].keys[2], "update", number, 0, "of groups", *range(5)), -1 if other > 2 else 1)
                 for other in helpers
             ]
             found.append(Masks(tuple(streams)).add(message))

@@ -62,7 +62,7 @@ def test_a_run_finishes_before_max_epsilon_and_can_go_on_with_a_larger_one(tmp_p
     assert f"quorate resume {tmp_path / 'a'}" in "\n".join(summary(ended, facts))
     assert "ended early: client `0`" in (tmp_path / "a" / "report.html").read_text()
     with Ledger(tmp_path / "a" / "privacy.jsonl") as ledger:
-        assert ledger.spent("0") == {RELEASE: 3}
+        assert ledger.spent_releases("0") == {RELEASE: 3}
     assert resume(tmp_path / "a") == ended
     stored = tmp_path / "a" / "recipe.toml"
     stored.write_text(stored.read_text().replace("max_epsilon", "# max_epsilon"))
@@ -132,7 +132,7 @@ def test_an_asynchronous_server_charges_clients_for_correlated_noise(tmp_path):
     path.write_text(text.replace("cohort = 4", "concurrency = 4\nbuffer = 3"))
     done = simulate(load(path), 12, tmp_path / "run")
     with Ledger(tmp_path / "run" / "privacy.jsonl") as ledger:
-        spent = [epsilon(ledger.spent(str(client)), 1e-5) for client in range(12)]
+        spent = [epsilon(ledger.spent_releases(str(client)), 1e-5) for client in range(12)]
     assert done["metrics"]["epsilon"] == max(spent) > min(spent) >= 0
 
 
@@ -174,7 +174,7 @@ def test_real_clients_charge_themselves_too(tmp_path):
     assert result(out)["metrics"]["epsilon"] == pytest.approx(expected)
     for client in ("0", "1", "2"):
         with Ledger(tmp_path / "run" / "clients" / client / "privacy.jsonl") as ledger:
-            assert epsilon(ledger.spent(client), 1e-5) == pytest.approx(expected)
+            assert epsilon(ledger.spent_releases(client), 1e-5) == pytest.approx(expected)
 
 
 def test_runs_of_a_federation_share_the_ledger_in_its_folder(tmp_path):
@@ -186,4 +186,4 @@ def test_runs_of_a_federation_share_the_ledger_in_its_folder(tmp_path):
         with with_budget(recipe.exchange, recipe, where, federation) as exchange:
             exchange.privacy.budget.charge(0, 0, [Charge(RELEASE)])
     with Ledger(federation / "privacy.jsonl") as ledger:
-        assert ledger.spent("5") == {RELEASE: 2}
+        assert ledger.spent_releases("5") == {RELEASE: 2}

@@ -120,7 +120,7 @@ def test_the_gradient_of_each_example_by_itself_is_refused():
     made = training(replace(classes(), distance_correlation={"1": 1.0}))
     private = PrivateGradient(made.gradient, 1.0, 0.0, 5, system_randomness())
     with pytest.raises(RecipeError, match=r"compares the samples of a batch, but .*\nhint: leave out"):
-        private.of_examples(made.initial(), made.train.x[:5], made.train.y[:5])
+        private.compute_for_examples(made.initial(), made.train.x[:5], made.train.y[:5])
 
 
 def test_an_unknown_layer_is_refused():

@@ -50,7 +50,7 @@ _NO_NOISE = 1e-3  # below, epsilon is in the hundred thousands
 _ORDERS = (2, 3, 4, 5, 6, 8, 10, 12, 16, 24, 32, 64)  # of Renyi divergences; integers are quick to compute
 
 
-def normalized(releases: Mapping[Release, float]) -> dict[Release, float]:
+def normalize_releases(releases: Mapping[Release, float]) -> dict[Release, float]:
     """Merge all releases without sampling into one count, maybe fractional, of `Release(1)` with equal privacy loss.
 
     Gaussian mechanisms compose exactly: the inverse squares of their noise multipliers add up.
@@ -76,7 +76,7 @@ def epsilon(releases: Mapping[Release, float], delta: float) -> float:
     Raises:
         RecipeError: if `dp-accounting` is not installed.
     """
-    used = normalized(releases)
+    used = normalize_releases(releases)
     if math.inf in used.values() or any(release.noise_multiplier == 0 for release in used):
         return math.inf
     return _epsilon(tuple(sorted(used.items())), delta) if used else 0.0
@@ -92,7 +92,7 @@ def _epsilon(used: tuple[tuple[Release, float], ...], delta: float) -> float:
     if others.keys() == {_PLAIN} and not fixed:  # the exact solution: distributions are slow for a large epsilon
         return float(accounting.get_epsilon_gaussian(others[_PLAIN] ** -0.5, delta))
     if not fixed:
-        return _by_pld(others, delta, relations.ADD_OR_REMOVE_ONE)
+        return _epsilon_by_pld(others, delta, relations.ADD_OR_REMOVE_ONE)
     # A replaced client moves a sum by 2 clipping norms: for RDP, dp-accounting wants the noise in multiples of that.
     accountant = accounting.rdp.RdpAccountant(neighboring_relation=relations.REPLACE_ONE)
     for release, count in fixed.items():
@@ -103,10 +103,10 @@ def _epsilon(used: tuple[tuple[Release, float], ...], delta: float) -> float:
         accountant.compose(accounting.GaussianDpEvent(plain**-0.5 / 2))
     if not others:
         return float(accountant.get_epsilon(delta))
-    return float(accountant.get_epsilon(delta / 2)) + _by_pld(others, delta / 2, relations.REPLACE_ONE)
+    return float(accountant.get_epsilon(delta / 2)) + _epsilon_by_pld(others, delta / 2, relations.REPLACE_ONE)
 
 
-def _by_pld(releases: Mapping[Release, float], delta: float, relation: Any) -> float:
+def _epsilon_by_pld(releases: Mapping[Release, float], delta: float, relation: Any) -> float:
     """Compute epsilon as `dp_accounting.pld.PLDAccountant` does, but with each release's distribution cached."""
     composed, single = None, [Release(n**-0.5) if each == _PLAIN else each for each, n in releases.items()]
     if any(each.noise_multiplier < _NO_NOISE for each in single):  # distributions overflow: ignore the sampling
@@ -186,7 +186,7 @@ def is_within(releases: Mapping[Release, float], delta: float, limit: float) -> 
 
 def _upper_bound(releases: Mapping[Release, float], delta: float) -> float:
     """Return an upper bound of the epsilon of releases, by Renyi differential privacy; inf if there is no quick one."""
-    used = normalized(releases)
+    used = normalize_releases(releases)
     if math.inf in used.values() or any(each.sampling == "fixed" or not each.noise_multiplier for each in used):
         return math.inf
     if not used:
@@ -230,8 +230,8 @@ def possible_repetitions(
 
 def total(spent: Mapping[Release, float], more: Mapping[Release, float], times: int = 1) -> dict[Release, float]:
     """Return the normalized counts of the `spent` releases plus `times` repetitions of `more`."""
-    found = normalized(spent)
-    for release, count in normalized(more).items():
+    found = normalize_releases(spent)
+    for release, count in normalize_releases(more).items():
         found[release] = found.get(release, 0) + times * count
     return found
 

@@ -47,7 +47,7 @@ class Budget:
     def epsilon(self, unit: Unit = "client") -> float:
         """Return the largest epsilon of the run's clients, including what they have spent in other runs."""
         clients = self.ledger.representatives(self.clients, unit)
-        return largest_epsilon({client: self.ledger.spent(client, unit) for client in clients}, self.delta)[0]
+        return largest_epsilon({client: self.ledger.spent_releases(client, unit) for client in clients}, self.delta)[0]
 
     def charge(self, round: int, draw: int, charges: Sequence[Charge]) -> None:
         """Charge clients before their data are used; see `Ledger.charge`.
@@ -69,7 +69,7 @@ class Budget:
             named = {name for names in groups for name in names or ()}
             others = [name for name in self.clients if name not in named] if None in groups else []
             affected = [*sorted(named), *self.ledger.representatives(others, unit)]
-            before[unit] = {client: self.ledger.spent(client, unit) for client in affected}
+            before[unit] = {client: self.ledger.spent_releases(client, unit) for client in affected}
 
         def check() -> None:
             for unit, clients in before.items():
@@ -83,7 +83,7 @@ class Budget:
         """
         assert self.max_epsilon is not None
         possible = self._possible.get(unit, {})
-        after = {client: self.ledger.spent(client, unit) for client in before}
+        after = {client: self.ledger.spent_releases(client, unit) for client in before}
         unknown = {
             client: spent
             for client, spent in after.items()

@@ -141,7 +141,7 @@ class PrivateGradient:
     random: Randomness
 
     @staticmethod
-    def marked(batches: Sequence[Tensor]) -> list[Tensor]:
+    def prepend_placeholder(batches: Sequence[Tensor]) -> list[Tensor]:
         """Prepend a dummy index to each batch, so that an empty batch is not skipped: it needs noise, too."""
         return [torch.cat([torch.zeros(1, dtype=batch.dtype), batch]) for batch in batches]
 
@@ -152,18 +152,18 @@ class PrivateGradient:
             TaskError: if the model can't be vectorised, or its loss is not finite.
         """
         groups = take_examples(self.gradient.data, batch.indices[1:], batch.rand, batch.stream)
-        return self._of_groups(parameters, groups)
+        return self._compute_for_groups(parameters, groups)
 
-    def of_examples(self, parameters: Tensor, x: Any, y: Tensor) -> tuple[float, Tensor]:
+    def compute_for_examples(self, parameters: Tensor, x: Any, y: Tensor) -> tuple[float, Tensor]:
         """Return the mean loss and the clipped, noisy gradient of examples that are given as tensors.
 
         Args:
             x: inputs (b, ...): a tensor, or several in a tuple or mapping.
             y: labels (b, ...).
         """
-        return self._of_groups(parameters, [(x, y)])
+        return self._compute_for_groups(parameters, [(x, y)])
 
-    def _of_groups(self, parameters: Tensor, groups: Sequence[tuple[Any, Tensor]]) -> tuple[float, Tensor]:
+    def _compute_for_groups(self, parameters: Tensor, groups: Sequence[tuple[Any, Tensor]]) -> tuple[float, Tensor]:
         """Return the mean loss and the clipped, noisy gradient of one step's examples, given as several batches."""
         total, losses, given = torch.zeros_like(parameters), 0.0, parameters.clone()
         objective, count = self.gradient.objective, 0.0
@@ -177,7 +177,7 @@ class PrivateGradient:
             piece = max(1, min(_MEMORY // len(parameters), _ACTIVATIONS // self._bytes_of_one(parameters, x, y)))
             for start in range(0, len(y), piece):
                 places = slice(start, start + piece)
-                gradients, summaries = self._per_example(given, _part(x, places), y[places])
+                gradients, summaries = self._per_example(given, _index_inputs(x, places), y[places])
                 if getattr(objective.loss, "normalizer", None) is not None:  # without labels, its loss may be NaN
                     empty = [not compute_normalizer(objective.loss, each) for each in y[places].split(1)]
                     gradients[empty], summaries[empty] = 0.0, 0.0
@@ -213,7 +213,7 @@ class PrivateGradient:
                 return tensor
 
             with seed_temporarily(0, y.device), saved_tensors_hooks(note, lambda tensor: tensor):
-                loss = functional_call(objective, given, (_part(x, slice(1)), y[:1]))
+                loss = functional_call(objective, given, (_index_inputs(x, slice(1)), y[:1]))
             _bytes[objective] = max(1, sum(size for place, size in held.items() if place not in shared))
             del loss  # until here, it holds the tensors, so that no two have one place
         return _bytes[objective]
@@ -229,13 +229,13 @@ class PrivateGradient:
         counted = compute_normalizer(own_loss, torch.zeros_like(y[:1]), objective.model)
         unused = labels - int(counted) if objective.loss is own_loss and counted is not None else 0
 
-        def one(flat: Tensor, x: Any, y: Tensor) -> tuple[Tensor, Tensor]:
+        def example_loss(flat: Tensor, x: Any, y: Tensor) -> tuple[Tensor, Tensor]:
             """Return one example's loss at the given flat parameters, and its summary."""
             observer = ExampleLoss(unused, labels)
-            value = functional_call(loss, layout.views(flat), (_part(x, None), y.unsqueeze(0), observer))
+            value = functional_call(loss, layout.views(flat), (_index_inputs(x, None), y.unsqueeze(0), observer))
             return value, observer.summarize(value)
 
-        of_one = grad(one, has_aux=True)
+        of_one = grad(example_loss, has_aux=True)
         try:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "There is a performance drop")  # attention takes examples one by one
@@ -247,7 +247,7 @@ class PrivateGradient:
             raise
         except Exception:  # it branches on values, for instance: one example after the other takes longer
             try:
-                found = [of_one(parameters, _part(x, place), y[place]) for place in range(len(y))]
+                found = [of_one(parameters, _index_inputs(x, place), y[place]) for place in range(len(y))]
             except QuorateError:
                 raise
             except Exception as error:
@@ -259,10 +259,10 @@ class PrivateGradient:
         return torch.stack(gradients), torch.stack(values)
 
 
-def _part(x: Any, places: slice | int | None) -> Any:
+def _index_inputs(x: Any, places: slice | int | None) -> Any:
     """Index all tensors of a nested input; None adds a leading dimension of size 1."""
     if isinstance(x, Tensor):
         return x[places]
     if isinstance(x, dict):
-        return {name: _part(each, places) for name, each in x.items()}
-    return tuple(_part(each, places) for each in x)
+        return {name: _index_inputs(each, places) for name, each in x.items()}
+    return tuple(_index_inputs(each, places) for each in x)

@@ -30,7 +30,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from quorate.core.errors import DataError
 from quorate.core.files import WriteError, sync_descriptor, to_json
-from quorate.privacy.differential.accounting import Release, Sampling, normalized
+from quorate.privacy.differential.accounting import Release, Sampling, normalize_releases
 from quorate.privacy.differential.tree_noise import sensitivity
 
 Unit = Literal["client", "example"]
@@ -130,9 +130,9 @@ class Ledger:
             seen[charge] += 1
         self._write(lines, check)
 
-    def spent(self, client: str, unit: Unit = "client") -> dict[Release, float]:
+    def spent_releases(self, client: str, unit: Unit = "client") -> dict[Release, float]:
         """Return what a client has spent: all releases that its data were used for, normalized."""
-        return self._accounts.spent(client, unit)
+        return self._accounts.spent_releases(client, unit)
 
     def last_round(self, run: str) -> int | None:
         """Return the round of the last charge of a run for central or correlated noise; None if there is none."""
@@ -247,13 +247,13 @@ class _Accounts:
                 own = self._own.setdefault((client, charge.unit), {})
                 own[charge.release] = own.get(charge.release, 0) + charge.times
 
-    def spent(self, client: str, unit: Unit) -> dict[Release, float]:
+    def spent_releases(self, client: str, unit: Unit) -> dict[Release, float]:
         """Return a client's normalized releases: its own, those with tree noise, and those shared in its runs."""
-        found = normalized(self._own.get((client, unit), {}))
+        found = normalize_releases(self._own.get((client, unit), {}))
         for (run, noise), taken_part in self.trees.get((client, unit), {}).items():
             _add(found, {Release(noise / sensitivity(taken_part, self._tree_sizes[run])): 1})
         for run in self._runs.get(client, ()):
-            _add(found, self._sum(run, unit))
+            _add(found, self._shared_releases(run, unit))
         return found
 
     def representatives(self, clients: Iterable[str], unit: Unit) -> list[str]:
@@ -266,19 +266,19 @@ class _Accounts:
                 alike.setdefault(tuple(self._runs.get(client, ())), client)
         return [*alone, *alike.values()]
 
-    def _sum(self, run: str, unit: Unit) -> Mapping[Release, float]:
+    def _shared_releases(self, run: str, unit: Unit) -> Mapping[Release, float]:
         """Return the releases of a run that all of its clients are charged for."""
         if (run, unit) not in self._sums:
             self._sums[run, unit] = {}
             for round, releases in self.shared.get((run, unit), {}).items():
                 # The sums of a repeated round may hold the same clients, so that only their noise is independent.
-                merged, sums = _merged(releases), max(1, self._visits[run, unit][round])
+                merged, sums = _merge_selections(releases), max(1, self._visits[run, unit][round])
                 noise = merged.noise_multiplier / math.sqrt(sums)
                 _add(self._sums[run, unit], {merged._replace(noise_multiplier=noise): 1})
         return self._sums[run, unit]
 
 
-def _merged(releases: Sequence[Release]) -> Release:
+def _merge_selections(releases: Sequence[Release]) -> Release:
     """Merge several client selections for the same sum into one release, whose sampling probabilities add up."""
     first = releases[0]
     if len(releases) == 1:
@@ -291,7 +291,7 @@ def _merged(releases: Sequence[Release]) -> Release:
 
 def _add(total: dict[Release, float], more: Mapping[Release, float]) -> None:
     """Add the normalized counts of `more` releases to `total`, in place."""
-    for release, count in normalized(more).items():
+    for release, count in normalize_releases(more).items():
         total[release] = total.get(release, 0) + count
 
 

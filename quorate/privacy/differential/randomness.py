@@ -27,7 +27,7 @@ def system_randomness(*names: str | int) -> Randomness:
     return os.urandom
 
 
-def stream_of(key: bytes, *names: str | int) -> Randomness:
+def keyed_stream(key: bytes, *names: str | int) -> Randomness:
     """Return a deterministic stream of random bytes from a key, by SHAKE-256; different names give separate streams.
 
     Args:
@@ -50,7 +50,7 @@ def stream_of(key: bytes, *names: str | int) -> Randomness:
     return read
 
 
-def shuffled(values: Tensor, random: Randomness) -> Tensor:
+def shuffle_entries(values: Tensor, random: Randomness) -> Tensor:
     """Return a tensor's entries in a random order that is determined by the given source of random bytes."""
     keys = np.frombuffer(random(8 * values.numel()), dtype="<u8")
     return values.reshape(-1)[torch.from_numpy(keys.argsort(kind="stable"))].view_as(values)

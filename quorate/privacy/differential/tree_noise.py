@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from quorate.privacy.differential.noise import add_gaussian, grid
-from quorate.privacy.differential.randomness import stream_of
+from quorate.privacy.differential.randomness import keyed_stream
 
 
 def nodes(rounds: int) -> list[tuple[int, int]]:
@@ -45,7 +45,7 @@ def add_tree_noise(update: Tensor, round: int, deviation: float, key: bytes) -> 
     unit, total = grid(deviation), torch.zeros(update.shape, dtype=torch.float64)
     for node in sorted(before ^ after):
         noise = torch.zeros_like(total)
-        add_gaussian(noise, deviation, stream_of(key, "node", *node))
+        add_gaussian(noise, deviation, keyed_stream(key, "node", *node))
         total.add_(noise, alpha=1 if node in after else -1)
     update.copy_((update.to("cpu", torch.float64) / unit).round_().mul_(unit).add_(total))
 

@@ -131,14 +131,14 @@ def describe_network(task: Task) -> Network:
         model = task.model()
         layers = _find_layers(model)
         if not task.train.in_memory or task.train.y.shape[1:].numel() != 1:
-            raise _refuse("the task's data are not an in-memory table with one target for each row")
+            raise _unsupported_error("the task's data are not an in-memory table with one target for each row")
         if prod(task.train.x.shape[1:]) != layers[0].in_features or not task.train.x.is_floating_point():
-            raise _refuse("the model's first layer does not take the features of a row")
+            raise _unsupported_error("the model's first layer does not take the features of a row")
         probe = _Probe(copy.deepcopy(model).double().train(), task)
         for network, labels in _list_candidates(probe, layers, task.l2):
             if probe.matches(network, labels):
                 return network
-    raise _refuse(_explain_mismatch(model))
+    raise _unsupported_error(_explain_mismatch(model))
 
 
 def _explain_mismatch(model: nn.Module) -> str:
@@ -151,7 +151,7 @@ def _explain_mismatch(model: nn.Module) -> str:
     )
 
 
-def _refuse(reason: str) -> RecipeError:
+def _unsupported_error(reason: str) -> RecipeError:
     """Build the error that encrypted proofs can't check this model, for the given reason."""
     return RecipeError(
         f"encrypted proofs can't check this model: {reason}. They support linear and logistic regression and SVMs of"
@@ -166,15 +166,15 @@ def _find_layers(model: nn.Module) -> list[nn.Linear]:
     layers = [each for each in model.modules() if isinstance(each, nn.Linear)]
     expected = [id(each) for layer in layers for each in (layer.weight, layer.bias) if each is not None]
     if len(layers) > 2:
-        raise _refuse(f"it has {len(layers)} linear layers")
+        raise _unsupported_error(f"it has {len(layers)} linear layers")
     if not layers or expected != [id(each) for each in model.parameters()] or list(model.buffers()):
-        raise _refuse("it has parameters or buffers outside of `nn.Linear` layers")
+        raise _unsupported_error("it has parameters or buffers outside of `nn.Linear` layers")
     if not all(each.requires_grad for each in model.parameters()):
-        raise _refuse("some of its parameters are frozen")
+        raise _unsupported_error("some of its parameters are frozen")
     if len(layers) == 2 and layers[0].out_features != layers[1].in_features:
-        raise _refuse("its second layer does not follow the first; define them in the order in which they are applied")
+        raise _unsupported_error("its second layer does not follow the first; define them in the order in which they are applied")
     if layers[-1].out_features > 2:
-        raise _refuse(f"it has {layers[-1].out_features} outputs")
+        raise _unsupported_error(f"it has {layers[-1].out_features} outputs")
     return layers
 
 

@@ -87,7 +87,7 @@ def make_query(statement: Statement, rows: Tensor, proof: Proof, public_keys: Te
             _weigh(each, block, SCALE) for each, block in zip(update, coefficients.update, strict=True)
         )
         results = _evaluate(coefficients, table, witness), of_update
-        main, other = (_shorten(each, encryptor, 1) for each, encryptor in zip(results, encryptors, strict=True))
+        main, other = (_rerandomize_and_rescale(each, encryptor, 1) for each, encryptor in zip(results, encryptors, strict=True))
         sizes = [_reduce_to_size(_combine([*table, *witness]), encryptors[ROWS_KEY])]
         sizes += [_reduce_to_size(each, encryptors[UPDATES_KEY]) for each in update]
     except RuntimeError as error:  # e.g. ciphertexts that cancel each other, and so hide nothing
@@ -227,10 +227,10 @@ def _reduce_to_size(ciphertext: Any, encryptor: Any) -> Tensor:
     noise.scale = ciphertext.scale
     noisy = context.seal.Ciphertext()
     context.evaluator.add_plain(ciphertext, noise, noisy)
-    return _shorten(noisy, encryptor, 2)
+    return _rerandomize_and_rescale(noisy, encryptor, 2)
 
 
-def _shorten(ciphertext: Any, encryptor: Any, primes: int) -> Tensor:
+def _rerandomize_and_rescale(ciphertext: Any, encryptor: Any, primes: int) -> Tensor:
     """Re-randomise a ciphertext, rescale it by dropping its last `primes` primes, and return its residues.
 
     Without the fresh randomness, the key holder could relate the result to polynomials that it sees in a sum.

@@ -190,14 +190,14 @@ def receive(stream: IO[bytes]) -> list[bytes]:
     Raises:
         EOFError: if the other side has ended.
     """
-    return [_exactly(stream, _integer(stream)) for _ in range(_integer(stream))]
+    return [_read_exactly(stream, _read_uint64(stream)) for _ in range(_read_uint64(stream))]
 
 
-def _integer(stream: IO[bytes]) -> int:
-    return int.from_bytes(_exactly(stream, 8), "little")
+def _read_uint64(stream: IO[bytes]) -> int:
+    return int.from_bytes(_read_exactly(stream, 8), "little")
 
 
-def _exactly(stream: IO[bytes], count: int) -> bytes:
+def _read_exactly(stream: IO[bytes], count: int) -> bytes:
     """Read exactly `count` bytes from a stream; raise `EOFError` if it ends first."""
     content = stream.read(count)
     if len(content) < count:

@@ -53,7 +53,7 @@ class HelperProcess:
         except OSError as error:
             self._errors.close()
             raise RunError(f"`{python}` can't be started: {error.strerror}") from error
-        self.end = weakref.finalize(self, _end, self._process, self._errors, os.getpid())
+        self.end = weakref.finalize(self, _stop_helper, self._process, self._errors, os.getpid())
         self._receive()
 
     @property
@@ -72,7 +72,7 @@ class HelperProcess:
             try:
                 _openfhe.send(self._process.stdin, [name.encode(), *arguments])
             except (BrokenPipeError, ValueError) as error:
-                raise self._ended() from error
+                raise self._handle_exit() from error
             return self._receive()
 
     def _receive(self) -> list[bytes]:
@@ -81,12 +81,12 @@ class HelperProcess:
         try:
             status, *results = _openfhe.receive(self._process.stdout)
         except EOFError as error:
-            raise self._ended() from error
+            raise self._handle_exit() from error
         if status != b"ok":
             raise RunError(f"OpenFHE refused a call: {results[0].decode(errors='replace')}")
         return results
 
-    def _ended(self) -> RunError:
+    def _handle_exit(self) -> RunError:
         """Clean up after the helper process has died, and return an error with its exit code and last output."""
         _connect.cache_clear()  # so that the next call starts another one
         with suppress(subprocess.TimeoutExpired):
@@ -102,7 +102,7 @@ class HelperProcess:
         )
 
 
-def _end(process: subprocess.Popen[bytes], errors: IO[bytes], owner: int) -> None:
+def _stop_helper(process: subprocess.Popen[bytes], errors: IO[bytes], owner: int) -> None:
     """Close a helper process's pipes and wait for it, killing it after a grace period; a fork only closes `errors`."""
     errors.close()
     if os.getpid() == owner:  # not in a fork of the process that started it

@@ -65,15 +65,15 @@ class Scheme:
         Args:
             previous: the joint public key of the secret keys so far; None for the first key.
         """
-        public, secret = self._call("keys", b"" if previous is None else _sent(previous, PUBLIC_KEY))
-        return _received(public, PUBLIC_KEY), _received(secret, SECRET_KEY)
+        public, secret = self._call("keys", b"" if previous is None else _validated_bytes(previous, PUBLIC_KEY))
+        return _tensor_from_bytes(public, PUBLIC_KEY), _tensor_from_bytes(secret, SECRET_KEY)
 
     def encrypt(self, integers: Tensor, public: Tensor) -> Tensor:
         """Encrypt int64 values (length,), whose absolute values and sums must stay below 2**47."""
-        key = _sent(public, PUBLIC_KEY)
+        key = _validated_bytes(public, PUBLIC_KEY)
         result = torch.empty(ciphertexts(len(integers)), *CIPHERTEXT, dtype=torch.int64)
         for row, part in zip(result, integers.split(RING), strict=True):
-            row.copy_(_received(self._call("encrypt", key, as_bytes(part))[0], CIPHERTEXT))
+            row.copy_(_tensor_from_bytes(self._call("encrypt", key, as_bytes(part))[0], CIPHERTEXT))
         return result
 
     def total(self, count: int, shape: tuple[int, ...] = CIPHERTEXT) -> Total:
@@ -84,14 +84,14 @@ class Scheme:
 
     def open(self, seconds: Tensor, secrets: Sequence[Tensor]) -> Tensor:
         """Partially decrypt ciphertexts with some secret keys, given only their second polynomials."""
-        keys = [_sent(key, SECRET_KEY) for key in secrets]
-        return torch.stack([_received(self._call("open", _sent(each, PART), *keys)[0], PART) for each in seconds])
+        keys = [_validated_bytes(key, SECRET_KEY) for key in secrets]
+        return torch.stack([_tensor_from_bytes(self._call("open", _validated_bytes(each, PART), *keys)[0], PART) for each in seconds])
 
     def combine(self, sums: Tensor, parts: Sequence[Tensor]) -> Tensor:
         """Recover the integers of ciphertexts from their partial decryptions by all secret keys."""
         columns = zip(sums[:, 0], *parts, strict=True)
-        rows = [self._call("combine", *(_sent(part, PART) for part in column))[0] for column in columns]
-        return torch.cat([_received(row, (RING,)) for row in rows])
+        rows = [self._call("combine", *(_validated_bytes(part, PART) for part in column))[0] for column in columns]
+        return torch.cat([_tensor_from_bytes(row, (RING,)) for row in rows])
 
 
 class Total:
@@ -111,12 +111,12 @@ class Total:
         if terms.shape != (len(self._names), *self._shape):
             raise DataError(f"expected {len(self._names)} ciphertexts, got a tensor of shape {tuple(terms.shape)}")
         for name, term in zip(self._names, terms, strict=True):
-            self._call("add", name, str(weight).encode(), _sent(term, self._shape))
+            self._call("add", name, str(weight).encode(), _validated_bytes(term, self._shape))
 
     def result(self) -> Tensor:
         """Return the sum; nothing can be added afterwards."""
         self._forget.detach()
-        return torch.stack([_received(self._call("total", name)[0], self._shape) for name in self._names])
+        return torch.stack([_tensor_from_bytes(self._call("total", name)[0], self._shape) for name in self._names])
 
 
 def _forget(call: Call, names: Sequence[bytes]) -> None:
@@ -128,7 +128,7 @@ def _forget(call: Call, names: Sequence[bytes]) -> None:
         pass
 
 
-def _sent(tensor: Tensor, shape: tuple[int, ...]) -> memoryview:
+def _validated_bytes(tensor: Tensor, shape: tuple[int, ...]) -> memoryview:
     """Validate a possibly untrusted tensor of residues, and return its bytes.
 
     Raises:
@@ -147,7 +147,7 @@ def as_bytes(tensor: Tensor) -> memoryview:
     return tensor.contiguous().numpy().reshape(-1).view(np.uint8).data
 
 
-def _received(content: bytes, shape: tuple[int, ...]) -> Tensor:
+def _tensor_from_bytes(content: bytes, shape: tuple[int, ...]) -> Tensor:
     return torch.frombuffer(bytearray(content), dtype=torch.int64).view(shape)
 
 
@@ -160,11 +160,11 @@ def load_scheme(python: str | None = None) -> Scheme:
     Raises:
         RunError: if OpenFHE is not installed, or computes a wrong sum.
     """
-    return _checked(connect(python))
+    return _build_and_self_test(connect(python))
 
 
 @lru_cache(maxsize=8)
-def _checked(call: Call) -> Scheme:
+def _build_and_self_test(call: Call) -> Scheme:
     """Build the scheme and verify a test sum; with unsuitable parameters, OpenFHE silently returns wrong sums."""
     scheme = Scheme(call)
     public, first = scheme.keys(None)

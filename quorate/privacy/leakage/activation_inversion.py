@@ -48,7 +48,7 @@ def train_decoder(
             " samples",
             "apply the first layers to the public samples",
         )
-    given = _Standardised.of(activations)
+    given = _Standardised.fit(activations)
     network = _inverse_network(activations[:1], x[:1], width, rand.fold("weights"))
     level, spread = x.mean(dim=0), x.std().clamp_min(1e-12)
     parameters = list(network.parameters())
@@ -117,7 +117,7 @@ class _Standardised:
         self.mean, self.deviation = mean, deviation
 
     @classmethod
-    def of(cls, activations: Tensor) -> _Standardised:
+    def fit(cls, activations: Tensor) -> _Standardised:
         """Estimate the mean and standard deviation from activations (n, ...)."""
         mean = activations.mean(dim=0)
         return cls(mean, (activations - mean).square().mean().sqrt().clamp_min(1e-12))
@@ -133,9 +133,9 @@ def _inverse_network(activation: Tensor, x: Tensor, width: int, rand: Rand) -> n
         height, length = x.shape[2:]
         factor = max(math.ceil(height / activation.shape[2]), math.ceil(length / activation.shape[3]))
         layers = [
-            _layer(nn.Conv2d, activation.shape[1], width, 3, padding=1),
+            _uninitialised_layer(nn.Conv2d, activation.shape[1], width, 3, padding=1),
             nn.ReLU(),
-            _layer(nn.Conv2d, width, x.shape[1] * factor**2, 3, padding=1),
+            _uninitialised_layer(nn.Conv2d, width, x.shape[1] * factor**2, 3, padding=1),
             nn.PixelShuffle(factor),
             nn.Upsample((int(height), int(length)), mode="bilinear"),
         ]
@@ -143,9 +143,9 @@ def _inverse_network(activation: Tensor, x: Tensor, width: int, rand: Rand) -> n
         hidden = 16 * width
         layers = [
             nn.Flatten(),
-            _layer(nn.Linear, activation[0].numel(), hidden),
+            _uninitialised_layer(nn.Linear, activation[0].numel(), hidden),
             nn.ReLU(),
-            _layer(nn.Linear, hidden, x[0].numel()),
+            _uninitialised_layer(nn.Linear, hidden, x[0].numel()),
             nn.Unflatten(1, x.shape[1:]),
         ]
     generator = rand.generator()
@@ -159,6 +159,6 @@ def _inverse_network(activation: Tensor, x: Tensor, width: int, rand: Rand) -> n
     return nn.Sequential(*layers)
 
 
-def _layer(kind: type[nn.Module], *args: Any, **settings: Any) -> nn.Module:
+def _uninitialised_layer(kind: type[nn.Module], *args: Any, **settings: Any) -> nn.Module:
     """Create a layer without initialising its weights, which would consume torch's global random state."""
     return skip_init(kind, *args, **settings)  # type: ignore[no-any-return]

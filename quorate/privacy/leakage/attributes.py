@@ -21,7 +21,7 @@ from quorate.core.prng import Rand
 from quorate.privacy.leakage import Finding, Knowledge
 from quorate.privacy.leakage.minimise import minimise
 from quorate.privacy.leakage.roc import clopper_pearson
-from quorate.privacy.leakage.sample_losses import adversary_training, losses_of
+from quorate.privacy.leakage.sample_losses import adversary_training, per_sample_losses
 from quorate.tasks import Data
 
 _MOST_VALUES = 1_000
@@ -82,7 +82,7 @@ def attribute_inference(
         )
     surprise = -(counts / counts.sum()).log().double()
     frequent = values[counts.argmax()]
-    predictors = None if public is None else _predictors(public, places, values)
+    predictors = None if public is None else _fit_baseline_predictors(public, places, values)
     found, attribute = [], name or f"column{'s' * (len(columns) > 1)} {', '.join(map(str, columns))}"
     for samples, whose in ((members, "a training sample"), (others, "another sample")):
         truth, costs = samples.x[:, places], surprise[:, None].expand(-1, len(samples))
@@ -94,7 +94,7 @@ def attribute_inference(
         for value in values:
             x = samples.x.clone()
             x[:, places] = value
-            shown.append(losses_of(training, parameters, Data(x, samples.y)))
+            shown.append(per_sample_losses(training, parameters, Data(x, samples.y)))
         right = int((values[(torch.stack(shown) + costs).argmin(0)] == truth).all(1).sum())
         value, low, high = clopper_pearson(right, len(samples))
         target = f"{attribute} of {whose}"
@@ -102,7 +102,7 @@ def attribute_inference(
     return found
 
 
-def _predictors(public: Data, places: Tensor, values: Tensor) -> tuple[Callable[[Data], Tensor], ...]:
+def _fit_baseline_predictors(public: Data, places: Tensor, values: Tensor) -> tuple[Callable[[Data], Tensor], ...]:
     """Fit two baselines that map samples to the log-probabilities (n, values) of the attribute, without the model.
 
     Both are multinomial logistic regressions. The first uses the other columns, the second also the label.
@@ -112,16 +112,16 @@ def _predictors(public: Data, places: Tensor, values: Tensor) -> tuple[Callable[
     target = torch.cdist(public.x[:, places].double(), values.double()).argmin(1)
     level, spread = public.x[:, kept].double().mean(0), public.x[:, kept].double().std(0).clamp_min(1e-6)
 
-    def columns(samples: Data, with_label: bool) -> Tensor:
+    def design_matrix(samples: Data, with_label: bool) -> Tensor:
         """Return the standardised other columns, a column of ones and, optionally, the label."""
         parts = [(samples.x[:, kept].double() - level) / spread, torch.ones(len(samples), 1, dtype=torch.float64)]
         if with_label:
             parts.append(samples.y.double().reshape(len(samples), -1))
         return torch.cat(parts, 1)
 
-    def trained(with_label: bool) -> Callable[[Data], Tensor]:
+    def fit_predictor(with_label: bool) -> Callable[[Data], Tensor]:
         """Fit a logistic regression on the public samples, and return its log-probability function."""
-        x = columns(public, with_label)
+        x = design_matrix(public, with_label)
         weights = torch.zeros(x.shape[1], len(values), dtype=torch.float64, requires_grad=True)
 
         def loss() -> Tensor:
@@ -129,6 +129,6 @@ def _predictors(public: Data, places: Tensor, values: Tensor) -> tuple[Callable[
 
         minimise(loss, [weights], _EVALUATIONS)
         fixed = weights.detach()
-        return lambda samples: (columns(samples, with_label) @ fixed).log_softmax(1)
+        return lambda samples: (design_matrix(samples, with_label) @ fixed).log_softmax(1)
 
-    return trained(False), trained(True)
+    return fit_predictor(False), fit_predictor(True)

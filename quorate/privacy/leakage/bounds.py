@@ -96,7 +96,7 @@ def threshold_attack(members: Tensor, others: Tensor) -> tuple[float, float]:
     The success is measured on the samples that were used to choose the threshold, so it is never less than their
     `gap_bound`. The true value lies within the interval of `attack_and_bounds` (Dvoretzky, Kiefer and Wolfowitz, 1956).
     """
-    thresholds, difference = _difference(members, others)
+    thresholds, difference = _cdf_difference(members, others)
     best = int(difference.argmax())
     if difference[best] <= 0:
         return -inf, 0.5
@@ -125,7 +125,7 @@ def gap_bound(members: Tensor, others: Tensor, limit: float) -> float:
 
 def best_limit(members: Tensor, others: Tensor) -> float:
     """Return the loss clipping limit that maximises `gap_bound`; it is one of the losses, or 1 if all are 0."""
-    thresholds, difference = _difference(members, others)
+    thresholds, difference = _cdf_difference(members, others)
     widths = thresholds.diff(prepend=thresholds.new_zeros(1))
     before = torch.cat([difference.new_zeros(1), difference[:-1]])  # from each threshold to the next, it is constant
     means = (before * widths).cumsum(0) / thresholds.clamp(min=1e-300)
@@ -133,7 +133,7 @@ def best_limit(members: Tensor, others: Tensor) -> float:
     return float(thresholds[int(means.argmax())]) or 1.0
 
 
-def _difference(members: Tensor, others: Tensor) -> tuple[Tensor, Tensor]:
+def _cdf_difference(members: Tensor, others: Tensor) -> tuple[Tensor, Tensor]:
     """Return the sorted distinct losses and, at each, the members' empirical CDF minus the non-members'."""
     _require_losses(members, others)
     members, others = members.double().sort().values, others.double().sort().values
@@ -232,7 +232,7 @@ def area_of_privacy(epsilon: float, delta: float = 0.0) -> float:
     )
 
 
-def for_records(epsilon: float, delta: float) -> tuple[float, float]:
+def record_level_privacy(epsilon: float, delta: float) -> tuple[float, float]:
     """Convert a client-level (epsilon, delta) guarantee into one for changing a single record.
 
     Changing a record amounts to removing the client's data and adding other data, so the guarantee applies twice.

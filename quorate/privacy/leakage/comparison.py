@@ -16,7 +16,7 @@ _TOLERANCE = 0.1  # standard deviations within which a number counts as recovere
 _EXACT = 60.0  # dB; no eye sees a difference
 
 
-def measure(prior: Prior) -> str:
+def quality_metric(prior: Prior) -> str:
     """Return the name and unit of the reconstruction metric: PSNR for images, matched atypical values for tables."""
     return _PICTURES if prior.picture else _ROWS
 
@@ -36,13 +36,13 @@ def compare(recovered: Tensor, true: Tensor, prior: Prior) -> tuple[Tensor, Tens
     Returns:
         The qualities (k,), best first, and the k recovered and k true samples that they belong to, with k = min(m, n).
     """
-    quality = qualities(recovered, true, prior)
+    quality = pairwise_quality(recovered, true, prior)
     rows, columns = match(quality)
     values, order = quality[rows, columns].sort(descending=True, stable=True)
     return values, recovered[rows[order]], true[columns[order]]
 
 
-def chance(true: Tensor, count: int, prior: Prior, rand: Rand) -> float:
+def chance_quality(true: Tensor, count: int, prior: Prior, rand: Rand) -> float:
     """Return the baseline: the best reconstruction quality that guessing reaches without seeing any update.
 
     The guesses are the mean and the median of the public samples, or as many random public samples as an attack
@@ -54,7 +54,7 @@ def chance(true: Tensor, count: int, prior: Prior, rand: Rand) -> float:
     return max(float(compare(guess, true, prior)[0][0]) for guess in guesses)
 
 
-def qualities(recovered: Tensor, true: Tensor, prior: Prior) -> Tensor:
+def pairwise_quality(recovered: Tensor, true: Tensor, prior: Prior) -> Tensor:
     """Return the reconstruction quality (m, n) of each pair of a recovered and a true sample.
 
     Images are compared by PSNR. In a table, most columns have the same value in almost every row. So only the columns

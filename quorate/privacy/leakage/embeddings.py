@@ -27,7 +27,7 @@ def recover_tokens(gradient: Tensor) -> Tensor:
     return torch.sort(order[:end]).values
 
 
-def overlap(found: Tensor, true: Tensor) -> float:
+def token_f1_score(found: Tensor, true: Tensor) -> float:
     """Return the F1 score, in [0, 1], of the recovered token set against the true one."""
     right = int(torch.isin(found, true).sum())
     return 2 * right / max(1, len(found) + len(true))

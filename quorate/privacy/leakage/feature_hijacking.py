@@ -67,7 +67,7 @@ class Hijacker:
         return sent
 
 
-def rehearsed(target: Tensor, is_bounded: bool, error: Callable[[Hijacker], float]) -> Hijacker:
+def tune_hijacker(target: Tensor, is_bounded: bool, error: Callable[[Hijacker], float]) -> Hijacker:
     """Return the `Hijacker` whose settings work best against clients that the server simulates from the recipe.
 
     Derivatives that are too short don't prevail over the clients' own loss, and too long ones let training diverge.
@@ -79,15 +79,15 @@ def rehearsed(target: Tensor, is_bounded: bool, error: Callable[[Hijacker], floa
     """
     growth, tried = 1.0 if is_bounded else _GROWTHS[0], dict[tuple[float, float], float]()
 
-    def best(lengths: Iterable[float], growth: float) -> tuple[float, float]:
+    def try_lengths(lengths: Iterable[float], growth: float) -> tuple[float, float]:
         """Evaluate these derivative lengths, and return the best (length, growth) tried so far."""
         for length in lengths:
             found = error(Hijacker(target, length, growth))
             tried[length, growth] = found if found == found else math.inf
         return min(tried, key=lambda each: tried[each])
 
-    length, _ = best(_LENGTHS, growth)
-    length, _ = best([length / _FINER, length * _FINER], growth)
+    length, _ = try_lengths(_LENGTHS, growth)
+    length, _ = try_lengths([length / _FINER, length * _FINER], growth)
     if not is_bounded:
-        length, growth = best([length, length / _FINER], _GROWTHS[1])
+        length, growth = try_lengths([length, length / _FINER], _GROWTHS[1])
     return Hijacker(target, length, growth)

@@ -45,9 +45,9 @@ def discrepancy(x: Tensor, y: Tensor, width: float) -> Tensor:
         squared = (a.square().sum(1)[:, None] + b.square().sum(1) - 2 * a @ b.T).clamp_min(0)
         return torch.stack([torch.exp(-squared / (width * each)) for each in _WIDTHS]).sum(0)
 
-    def within(a: Tensor) -> Tensor:
+    def mean_kernel_within(a: Tensor) -> Tensor:
         """Return the mean kernel value over all pairs of different rows."""
         similar = kernel(a, a)
         return (similar.sum() - similar.diagonal().sum()) / (len(a) * (len(a) - 1))
 
-    return within(x) + within(y) - 2 * kernel(x, y).mean()
+    return mean_kernel_within(x) + mean_kernel_within(y) - 2 * kernel(x, y).mean()

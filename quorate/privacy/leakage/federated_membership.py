@@ -19,8 +19,8 @@ from torch import Tensor
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import Finding, Knowledge, View
-from quorate.privacy.leakage.membership import findings, joined, moments
-from quorate.privacy.leakage.sample_losses import adversary_training, confidence, losses_of
+from quorate.privacy.leakage.membership import evaluate_membership_scores, concatenate_samples, moments
+from quorate.privacy.leakage.sample_losses import adversary_training, confidence, per_sample_losses
 from quorate.tasks import Data
 
 _FEWEST = 3  # updates of other clients that can serve as shadow models
@@ -59,7 +59,7 @@ def attacks_on_updates(
             f"no view has an update of {', '.join(f'`{name}`' for name in members) or 'any client'}",
             f"visible: {', '.join(f'`{name}`' for name in sorted(seen)) or 'none'}",
         )
-    samples, inside = joined(*(members[name] for name in names), others), sum(len(members[name]) for name in names)
+    samples, inside = concatenate_samples(*(members[name] for name in names), others), sum(len(members[name]) for name in names)
     training = adversary_training(knowledge, samples, rand)
     owners = torch.arange(len(names)).repeat_interleave(torch.tensor([len(members[name]) for name in names]))
     owners = torch.cat([owners, _clients_with_label(samples.y[:inside], owners, others.y, rand)])
@@ -69,8 +69,8 @@ def attacks_on_updates(
         if not present:
             continue
         models = [view.parameters - update for update in view.updates.values()]
-        known = torch.stack([confidence(losses_of(training, model, samples)) for model in models])
-        before = confidence(losses_of(training, view.parameters, samples))
+        known = torch.stack([confidence(per_sample_losses(training, model, samples)) for model in models])
+        before = confidence(per_sample_losses(training, view.parameters, samples))
         for place in present:
             own, rest = owners == names.index(list(view.updates)[place]), torch.cat([known[:place], known[place + 1 :]])
             if len(rest) >= _FEWEST:
@@ -78,12 +78,12 @@ def attacks_on_updates(
                 gain, attack = (known[place] - mean) / variance.sqrt(), "FedMIA"
             else:
                 gain = known[place] - before
-            scores[own] += _without_labels(gain, samples.y)[own]
+            scores[own] += _subtract_label_means(gain, samples.y)[own]
     target = "membership in a client's data" if len(names) > 1 else f"membership in the data of {names[0]}"
-    return findings(attack, views[0].party, scores[owners >= 0], inside, target)
+    return evaluate_membership_scores(attack, views[0].party, scores[owners >= 0], inside, target)
 
 
-def _without_labels(gain: Tensor, labels: Tensor) -> Tensor:
+def _subtract_label_means(gain: Tensor, labels: Tensor) -> Tensor:
     """Subtract from each sample's confidence gain (n,) the mean gain of its class; no-op if targets aren't classes."""
     if labels.dim() > 1 or labels.is_floating_point():
         return gain

@@ -32,7 +32,7 @@ def psnr(recovered: Tensor, true: Tensor, peak: float = 1.0) -> Tensor:
     Raises:
         DataError: if the shapes differ.
     """
-    _require_alike(recovered, true)
+    _require_same_shape(recovered, true)
     error = (recovered.double() - true.double()).square().flatten(1).mean(1)
     return _decibels(error, peak)
 
@@ -59,7 +59,7 @@ def ssim(recovered: Tensor, true: Tensor, peak: float = 1.0) -> Tensor:
     Raises:
         DataError: if the shapes differ, or are not those of large enough images.
     """
-    _require_alike(recovered, true)
+    _require_same_shape(recovered, true)
     if true.dim() != 4 or min(true.shape[2:]) < _WINDOW:
         raise DataError(
             f"SSIM compares images (n, channels, height, width) of at least {_WINDOW} x {_WINDOW} pixels; "
@@ -104,7 +104,7 @@ def _decibels(error: Tensor, peak: float) -> Tensor:
     return (10 * torch.log10(peak**2 / error)).nan_to_num(-math.inf, HIGHEST).clamp(max=HIGHEST)
 
 
-def _require_alike(recovered: Tensor, true: Tensor) -> None:
+def _require_same_shape(recovered: Tensor, true: Tensor) -> None:
     if recovered.shape != true.shape:
         raise DataError(
             f"recovered and true samples must have the same shape, but have {tuple(recovered.shape)} and"

@@ -52,7 +52,7 @@ class KnownModel:
         self.layout: Layout = knowledge.layout.parameters
         self.dtype = dtype or parameters.dtype
         self.parameters = parameters[: self.layout.numel].detach().to(self.dtype)
-        self.objective = _objective(knowledge).to(self.dtype).eval()
+        self.objective = _copy_objective(knowledge).to(self.dtype).eval()
         self.fewest = 1 if self.objective.no_peek is None else MIN_SAMPLES
         """Minimum number of samples for which the loss is defined."""
         self.has_batch_norm = False
@@ -91,15 +91,15 @@ class KnownModel:
         names = {id(value): name.removeprefix(self._prefix) for name, value in self.objective.named_parameters()}
         placed, found = {name for name, _, _ in self.layout.places}, list[Call]()
 
-        def name_of(value: object) -> str | None:
+        def layout_name(value: object) -> str | None:
             """Return a parameter's name in the layout, or None if it is not in the layout."""
             name = names.get(id(value))
             return name if name in placed else None
 
         def record(module: nn.Module, given: tuple[Any, ...], returned: Any) -> None:
-            weight = name_of(module.weight)
+            weight = layout_name(module.weight)
             if weight is not None and given:
-                found.append(Call(weight, name_of(getattr(module, "bias", None)), given[0], returned))
+                found.append(Call(weight, layout_name(getattr(module, "bias", None)), given[0], returned))
 
         hooks = [each.register_forward_hook(record) for each in self.objective.modules() if isinstance(each, kind)]
         try:
@@ -110,7 +110,7 @@ class KnownModel:
         return found
 
 
-def _objective(knowledge: Knowledge) -> Objective:
+def _copy_objective(knowledge: Knowledge) -> Objective:
     """Return a private copy of model and loss, with the run's frozen parameters if the layout holds the module."""
     module, task = knowledge.layout.module, knowledge.task
     if isinstance(module, Objective):

@@ -28,7 +28,7 @@ def norm_scores(derivatives: Tensor) -> Tensor:
 
 def direction_scores(derivatives: Tensor, known: Tensor) -> Tensor:
     """Return the cosine (n,) of each sample's derivative (n, ...) with that of a sample whose label is known (...)."""
-    return _directions(derivatives) @ _directions(known.unsqueeze(0))[0]
+    return _unit_rows(derivatives) @ _unit_rows(known.unsqueeze(0))[0]
 
 
 def cluster_labels(vectors: Tensor, known: Tensor, classes: int, *, directions: bool = True) -> Tensor:
@@ -39,7 +39,7 @@ def cluster_labels(vectors: Tensor, known: Tensor, classes: int, *, directions: 
         known: (classes,), positions of the known samples, by label; -1 for a class without one.
         directions: compare directions only, as is best for derivatives; else distances, for activations.
     """
-    points = _directions(vectors) if directions else vectors.double().flatten(1)
+    points = _unit_rows(vectors) if directions else vectors.double().flatten(1)
     labels = torch.arange(classes)[known >= 0]
     centres = points[known[known >= 0]]
     found = torch.cdist(points, centres).argmin(1)
@@ -47,7 +47,7 @@ def cluster_labels(vectors: Tensor, known: Tensor, classes: int, *, directions: 
         members = [points[found == each] for each in range(len(centres))]
         centres = torch.stack([own.mean(0) if len(own) else old for own, old in zip(members, centres, strict=True)])
         if directions:
-            centres = _directions(centres)
+            centres = _unit_rows(centres)
         moved = torch.cdist(points, centres).argmin(1)
         if torch.equal(moved, found):
             break
@@ -70,7 +70,7 @@ def match_labels(derivative_of: Callable[[Tensor], Tensor], derivatives: Tensor,
     return found
 
 
-def _directions(vectors: Tensor) -> Tensor:
+def _unit_rows(vectors: Tensor) -> Tensor:
     """Flatten each sample and normalise it to length 1, giving (n, k)."""
     rows = vectors.double().flatten(1)
     found: Tensor = rows / rows.norm(dim=1, keepdim=True).clamp_min(1e-300)

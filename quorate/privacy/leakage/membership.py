@@ -16,7 +16,7 @@ from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import Finding, Knowledge
 from quorate.privacy.leakage.roc import Rate, area_under_curve, true_positive_rate
-from quorate.privacy.leakage.sample_losses import adversary_training, confidence, losses_of
+from quorate.privacy.leakage.sample_losses import adversary_training, confidence, per_sample_losses
 from quorate.privacy.leakage.shadow_models import ShadowLosses, shadow_losses
 from quorate.tasks import Data
 
@@ -58,12 +58,12 @@ def attacks(
         RecipeError: if the number of shadow models is odd or less than 4.
         TaskError: if the model fails, or the training of shadow models diverges.
     """
-    samples = joined(members, others)
-    losses = losses_of(adversary_training(knowledge, samples, rand), parameters, samples)
-    found = findings("loss threshold", party, -losses, len(members))
+    samples = concatenate_samples(members, others)
+    losses = per_sample_losses(adversary_training(knowledge, samples, rand), parameters, samples)
+    found = evaluate_membership_scores("loss threshold", party, -losses, len(members))
     if shadows:
         shown = shadow_losses(knowledge, samples, rand.fold("shadow models"), shadows, start)
-        found += findings("LiRA", party, likelihood_ratio(losses, shown), len(members))
+        found += evaluate_membership_scores("LiRA", party, likelihood_ratio(losses, shown), len(members))
     return found
 
 
@@ -104,7 +104,7 @@ def moments(known: Tensor, group: Tensor) -> tuple[Tensor, Tensor]:
     return mean, ((squares + _PRIOR * shared) / (freedom + _PRIOR)).clamp(min=1e-12)
 
 
-def findings(
+def evaluate_membership_scores(
     attack: str, party: str, scores: Tensor, members: int, target: str = "membership of a training sample"
 ) -> list[Finding]:
     """Return findings on how well scores separate members from non-members: TPR at low FPRs, and AUC.
@@ -128,7 +128,7 @@ def findings(
     ]
 
 
-def joined(*parts: Data) -> Data:
+def concatenate_samples(*parts: Data) -> Data:
     """Concatenate in-memory data sets, in the given order.
 
     Raises:

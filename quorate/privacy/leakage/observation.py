@@ -60,7 +60,7 @@ class Observation:
             )
 
     @classmethod
-    def of(cls, view: View, knowledge: Knowledge, name: str, samples: int) -> Observation:
+    def from_view(cls, view: View, knowledge: Knowledge, name: str, samples: int) -> Observation:
         """Build the observation of the update called `name` in a view.
 
         If the view shows `steps`, that replaces the recipe's number; if it shows `factor`, that multiplies the learning
@@ -85,15 +85,15 @@ class Observation:
         gradient = self.update.to(model.dtype) / (self.lr * self.steps)
         return gradient - model.objective.l2 * model.parameters if model.objective.l2 else gradient
 
-    def predicted(self, model: KnownModel, x: Tensor, y: Tensor) -> Tensor:
+    def predict_update(self, model: KnownModel, x: Tensor, y: Tensor) -> Tensor:
         """Return the update (d,) that these samples would have produced, differentiable with respect to them.
 
         Every epoch takes the samples in their order, as an adversary does not know how they were shuffled.
         """
-        update = self._computed(model, x, y)
+        update = self._compute_dense_update(model, x, y)
         return update if self.sent is None else update * self.sent
 
-    def _computed(self, model: KnownModel, x: Tensor, y: Tensor) -> Tensor:
+    def _compute_dense_update(self, model: KnownModel, x: Tensor, y: Tensor) -> Tensor:
         """Compute the update (d,) for these samples, before masking the entries that were not sent."""
         if self.steps == 1 or not self.simulated:
             return self.lr * self.steps * model.gradient(model.parameters, x, y)
@@ -104,7 +104,7 @@ class Observation:
             parameters = parameters - self.lr * model.gradient(parameters, *batches[step % len(batches)])
         return model.parameters - parameters
 
-    def without_omitted(self, model: KnownModel, x: Tensor, y: Tensor) -> Observation:
+    def infer_sent_mask(self, model: KnownModel, x: Tensor, y: Tensor) -> Observation:
         """Return the observation with `sent` set to the non-zero entries, if it is unknown and the update looks sparse.
 
         Args:
@@ -117,6 +117,6 @@ class Observation:
         sparse = 2 * int(self.update.count_nonzero()) < usual
         return replace(self, sent=(self.update != 0).to(self.update.dtype)) if sparse else self
 
-    def averaged(self) -> Observation:
+    def with_average_gradient(self) -> Observation:
         """Return a copy that predicts updates from the average gradient instead of simulating the local steps."""
         return replace(self, simulated=False)

@@ -32,7 +32,7 @@ class Prior:
     high: float
 
     @classmethod
-    def of(cls, x: Tensor, y: Tensor) -> Prior:
+    def from_samples(cls, x: Tensor, y: Tensor) -> Prior:
         """Compute the prior from public inputs (m, ...) and their targets."""
         values = x.double()
         return cls(x, y, values.mean(0), values.std(0, correction=0), float(values.min()), float(values.max()))

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import Finding, Knowledge, View
-from quorate.privacy.leakage.comparison import chance, compare, is_exact, measure
-from quorate.privacy.leakage.embeddings import overlap, recover_tokens
+from quorate.privacy.leakage.comparison import chance_quality, compare, is_exact, quality_metric
+from quorate.privacy.leakage.embeddings import token_f1_score, recover_tokens
 from quorate.privacy.leakage.feature_inversion import invert_features
 from quorate.privacy.leakage.first_layer import recover_inputs
 from quorate.privacy.leakage.gradient_inversion import deep_leakage, inverting_gradients
@@ -66,14 +66,14 @@ def attacks(view: View, knowledge: Knowledge, truth: Truth, rand: Rand, steps: i
             y, public = y.to(view.parameters.dtype), (public[0], public[1].to(view.parameters.dtype))
         if not len(y) or not bool(view.updates[name].isfinite().all()):
             continue
-        seen, model = Observation.of(view, knowledge, name, len(y)), KnownModel(knowledge, view.parameters)
+        seen, model = Observation.from_view(view, knowledge, name, len(y)), KnownModel(knowledge, view.parameters)
         who, own = re.sub(r"^([a-z]+) \d+$", r"a \1", name), rand.fold("reconstruction", view.round, name)
         target = _Target(view, knowledge, who, model, seen, *public, own, steps)
-        labels, on_labels = _labels(target, y)
+        labels, on_labels = _attack_labels(target, y)
         found += on_labels
-        found += _tokens(target, x)
+        found += _attack_tokens(target, x)
         if isinstance(x, Tensor) and x.is_floating_point():
-            found += _samples(target, x, labels)
+            found += _attack_inputs(target, x, labels)
     return found
 
 
@@ -100,12 +100,12 @@ class _Target:
         visible = self.view.visible
         return visible is None or bool(self.model.layout.views(visible[: self.model.layout.numel])[name].any())
 
-    def finding(self, attack: str, what: str, measure: str, value: float, chance: float) -> Finding:
+    def make_finding(self, attack: str, what: str, measure: str, value: float, chance: float) -> Finding:
         """Build a `Finding` about this update's sender."""
         return Finding(attack, self.view.party, f"{what} of {self.who}", measure, value, chance)
 
 
-def _labels(target: _Target, true: Tensor) -> tuple[Tensor, list[Finding]]:
+def _attack_labels(target: _Target, true: Tensor) -> tuple[Tensor, list[Finding]]:
     """Recover the labels (or guess real-valued targets); return them in the true shape, with the findings on labels."""
     if true.is_floating_point():
         return target.y.mean(0, keepdim=True).expand_as(true).clone(), []
@@ -113,11 +113,11 @@ def _labels(target: _Target, true: Tensor) -> tuple[Tensor, list[Finding]]:
     classes = max(int(public.max()), int(true.max())) + 1
     frequent = apportion(torch.bincount(public, minlength=classes).double(), count)
     few = max(1, _PUBLIC * len(target.y) // len(public))  # samples, which may have several labels each
-    bias = last_bias(target.model, _first(target.x, _PROBE), target.y[:_PROBE])
+    bias = last_bias(target.model, _take_first(target.x, _PROBE), target.y[:_PROBE])
     if bias is None or not target.sees(bias):
         return torch.repeat_interleave(torch.arange(classes), frequent).view_as(true), []
 
-    def correct(guess: Tensor) -> float:
+    def percent_correct(guess: Tensor) -> float:
         """Return the percentage of the true labels that the guessed per-class counts account for."""
         return 100 * float(torch.minimum(guess, torch.bincount(true.reshape(-1), minlength=classes)).sum()) / count
 
@@ -126,13 +126,13 @@ def _labels(target: _Target, true: Tensor) -> tuple[Tensor, list[Finding]]:
         after = target.view.parameters.clone()
         after[: len(target.seen.update)] -= target.seen.update
         models.append((KnownModel(target.knowledge, after), 1 - 1 / target.seen.steps))
-    labels = recover_labels(models, target.gradient(bias), count, _first(target.x, few), target.y[:few])
-    value = correct(torch.bincount(labels, minlength=classes))
+    labels = recover_labels(models, target.gradient(bias), count, _take_first(target.x, few), target.y[:few])
+    value = percent_correct(torch.bincount(labels, minlength=classes))
     name = "iDLG" if count == 1 else "label counts from the last bias"
-    return labels.view_as(true), [target.finding(name, "labels", "correct labels, %", value, correct(frequent))]
+    return labels.view_as(true), [target.make_finding(name, "labels", "correct labels, %", value, percent_correct(frequent))]
 
 
-def _tokens(target: _Target, x: Any) -> Iterator[Finding]:
+def _attack_tokens(target: _Target, x: Any) -> Iterator[Finding]:
     """Recover tokens from the embedding gradients; yield one finding for each distinct embedding input."""
     calls = target.model.calls(nn.Embedding, x)
     public = target.model.calls(nn.Embedding, target.x) if calls else []
@@ -142,34 +142,34 @@ def _tokens(target: _Target, x: Any) -> Iterator[Finding]:
             different.append(place)
     for place in (each for each in different if target.sees(calls[each].weight)):
         true, known = calls[place].given, public[place].given
-        value = overlap(recover_tokens(target.gradient(calls[place].weight)), true.unique())
+        value = token_f1_score(recover_tokens(target.gradient(calls[place].weight)), true.unique())
         drawn = torch.randperm(len(known), generator=target.rand.fold("tokens").generator())[: len(true)]
         frequent = torch.bincount(known.reshape(-1)).argsort(descending=True, stable=True)
-        guessing = overlap(frequent[: len(known[drawn].unique())], true.unique())
+        guessing = token_f1_score(frequent[: len(known[drawn].unique())], true.unique())
         layer = calls[place].weight.removeprefix("model.").removesuffix(".weight")
         what = "tokens" if len(different) == 1 else f"inputs of `{layer}`"
-        yield target.finding("embedding gradient", what, "F1 score, %", 100 * value, 100 * guessing)
+        yield target.make_finding("embedding gradient", what, "F1 score, %", 100 * value, 100 * guessing)
 
 
-def _samples(target: _Target, x: Tensor, y: Tensor) -> Iterator[Finding]:
+def _attack_inputs(target: _Target, x: Tensor, y: Tensor) -> Iterator[Finding]:
     """Try to reconstruct the input samples, fastest attack first, and yield a finding for each attack."""
-    prior, count = Prior.of(target.x, target.y), min(len(x), _MOST)
+    prior, count = Prior.from_samples(target.x, target.y), min(len(x), _MOST)
     compared = x[:: -(-len(x) // _PUBLIC)]
 
-    def finding(attack: str, recovered: Tensor) -> Finding:
+    def score_reconstruction(attack: str, recovered: Tensor) -> Finding:
         """Compare an attack's recovered samples with the true ones, and return the finding for the best match."""
         recovered = recovered.detach().to(x.dtype).clamp(prior.low, prior.high)
         quality, *pairs = compare(recovered, compared, prior)
-        guessing = chance(compared, len(recovered), prior, target.rand.fold("chance"))
+        guessing = chance_quality(compared, len(recovered), prior, target.rand.fold("chance"))
         what = "an image" if prior.picture else "a row"
-        found = target.finding(attack, what, measure(prior), float(quality[0]), guessing)
+        found = target.make_finding(attack, what, quality_metric(prior), float(quality[0]), guessing)
         return replace(found, samples=(pairs[0], pairs[1]))
 
     layer = _first_linear(target, target.x[:1])
     if layer is not None:
-        attack, recovered = _closed_form(target, prior, count, *layer)
+        attack, recovered = _recover_in_closed_form(target, prior, count, *layer)
         if len(recovered):
-            yield (found := finding(attack, recovered))
+            yield (found := score_reconstruction(attack, recovered))
             if is_exact(found.value, found.measure):
                 return
     count = min(count, _SEARCHED)
@@ -177,20 +177,20 @@ def _samples(target: _Target, x: Tensor, y: Tensor) -> Iterator[Finding]:
         y = y[torch.linspace(0, len(y) - 1, count).long()]  # labels are sorted, so each class keeps its share
     seen = target.seen
     if len(x) > count or seen.steps * _ITERATIONS > target.steps:
-        seen = seen.averaged()
+        seen = seen.with_average_gradient()
     iterations = target.steps // (seen.steps if seen.simulated else 1)
     few = target.x[: target.model.fewest], target.y[: target.model.fewest]
-    if count < target.model.fewest or not _twice_differentiable(target.model, *few):
+    if count < target.model.fewest or not _is_twice_differentiable(target.model, *few):
         return
-    seen = seen.without_omitted(target.model, *few)
+    seen = seen.infer_sent_mask(target.model, *few)
     if count <= _FEW and not any(isinstance(each, _KINKED) for each in target.model.objective.modules()):
         exact = KnownModel(target.knowledge, target.view.parameters, torch.float64)
         recovered = deep_leakage(exact, seen, y, prior, target.rand.fold("DLG"), iterations).x
-        yield (found := finding("DLG", recovered))
+        yield (found := score_reconstruction("DLG", recovered))
         if is_exact(found.value, found.measure):
             return
     recovered = inverting_gradients(target.model, seen, y, prior, target.rand.fold("IG"), iterations, starts=1).x
-    yield finding("inverting gradients", recovered)
+    yield score_reconstruction("inverting gradients", recovered)
 
 
 def _first_linear(target: _Target, x: Tensor) -> tuple[str, str, bool] | None:
@@ -203,7 +203,7 @@ def _first_linear(target: _Target, x: Tensor) -> tuple[str, str, bool] | None:
     return None
 
 
-def _closed_form(target: _Target, prior: Prior, count: int, weight: str, bias: str, direct: bool) -> tuple[str, Tensor]:
+def _recover_in_closed_form(target: _Target, prior: Prior, count: int, weight: str, bias: str, direct: bool) -> tuple[str, Tensor]:
     """Recover samples from a linear layer's gradient, inverting earlier layers if needed; also return the attack's
     name.
     """
@@ -223,7 +223,7 @@ def _closed_form(target: _Target, prior: Prior, count: int, weight: str, bias: s
     return "feature inversion", invert_features(extract, features, prior, target.rand.fold("features"), steps)
 
 
-def _twice_differentiable(model: KnownModel, x: Tensor, y: Tensor) -> bool:
+def _is_twice_differentiable(model: KnownModel, x: Tensor, y: Tensor) -> bool:
     """Return whether the model's gradient can be differentiated with respect to the input sample."""
     x = x.to(model.dtype).clone().requires_grad_()
     try:
@@ -232,7 +232,7 @@ def _twice_differentiable(model: KnownModel, x: Tensor, y: Tensor) -> bool:
         return False
 
 
-def _first(x: Any, count: int) -> Any:
+def _take_first(x: Any, count: int) -> Any:
     """Return the first `count` rows of a tensor, or of each tensor in a tuple or mapping."""
     if isinstance(x, Mapping):
         return {name: part[:count] for name, part in x.items()}

@@ -82,14 +82,14 @@ def area_under_curve(members: Tensor, others: Tensor) -> Rate:
     """
     _require_scores(members, others)
     members, others = members.double(), others.double()
-    over, under = _share_below(members, others), 1 - _share_below(others, members)
+    over, under = _fraction_below(members, others), 1 - _fraction_below(others, members)
     value = float(over.mean())
     variance = sum(float(each.var()) / len(each) for each in (over, under) if len(each) > 1)
     margin = 1.96 * variance**0.5
     return Rate(value, max(0.0, value - margin), min(1.0, value + margin))
 
 
-def _share_below(values: Tensor, reference: Tensor) -> Tensor:
+def _fraction_below(values: Tensor, reference: Tensor) -> Tensor:
     """Return, for each value, the fraction of the reference values that are lower; ties count half."""
     ranked = reference.sort().values
     lower, upper = torch.searchsorted(ranked, values), torch.searchsorted(ranked, values, right=True)

@@ -31,7 +31,7 @@ def adversary_training(knowledge: Knowledge, data: Data, rand: Rand) -> Training
     return Training(replace(knowledge.task, train=data), iid, 1, rand)
 
 
-def losses_of(training: Training, parameters: Tensor, data: Data) -> Tensor:
+def per_sample_losses(training: Training, parameters: Tensor, data: Data) -> Tensor:
     """Return the loss of each sample, (n,), float64, without the l2 penalty and in evaluation mode.
 
     The loss is computed from outputs in float64, since the losses of members are often smaller than the resolution of
@@ -49,15 +49,15 @@ def losses_of(training: Training, parameters: Tensor, data: Data) -> Tensor:
         )
     outputs, y, loss = training.outputs(parameters, data.x).detach(), data.y.cpu(), training.task.loss
 
-    def one(output: Tensor, target: Tensor) -> Tensor:
+    def single_sample_loss(output: Tensor, target: Tensor) -> Tensor:
         return loss(output.unsqueeze(0), target.unsqueeze(0))
 
     exact = outputs.double(), y.double() if y.is_floating_point() else y
     try:
         try:
-            return vmap(one)(*exact).double()
+            return vmap(single_sample_loss)(*exact).double()
         except RuntimeError:  # the loss has branches on values, or weights in float32
-            return torch.stack([one(output, target) for output, target in zip(outputs, y, strict=True)]).double()
+            return torch.stack([single_sample_loss(output, target) for output, target in zip(outputs, y, strict=True)]).double()
     except Exception as error:
         raise TaskError(f"the loss of a single sample failed: {describe_exception(error)}") from error
 

@@ -14,7 +14,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import Knowledge
-from quorate.privacy.leakage.sample_losses import adversary_training, losses_of
+from quorate.privacy.leakage.sample_losses import adversary_training, per_sample_losses
 from quorate.tasks import Data
 from quorate.training.ensemble import Sgd, train_ensemble
 
@@ -62,4 +62,4 @@ def shadow_losses(
     sgd = Sgd(knowledge.lr, knowledge.batch, knowledge.epochs)
     models = train_ensemble(training.gradient, torch.stack(starts), chosen, sgd, rand.fold("training"))
     trained = torch.zeros(count, len(samples), dtype=torch.bool).scatter_(1, chosen, True)
-    return ShadowLosses(torch.stack([losses_of(training, model, samples) for model in models]), trained)
+    return ShadowLosses(torch.stack([per_sample_losses(training, model, samples) for model in models]), trained)

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from quorate.privacy.leakage import Finding
 from quorate.privacy.leakage.activation_inversion import invert_activations
-from quorate.privacy.leakage.comparison import measure, qualities
+from quorate.privacy.leakage.comparison import quality_metric, pairwise_quality
 from quorate.privacy.leakage.label_inference import cluster_labels, direction_scores, match_labels, norm_scores
 from quorate.privacy.leakage.prior import Prior
 from quorate.privacy.leakage.roc import area_under_curve
@@ -44,7 +44,7 @@ class CutView:
         return CutView(*(None if part is None else part[:count] for part in parts))  # type: ignore[arg-type]
 
 
-def of_samples(
+def score_reconstructions(
     attack: str, party: str, when: str, recovered: Tensor, true: Tensor, prior: Prior, most: int = 256
 ) -> list[Finding]:
     """Compare each recovered sample with its true sample, and return one finding per sample.
@@ -60,10 +60,10 @@ def of_samples(
     recovered = recovered[:most].to(true.dtype).nan_to_num().clamp(prior.low, prior.high)
     true = true[: len(recovered)]
     median = prior.x.flatten(1).median(0).values.view(1, *prior.mean.shape)
-    guesses = [qualities(each.to(true.dtype), true, prior)[0] for each in (prior.mean.unsqueeze(0), median)]
+    guesses = [pairwise_quality(each.to(true.dtype), true, prior)[0] for each in (prior.mean.unsqueeze(0), median)]
     others = prior.x[torch.arange(len(true)) % len(prior.x)]
     guesses.append(
-        torch.cat([qualities(each[None], own[None], prior)[0] for each, own in zip(others, true, strict=True)])
+        torch.cat([pairwise_quality(each[None], own[None], prior)[0] for each, own in zip(others, true, strict=True)])
     )
     guessed = max(guesses, key=lambda each: float(each.mean()))
     what = "an image" if prior.picture else "a row"
@@ -72,8 +72,8 @@ def of_samples(
             attack,
             party,
             f"{what} of the {when}",
-            measure(prior),
-            float(qualities(recovered[row : row + 1], true[row : row + 1], prior)),
+            quality_metric(prior),
+            float(pairwise_quality(recovered[row : row + 1], true[row : row + 1], prior)),
             float(guessed[row]),
             samples=(recovered[row : row + 1], true[row : row + 1]),
         )
@@ -81,7 +81,7 @@ def of_samples(
     ]
 
 
-def inversion(
+def run_inversion_attacks(
     view: CutView,
     layers: Callable[[Tensor], Tensor],
     decode: Callable[[Tensor], Tensor],
@@ -99,22 +99,22 @@ def inversion(
         true: (n, ...), the inputs.
         steps: number of search steps; 0 skips the search.
     """
-    found = of_samples("decoder", party, when, decode(view.activations), true, prior)
+    found = score_reconstructions("decoder", party, when, decode(view.activations), true, prior)
     if not steps:
         return found
     count, shape = min(_SEARCHED, len(true)), prior.x.shape[1:]
     form = prior.picture or shape
 
-    def of_pictures(x: Tensor) -> Tensor:
+    def apply_layers(x: Tensor) -> Tensor:
         """Reshape images to the model's input shape, and apply the clients' layers."""
         return layers(x.reshape(-1, *shape))
 
     public = prior.x.reshape(-1, *form)
-    recovered = invert_activations(of_pictures, view.activations[:count], public, steps=steps)
-    return found + of_samples("search with total variation", party, when, recovered.view(-1, *shape), true, prior)
+    recovered = invert_activations(apply_layers, view.activations[:count], public, steps=steps)
+    return found + score_reconstructions("search with total variation", party, when, recovered.view(-1, *shape), true, prior)
 
 
-def labels(
+def run_label_attacks(
     view: CutView,
     true: Tensor,
     when: str,
@@ -137,13 +137,13 @@ def labels(
     known_labels, frequency = (true if public is None else public).unique(dim=0, return_counts=True)
     guessed, whole = true == known_labels[frequency.argmax()], torch.ones(len(true), dtype=torch.bool)
 
-    def finding(attack: str, right: Tensor, counted: Tensor = whole) -> Finding:
+    def score_guesses(attack: str, right: Tensor, counted: Tensor = whole) -> Finding:
         """Return a finding with the percentage of correct labels among the counted samples, and the baseline."""
         value, guessing = (100 * float(each[counted].double().mean()) for each in (right, guessed))
         return Finding(attack, "server", f"labels of the {when}", "correct labels, %", value, guessing)
 
     if view.labels is not None:
-        return [finding("none: they are sent", view.labels == true)]
+        return [score_guesses("none: they are sent", view.labels == true)]
     if not classes:
         return []
     if view.outputs is None or view.derivatives is None:
@@ -151,7 +151,7 @@ def labels(
     results, outputs = list[Finding](), view.outputs
     if derivative_of is not None:
         matched = match_labels(lambda each: derivative_of(outputs, each), view.derivatives, classes)
-        results.append(finding("derivative of each label", matched == true))
+        results.append(score_guesses("derivative of each label", matched == true))
     known = torch.full((classes,), -1)
     for label in range(classes):
         places = (true == label).nonzero()[:, 0]
@@ -163,15 +163,15 @@ def labels(
     by_direction = cluster_labels(view.derivatives, known, classes)
     by_distance = cluster_labels(view.activations, known, classes, directions=False)
     results += [
-        finding("clusters of derivatives", by_direction == true, others),
-        finding("clusters of activations", by_distance == true, others),
+        score_guesses("clusters of derivatives", by_direction == true, others),
+        score_guesses("clusters of activations", by_distance == true, others),
     ]
     if classes == 2 and int((counts > 1).sum()) == 2:
-        results += _two_labels(view.derivatives, true, int(counts.argmin()), known, others, when)
+        results += _binary_label_findings(view.derivatives, true, int(counts.argmin()), known, others, when)
     return results
 
 
-def _two_labels(
+def _binary_label_findings(
     derivatives: Tensor, true: Tensor, rare: int, known: Tensor, counted: Tensor, when: str
 ) -> list[Finding]:
     """Return the AUC with which the norm and the direction of the derivatives separate two classes."""
@@ -186,7 +186,7 @@ def _two_labels(
     return found
 
 
-def hijacked(
+def score_hijacking(
     decode: Callable[[Tensor], Tensor], view: CutView, true: Tensor, prior: Prior, factor: float
 ) -> list[Finding]:
     """Decode the last batches' activations after feature-space hijacking, and return a finding for each sample.
@@ -196,4 +196,4 @@ def hijacked(
         factor: the factor by which the encoder's outputs have been scaled up.
     """
     recovered = decode(view.activations / factor)
-    return of_samples("feature-space hijacking", "malicious server", "last batches", recovered, true, prior)
+    return score_reconstructions("feature-space hijacking", "malicious server", "last batches", recovered, true, prior)

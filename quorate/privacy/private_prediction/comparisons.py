@@ -25,12 +25,12 @@ RANGE = 1 << (_DIGIT * _DIGITS - 1)
 _FAN_IN = 4  # factors of a product of bits that takes one round
 
 
-def packed(bits: Tensor) -> Tensor:
+def pack_bits(bits: Tensor) -> Tensor:
     """Pack bits (..., n), uint8, into bytes (..., n / 8)."""
     return bit_packing.pack(bits.reshape(-1), 1).view(*bits.shape[:-1], -1)
 
 
-def unpacked(planes: Tensor) -> Tensor:
+def unpack_bits(planes: Tensor) -> Tensor:
     """Unpack bytes (..., n / 8) into bits (..., n), int64."""
     bits = bit_packing.unpack(planes.reshape(-1), 8 * planes.numel(), 1)
     return bits.view(*planes.shape[:-1], -1).to(torch.int64)
@@ -62,16 +62,16 @@ def negative(holder: Holder, masked: Tensor) -> Rounds:
         masked: x + mask, (n,).
     """
     digit, others = _digits(masked).to(torch.int32), _DIGITS - 1
-    below = packed(((holder.take(digit.shape, torch.int32) >> digit) & 1).to(torch.uint8))
-    same = packed(((holder.take(digit[1:].shape, torch.int32) >> digit[1:]) & 1).to(torch.uint8)).flip(0)
-    products = _with_one(holder, holder.take(((1 << others) - 1, below.shape[1]), torch.uint8))
+    below = pack_bits(((holder.take(digit.shape, torch.int32) >> digit) & 1).to(torch.uint8))
+    same = pack_bits(((holder.take(digit[1:].shape, torch.int32) >> digit[1:]) & 1).to(torch.uint8)).flip(0)
+    products = _prepend_one(holder, holder.take(((1 << others) - 1, below.shape[1]), torch.uint8))
     tables = [holder.take((1 << (others - i), below.shape[1]), torch.uint8) for i in range(others)]
-    own = torch.cat([same ^ products[_powers(others)], below[:-1] ^ torch.stack([table[0] for table in tables])])
+    own = torch.cat([same ^ products[_powers_of_two(others)], below[:-1] ^ torch.stack([table[0] for table in tables])])
     opened = own ^ (yield own)
     total = torch.zeros_like(products)
     for i, table in enumerate(tables):
         total = total ^ table ^ (products[: len(table)] & opened[others + i])
-        total = _times(total, opened[others - 1 - i])
+        total = _multiply_by_bit(total, opened[others - 1 - i])
     return total[0] ^ below[-1]
 
 
@@ -98,15 +98,15 @@ def largest(holder: Holder, masked: Tensor) -> Rounds:
     loses = loses.view(len(first), -1)
     wins = torch.empty(count, count, loses.shape[1], dtype=torch.uint8)
     wins[second, first] = loses
-    wins[first, second] = inverted(holder, loses)
+    wins[first, second] = invert_bits(holder, loses)
     others = torch.tensor([[j for j in range(count) if j != i] for i in range(count)]).T
     factors = wins[torch.arange(count), others].reshape(count - 1, -1)
     for sizes in _levels(count - 1):
-        factors = yield from _products(holder, factors, sizes)
+        factors = yield from _multiply_groups(holder, factors, sizes)
     return factors.view(count, -1)
 
 
-def inverted(holder: Holder, bits: Tensor) -> Tensor:
+def invert_bits(holder: Holder, bits: Tensor) -> Tensor:
     """Return this server's XOR shares of the negated bits."""
     return ~bits if holder.server == 0 else bits
 
@@ -115,12 +115,12 @@ def deal_selected(dealer: Dealer, masks: Tensor) -> None:
     """Deal the correlated randomness that `sum_selected` needs for candidates with these masks (m, n)."""
     hidden = dealer.random_bits((len(masks), masks.shape[1] // 8))
     dealer.share_bits(hidden)
-    bits = unpacked(hidden)
+    bits = unpack_bits(hidden)
     dealer.share(bits)
     dealer.share(bits * masks)
 
 
-def selected(holder: Holder, masked: Tensor, share: Tensor, chosen: Tensor) -> Rounds:
+def sum_selected(holder: Holder, masked: Tensor, share: Tensor, chosen: Tensor) -> Rounds:
     """Return additive shares (n,) of the sum of the chosen candidates, in one round.
 
     Args:
@@ -129,26 +129,26 @@ def selected(holder: Holder, masked: Tensor, share: Tensor, chosen: Tensor) -> R
         chosen: this server's shares of the selection bits, (m, n / 8).
     """
     own = chosen ^ holder.take(chosen.shape, torch.uint8)
-    opened = unpacked(own ^ (yield own))
+    opened = unpack_bits(own ^ (yield own))
     bits, products = holder.take(masked.shape), holder.take(masked.shape)
     candidates = (masked if holder.server == 0 else 0) - share
     return (opened * candidates + (1 - 2 * opened) * (masked * bits - products)).sum(0)
 
 
-def _products(holder: Holder, factors: Tensor, sizes: list[int]) -> Rounds:
+def _multiply_groups(holder: Holder, factors: Tensor, sizes: list[int]) -> Rounds:
     """Compute shares of the AND of each group of consecutive bit factors, with group sizes `sizes`, in one round."""
-    tables = [_with_one(holder, holder.take(((1 << size) - 1, factors.shape[1]), torch.uint8)) for size in sizes]
-    own = factors ^ torch.cat([table[_powers(size)] for table, size in zip(tables, sizes, strict=True)])
+    tables = [_prepend_one(holder, holder.take(((1 << size) - 1, factors.shape[1]), torch.uint8)) for size in sizes]
+    own = factors ^ torch.cat([table[_powers_of_two(size)] for table, size in zip(tables, sizes, strict=True)])
     opened = own ^ (yield own)
     products = []
     for table, each in zip(tables, opened.split(sizes), strict=True):
         for bit in each.flip(0):
-            table = _times(table, bit)
+            table = _multiply_by_bit(table, bit)
         products.append(table[0])
     return torch.stack(products)
 
 
-def _times(table: Tensor, opened: Tensor) -> Tensor:
+def _multiply_by_bit(table: Tensor, opened: Tensor) -> Tensor:
     """Multiply a shared product by a secret bit b, given the opened value b + a for its mask a.
 
     Args:
@@ -167,7 +167,7 @@ def _subset_products(masks: Tensor) -> Tensor:
     return products
 
 
-def _with_one(holder: Holder, products: Tensor) -> Tensor:
+def _prepend_one(holder: Holder, products: Tensor) -> Tensor:
     """Prepend a row with this server's share of 1, the empty product."""
     return torch.cat([torch.full_like(products[:1], 255 if holder.server == 0 else 0), products])
 
@@ -177,7 +177,7 @@ def _digits(numbers: Tensor) -> Tensor:
     return (numbers >> (_DIGIT * torch.arange(_DIGITS)[:, None])) & ((1 << _DIGIT) - 1)
 
 
-def _powers(count: int) -> Tensor:
+def _powers_of_two(count: int) -> Tensor:
     return 1 << torch.arange(count)
 
 

@@ -17,9 +17,9 @@ _MOST = 1 << 27  # weights of a layer: a message holds 2^30 bytes
 _LONGEST = 1 << 16  # sides of a window
 
 
-def described(layers: tuple[Plain, ...]) -> Tensor:
+def describe_layers(layers: tuple[Plain, ...]) -> Tensor:
     """Encode a model's layers, without their weights, as an int64 tensor (layers, 9)."""
-    return torch.tensor([_row(layer) for layer in layers], dtype=torch.int64).view(-1, FIELDS)
+    return torch.tensor([_encode_layer(layer) for layer in layers], dtype=torch.int64).view(-1, FIELDS)
 
 
 def from_description(rows: Tensor) -> tuple[Plain, ...]:
@@ -29,21 +29,21 @@ def from_description(rows: Tensor) -> tuple[Plain, ...]:
         RunError: if the description is invalid.
     """
     try:
-        return tuple(_layer(*row) for row in rows.tolist())
+        return tuple(_decode_layer(*row) for row in rows.tolist())
     except ValueError as error:
         raise RunError(
             f"the model's owner has sent an invalid layer: {error}", "use the same version of Quorate on all parties"
         ) from None
 
 
-def _row(layer: Plain) -> list[int]:
+def _encode_layer(layer: Plain) -> list[int]:
     """Encode one layer as its kind, depth, width and window."""
     window = [0] * 6 if isinstance(layer, ReLU | Flatten) or layer.window is None else list(layer.window)
     sides = [layer.depth, layer.width] if isinstance(layer, Weights) else [0, 0]
     return [_KINDS.index(type(layer)), *sides, *window]
 
 
-def _layer(kind: int, depth: int, width: int, *window: int) -> Plain:
+def _decode_layer(kind: int, depth: int, width: int, *window: int) -> Plain:
     """Build a layer from its integer fields; raise `ValueError` if they are invalid."""
     if not 0 <= kind < len(_KINDS):
         raise ValueError(f"kind {kind}")

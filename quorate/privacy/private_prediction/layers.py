@@ -17,7 +17,7 @@ from torch.nn import functional
 from quorate.core.errors import RunError
 from quorate.privacy.private_prediction import comparisons
 from quorate.privacy.private_prediction.comparisons import Rounds
-from quorate.privacy.private_prediction.ring import FRACTION, Factor, encode, matmul, truncated
+from quorate.privacy.private_prediction.ring import FRACTION, Factor, encode, matmul, truncate_share
 from quorate.privacy.private_prediction.shares import Dealer, Holder
 
 SUPPORTED = "Linear, Conv2d, ReLU, MaxPool2d, AvgPool2d, Flatten, Dropout"
@@ -43,7 +43,7 @@ class Window(tuple[int, int, int, int, int, int]):
 
     __slots__ = ()
 
-    def of(self, x: Tensor) -> Tensor:
+    def unfold_input(self, x: Tensor) -> Tensor:
         """Extract the sliding windows (n, channels, rows, columns, height, width) of x (n, channels, ...)."""
         height, width, down, right, above, beside = self
         padded = functional.pad(x, (beside, beside, above, above)) if above or beside else x
@@ -71,19 +71,19 @@ class Weights:
     def factor(self) -> Factor:
         """Return the owner's weight matrix, prepared as the right factor of products modulo 2^64."""
         assert self.matrix is not None
-        return Factor.of(self.matrix)
+        return Factor.from_matrix(self.matrix)
 
     def rows(self, x: Tensor) -> Tensor:
         """Rearrange inputs (n, ...) into the left matrix (rows, depth) of the product (im2col for a convolution)."""
         if self.window is None:
             return x.flatten(0, -2)
-        return self.window.of(x).permute(0, 2, 3, 1, 4, 5).reshape(-1, self.depth)
+        return self.window.unfold_input(x).permute(0, 2, 3, 1, 4, 5).reshape(-1, self.depth)
 
     def outputs(self, product: Tensor, x: Tensor) -> Tensor:
         """Reshape the matrix product (rows, width) to the layer's output shape for inputs x."""
         if self.window is None:
             return product.view(*x.shape[:-1], self.width)
-        rows, columns = self.window.of(x[:1, :1]).shape[2:4]
+        rows, columns = self.window.unfold_input(x[:1, :1]).shape[2:4]
         return product.view(len(x), rows, columns, self.width).permute(0, 3, 1, 2)
 
 
@@ -107,7 +107,7 @@ class Weighted:
 
     def evaluate(self, holder: Holder, masked: Tensor, share: Tensor) -> Rounds:
         outputs = self.weights.outputs(matmul(self.weights.rows(masked), self.factor), masked)
-        return truncated(outputs - holder.take(outputs.shape), holder.server)
+        return truncate_share(outputs - holder.take(outputs.shape), holder.server)
         yield  # a generator without rounds
 
 
@@ -116,15 +116,15 @@ class ReLU:
     """max(x, 0), in two rounds."""
 
     def deal(self, dealer: Dealer, mask: Tensor) -> tuple[int, ...]:
-        flat = _row(mask)
+        flat = _flatten_to_row(mask)
         comparisons.deal_negative(dealer, flat[0])
         comparisons.deal_selected(dealer, flat)
         return mask.shape
 
     def evaluate(self, holder: Holder, masked: Tensor, share: Tensor) -> Rounds:
-        flat = _row(masked)
-        positive = comparisons.inverted(holder, (yield from comparisons.negative(holder, flat[0])))
-        outputs = yield from comparisons.selected(holder, flat, _row(share), positive[None])
+        flat = _flatten_to_row(masked)
+        positive = comparisons.invert_bits(holder, (yield from comparisons.negative(holder, flat[0])))
+        outputs = yield from comparisons.sum_selected(holder, flat, _flatten_to_row(share), positive[None])
         return outputs[: masked.numel()].view(masked.shape)
 
 
@@ -135,17 +135,17 @@ class MaxPool:
     window: Window
 
     def deal(self, dealer: Dealer, mask: Tensor) -> tuple[int, ...]:
-        windows = self.window.of(mask)
+        windows = self.window.unfold_input(mask)
         candidates = _candidates(windows)
         comparisons.deal_largest(dealer, candidates)
         comparisons.deal_selected(dealer, candidates)
         return windows.shape[:4]
 
     def evaluate(self, holder: Holder, masked: Tensor, share: Tensor) -> Rounds:
-        windows = self.window.of(masked)
+        windows = self.window.unfold_input(masked)
         candidates, shape = _candidates(windows), windows.shape[:4]
         chosen = yield from comparisons.largest(holder, candidates)
-        outputs = yield from comparisons.selected(holder, candidates, _candidates(self.window.of(share)), chosen)
+        outputs = yield from comparisons.sum_selected(holder, candidates, _candidates(self.window.unfold_input(share)), chosen)
         return outputs[: shape.numel()].view(shape)
 
 
@@ -156,12 +156,12 @@ class AvgPool:
     window: Window
 
     def deal(self, dealer: Dealer, mask: Tensor) -> tuple[int, ...]:
-        return self.window.of(mask).shape[:4]
+        return self.window.unfold_input(mask).shape[:4]
 
     def evaluate(self, holder: Holder, masked: Tensor, share: Tensor) -> Rounds:
         own = (masked if holder.server == 0 else 0) - share
         height, width = self.window[:2]
-        return truncated(self.window.of(own).sum((4, 5)) * round(2**FRACTION / (height * width)), holder.server)
+        return truncate_share(self.window.unfold_input(own).sum((4, 5)) * round(2**FRACTION / (height * width)), holder.server)
         yield  # a generator without rounds
 
 
@@ -173,7 +173,7 @@ class Flatten:
 Plain = Weights | ReLU | MaxPool | AvgPool | Flatten
 
 
-def of(model: nn.Module, *, owner: bool) -> tuple[Plain, ...]:
+def extract_layers(model: nn.Module, *, owner: bool) -> tuple[Plain, ...]:
     """Convert a sequential model into the layers of the private prediction protocol.
 
     Args:
@@ -182,7 +182,7 @@ def of(model: nn.Module, *, owner: bool) -> tuple[Plain, ...]:
     Raises:
         RunError: naming a layer that is not supported.
     """
-    found = [layer for module in list_modules(model) for layer in _layers(*module, owner)]
+    found = [layer for module in list_modules(model) for layer in _convert_module(*module, owner)]
     for i, (one, next_one) in enumerate(pairwise(found)):
         if isinstance(one, ReLU) and isinstance(next_one, MaxPool):  # the same numbers, from fewer comparisons
             found[i], found[i + 1] = next_one, one
@@ -195,7 +195,7 @@ def require_supported(module: nn.Module, name: str) -> None:
     Raises:
         RunError: naming the layer.
     """
-    _layers(module, name, owner=False)
+    _convert_module(module, name, owner=False)
 
 
 def list_modules(model: nn.Module, name: str = "the model") -> Iterator[tuple[nn.Module, str]]:
@@ -208,7 +208,7 @@ def list_modules(model: nn.Module, name: str = "the model") -> Iterator[tuple[nn
         yield model, name
 
 
-def _layers(module: nn.Module, name: str, owner: bool) -> list[Plain]:
+def _convert_module(module: nn.Module, name: str, owner: bool) -> list[Plain]:
     """Convert one torch module into zero or one protocol layers; raise `RunError` if it is not supported."""
     kind = type(module)
     if kind in (nn.Dropout, nn.Dropout2d, nn.Identity):
@@ -218,9 +218,9 @@ def _layers(module: nn.Module, name: str, owner: bool) -> list[Plain]:
     if isinstance(module, nn.Flatten) and (module.start_dim, module.end_dim) == (1, -1):
         return [Flatten()]
     if kind is nn.Linear:
-        return [_weights(module, None, owner)]
+        return [_convert_weights(module, None, owner)]
     if isinstance(module, nn.Conv2d) and kind is nn.Conv2d and _is_plain(module):
-        return [_weights(module, _window(module), owner)]
+        return [_convert_weights(module, _window(module), owner)]
     if isinstance(module, nn.MaxPool2d) and _is_plain(module) and not module.return_indices:
         return [MaxPool(_window(module))]
     if isinstance(module, nn.AvgPool2d) and _is_plain(module) and module.divisor_override is None:
@@ -243,7 +243,7 @@ def _is_plain(module: nn.Conv2d | nn.MaxPool2d | nn.AvgPool2d) -> bool:
     return _pair(module.padding) == (0, 0) and not module.ceil_mode and _pair(dilation) == (1, 1)
 
 
-def _weights(module: nn.Module, window: Window | None, owner: bool) -> Weights:
+def _convert_weights(module: nn.Module, window: Window | None, owner: bool) -> Weights:
     """Build the `Weights` of a linear layer or convolution; only the owner's include the fixed-point values."""
     weight, bias = module.weight, module.bias
     assert isinstance(weight, Tensor)
@@ -264,16 +264,16 @@ def _pair(value: object) -> tuple[int, int]:
     return int(first), int(second)
 
 
-def _row(x: Tensor) -> Tensor:
+def _flatten_to_row(x: Tensor) -> Tensor:
     """Flatten x to one row, zero-padded to a multiple of eight elements."""
-    return _filled(x.reshape(1, -1))
+    return _pad_columns(x.reshape(1, -1))
 
 
 def _candidates(windows: Tensor) -> Tensor:
     """Rearrange pooling windows as (elements of a window, windows), zero-padded to a multiple of eight columns."""
-    return _filled(windows.flatten(4).permute(4, 0, 1, 2, 3).flatten(1))
+    return _pad_columns(windows.flatten(4).permute(4, 0, 1, 2, 3).flatten(1))
 
 
-def _filled(x: Tensor) -> Tensor:
+def _pad_columns(x: Tensor) -> Tensor:
     """Zero-pad a matrix to a multiple of eight columns."""
     return functional.pad(x, (0, -x.shape[1] % 8))

@@ -32,7 +32,7 @@ def share_weights(dealer: Dealer, layers: Sequence[Plain]) -> Prepared:
         if isinstance(layer, Weights):
             assert layer.matrix is not None
             dealer.share(layer.matrix)
-            prepared.append(Weighted(layer, Factor.of(layer.matrix)))
+            prepared.append(Weighted(layer, Factor.from_matrix(layer.matrix)))
         else:
             prepared.append(layer)
     return prepared
@@ -41,7 +41,7 @@ def share_weights(dealer: Dealer, layers: Sequence[Plain]) -> Prepared:
 def take_weights(holder: Holder, layers: Sequence[Plain]) -> Prepared:
     """Take a server's shares of the weights; return the layers for `evaluate`."""
     return [
-        Weighted(layer, Factor.of(holder.take((layer.depth, layer.width)))) if isinstance(layer, Weights) else layer
+        Weighted(layer, Factor.from_matrix(holder.take((layer.depth, layer.width)))) if isinstance(layer, Weights) else layer
         for layer in layers
     ]
 
@@ -79,7 +79,7 @@ def deal(dealer: Dealer, layers: Prepared, shape: Sequence[int], stream: Stream)
     dealer.share(mask)
     for layer in layers:
         mask = mask.flatten(1) if isinstance(layer, Flatten) else dealer.mask(layer.deal(dealer, mask))
-    comparisons.deal_largest(dealer, _columns(mask))
+    comparisons.deal_largest(dealer, _transpose_and_pad(mask))
 
 
 def evaluate(holder: Holder, layers: Prepared, masked: Tensor) -> Rounds:
@@ -97,10 +97,10 @@ def evaluate(holder: Holder, layers: Prepared, masked: Tensor) -> Rounds:
             share = holder.mask(outputs.shape)
             own = outputs + share
             masked = own + (yield own)
-    return (yield from comparisons.largest(holder, _columns(masked))).view(-1)
+    return (yield from comparisons.largest(holder, _transpose_and_pad(masked))).view(-1)
 
 
-def classes(first: Tensor, second: Tensor, count: int) -> Tensor:
+def reconstruct_classes(first: Tensor, second: Tensor, count: int) -> Tensor:
     """Combine both servers' shares (bytes,) into the predicted classes (n,) of `count` inputs.
 
     Raises:
@@ -108,7 +108,7 @@ def classes(first: Tensor, second: Tensor, count: int) -> Tensor:
     """
     width = -(-count // 8)
     if len(first) == len(second) and len(first) and not len(first) % width:
-        bits = comparisons.unpacked((first ^ second).view(-1, width))[:, :count]
+        bits = comparisons.unpack_bits((first ^ second).view(-1, width))[:, :count]
         if bool((bits.sum(0) == 1).all()):
             return bits.argmax(0)
     raise RunError(
@@ -117,7 +117,7 @@ def classes(first: Tensor, second: Tensor, count: int) -> Tensor:
     )
 
 
-def _columns(outputs: Tensor) -> Tensor:
+def _transpose_and_pad(outputs: Tensor) -> Tensor:
     """Transpose outputs (n, classes) to (classes, n), zero-padded to a multiple of eight inputs.
 
     Raises:

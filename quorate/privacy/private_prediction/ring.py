@@ -24,7 +24,7 @@ def decode(x: Tensor, bits: int = FRACTION) -> Tensor:
     return x.double() / 2.0**bits
 
 
-def truncated(share: Tensor, server: int, bits: int = FRACTION) -> Tensor:
+def truncate_share(share: Tensor, server: int, bits: int = FRACTION) -> Tensor:
     """Return a server's share of x / 2^bits from its share of x.
 
     The result is off by at most one unit in the last place, except with probability |x| / 2^64, when it is off by about
@@ -47,7 +47,7 @@ class Factor:
     limbs: tuple[Tensor, ...]
 
     @classmethod
-    def of(cls, matrix: Tensor) -> Factor:
+    def from_matrix(cls, matrix: Tensor) -> Factor:
         """Split an int64 matrix (depth, width) into the float64 limbs that `matmul` needs."""
         return cls(_limbs(matrix))
 

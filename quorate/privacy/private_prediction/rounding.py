@@ -23,9 +23,9 @@ def compute_rounded_outputs(parts: Sequence[Plain], x: Tensor) -> Tensor:
             product = layer.rows(x) @ decode(layer.matrix)
             x = layer.outputs(product if layer.bias is None else product + decode(layer.bias, 2 * FRACTION), x)
         elif isinstance(layer, MaxPool):
-            x = layer.window.of(x).amax((4, 5))
+            x = layer.window.unfold_input(x).amax((4, 5))
         elif isinstance(layer, AvgPool):
-            x = layer.window.of(x).mean((4, 5))
+            x = layer.window.unfold_input(x).mean((4, 5))
         else:
             x = x.relu() if isinstance(layer, ReLU) else x.flatten(1)
         x = decode(encode(x))

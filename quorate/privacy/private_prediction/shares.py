@@ -64,7 +64,7 @@ class Dealer:
         """Deal XOR shares of integers of any type."""
         self._sent.append(value ^ self._streams[0].read(value.shape, value.dtype))
 
-    def sent(self) -> Tensor:
+    def take_outgoing(self) -> Tensor:
         """Return the buffered shares for the second server, (bytes,), uint8, and clear the buffer."""
         parts, self._sent = [each.contiguous().view(-1).view(torch.uint8) for each in self._sent], []
         return torch.cat(parts) if parts else torch.empty(0, dtype=torch.uint8)

@@ -24,14 +24,14 @@ _SITES = "pairwise sites"
 class CompleteSums(Pairwise):
     """Pairwise masks that can be removed only from the sum of all sites."""
 
-    def _numbers(self, selected: int) -> tuple[int, int]:
+    def _holders_and_threshold(self, selected: int) -> tuple[int, int]:
         """Return the number of share holders per secret and the threshold, which are equal here."""
         holders = min(selected, NEIGHBORS + 1)
         return holders, holders
 
     def protect(self, words: Words, announcement: Mapping[str, Message], own: Participant) -> Message:
         """Mask words in place."""
-        return super().protect(words, announcement, _with_own_vault(own))
+        return super().protect(words, announcement, _with_study_vault(own))
 
     def reply(self, kind: str, request: Mapping[str, Message], words: Words, own: Participant) -> Mapping[str, Message]:
         """Carry out a site's part of a phase.
@@ -39,7 +39,7 @@ class CompleteSums(Pairwise):
         Raises:
             Refused: If the sum lacks a site, or has other sites than an earlier one.
         """
-        own = _with_own_vault(own)
+        own = _with_study_vault(own)
         if kind != "survivors":
             return super().reply(kind, request, words, own)
         stages, earlier = request["stages"][0].numpy().tobytes(), own.vault.read(_SITES)
@@ -61,20 +61,20 @@ class _StudyVault:
     vault: Vault
 
     def read(self, name: str) -> bytes | None:
-        return self.vault.read(_rename(name))
+        return self.vault.read(_study_entry_name(name))
 
     def write(self, name: str, content: bytes) -> None:
-        self.vault.write(_rename(name), content)
+        self.vault.write(_study_entry_name(name), content)
 
     def delete(self, name: str) -> None:
-        self.vault.delete(_rename(name))
+        self.vault.delete(_study_entry_name(name))
 
 
-def _rename(name: str) -> str:
+def _study_entry_name(name: str) -> str:
     """Return the name under which a study stores a vault entry: pairwise secrets get a prefix."""
     return f"study {name}" if name.startswith("pairwise") else name  # the members' public keys are shared
 
 
-def _with_own_vault(own: Participant) -> Participant:
+def _with_study_vault(own: Participant) -> Participant:
     """Return the participant with its vault wrapped in a `_StudyVault`."""
     return replace(own, vault=_StudyVault(own.vault))

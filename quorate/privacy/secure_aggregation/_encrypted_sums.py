@@ -128,13 +128,13 @@ def open_sum(request: Mapping[str, Message], threshold: int, scheme: Scheme, own
         if is_signed(identity, _check_content(name, places), bytes(as_bytes(signature))):
             for place in places.nonzero().view(-1).tolist():
                 found[place].add(position)
-    if min(map(len, found.values())) < checkers(len(identities) // KEY_BYTES, threshold):
+    if min(map(len, found.values())) < required_checkers(len(identities) // KEY_BYTES, threshold):
         raise Refused("too few key holders have verified that this is the sum of the clients' updates")
     secrets = [held_key(number, own) for number in keys.nonzero().view(-1).tolist()]
     return {"part": (scheme.open(seconds, secrets),)}
 
 
-def checkers(holders: int, threshold: int) -> int:
+def required_checkers(holders: int, threshold: int) -> int:
     """Return how many holders must verify each ciphertext: 2 t - n, as that many could get two sums decrypted
     anyway.
     """
@@ -152,7 +152,7 @@ def accept_sum(request: Mapping[str, Message], own: Participant) -> bytes:
             raise Refused(f"the update of client {client} is not valid")
         if not 1 <= weight <= MAX_WEIGHT:
             raise Refused(f"weights in a sum must be 1 .. {MAX_WEIGHT}, but client {client} has weight {weight}")
-        number, (last, of) = _number(row), opened.get(str(client), (0, ""))
+        number, (last, of) = _upload_number(row), opened.get(str(client), (0, ""))
         if number <= max(last if of != name.hex() else 0, numbers.get(str(client), 0)):
             raise Refused(f"an update of client {client} is in another sum: two sums would reveal it")
         numbers[str(client)] = number
@@ -168,7 +168,7 @@ def accept_sum(request: Mapping[str, Message], own: Participant) -> bytes:
 
 def find_fault(client: int, row: Tensor, parts: Tensor, holders: bytes | None, own: Participant) -> int:
     """Verify an upload's proof, and return the index of its fault in `FAULTS`; 0 if it is valid."""
-    proof, number = bytes(as_bytes(row)), _number(row).to_bytes(8, "little")
+    proof, number = bytes(as_bytes(row)), _upload_number(row).to_bytes(8, "little")
     identity, name, signature = proof[:KEY_BYTES], proof[KEY_BYTES:][:DIGEST], proof[-SIGNATURE_BYTES:]
     if name != holders or not is_signed(identity, _upload_content(name, client, number, parts), signature):
         return 1
@@ -179,7 +179,7 @@ def find_fault(client: int, row: Tensor, parts: Tensor, holders: bytes | None, o
     return 0
 
 
-def _number(proof: Tensor) -> int:
+def _upload_number(proof: Tensor) -> int:
     """Read the upload's serial number from its proof."""
     return int.from_bytes(bytes(as_bytes(proof[KEY_BYTES + DIGEST : -SIGNATURE_BYTES])), "little")
 
@@ -254,12 +254,12 @@ def decrypt(summed: Sum, uploads: Sequence[Upload], threshold: int, scheme: Sche
     if faults:
         raise InvalidUploads({client: FAULTS[min(fault, 2)] for client, fault in faults.items()})
     able = [*replies, *(each for each in holders if each not in replies)]  # the others may be slower, or absent
-    checks = yield from _checked(named, uploads, holders, able, threshold)
+    checks = yield from _collect_checks(named, uploads, holders, able, threshold)
     members = [{holders[position] for position in group} for group in groups(len(holders), threshold)]
     missing, results, message = set(range(len(members))), list[Tensor](), (seconds,)
     while missing:
-        present = _enough(able, threshold)
-        tasks = _share_out({number: members[number] & present for number in missing})
+        present = _pick_holders(able, threshold)
+        tasks = _assign_keys({number: members[number] & present for number in missing})
         flags = {
             holder: torch.tensor([number in numbers for number in range(len(members))], dtype=torch.uint8)
             for holder, numbers in tasks.items()
@@ -280,15 +280,15 @@ def decrypt(summed: Sum, uploads: Sequence[Upload], threshold: int, scheme: Sche
         raise NotRecoverable(f"a key holder has sent no partial decryption: {error.problem}") from error
 
 
-def _checked(
+def _collect_checks(
     named: Mapping[str, Message], uploads: Sequence[Upload], holders: Sequence[int], able: list[int], threshold: int
 ) -> Steps[Message]:
     """Have holders recompute the sum, and return their signatures; holders that fail are removed from `able`."""
-    count, needed = len(named["digests"][0]), checkers(len(holders), threshold)
+    count, needed = len(named["digests"][0]), required_checkers(len(holders), threshold)
     done: list[set[int]] = [set() for _ in range(count)]
     rows = list[Tensor]()
     while any(len(each) < needed for each in done):
-        tasks: dict[int, list[int]] = {holder: [] for holder in sorted(_enough(able, threshold))}
+        tasks: dict[int, list[int]] = {holder: [] for holder in sorted(_pick_holders(able, threshold))}
         for place, by in enumerate(done):
             free = [each for each in tasks if each not in by and (len(tasks[each]) + 1) * len(uploads) <= MOST_TERMS]
             for holder in sorted(free, key=lambda each: len(tasks[each]))[: needed - len(by)]:
@@ -318,7 +318,7 @@ def _checked(
     return Ragged((torch.stack(rows),))
 
 
-def _enough(able: Sequence[int], threshold: int) -> set[int]:
+def _pick_holders(able: Sequence[int], threshold: int) -> set[int]:
     """Return the first `threshold` of the available key holders.
 
     Raises:
@@ -329,7 +329,7 @@ def _enough(able: Sequence[int], threshold: int) -> set[int]:
     return set(able[:threshold])
 
 
-def _share_out(members: Mapping[int, set[int]]) -> dict[int, set[int]]:
+def _assign_keys(members: Mapping[int, set[int]]) -> dict[int, set[int]]:
     """Assign each key to one of its holders, using few holders (each is sent the whole sum) with balanced loads.
 
     Args:

@@ -95,7 +95,7 @@ def require_holders(table: Tensor, threshold: int, own: Participant) -> tuple[Ho
     Raises:
         Refused: if a holder is not a member, or has not signed its card.
     """
-    rows = _rows(table)
+    rows = _rows_as_bytes(table)
     numbers = [int.from_bytes(row[:_NUMBER], "little") for row in rows]
     holders = Holders(threshold, numbers, [row[_NUMBER:-LINK] for row in rows])
     if len(set(holders.numbers)) < len(holders.numbers):
@@ -103,7 +103,7 @@ def require_holders(table: Tensor, threshold: int, own: Participant) -> tuple[Ho
     for number, card in zip(holders.numbers, holders.cards, strict=True):
         identity, public, signature = card[:KEY_BYTES], card[KEY_BYTES : 2 * KEY_BYTES], card[2 * KEY_BYTES :]
         require_member(own, number, identity)
-        if not is_signed(identity, _signed(b"card", public), signature):
+        if not is_signed(identity, _signing_payload(b"card", public), signature):
             raise Refused(f"key holder {number} has not signed its public key")
     return holders, [row[-LINK:] for row in rows]
 
@@ -113,7 +113,7 @@ def _require_links(holders: Holders, links: Sequence[bytes], count: int, key: Te
     previous = _NONE
     for position, link in enumerate(links[:count]):
         digest, signature = link[:KEY_BYTES], link[KEY_BYTES:]
-        content = _signed(b"link", holders.name, bytes([position]), previous, digest)
+        content = _signing_payload(b"link", holders.name, bytes([position]), previous, digest)
         if not is_signed(holders.cards[position][:KEY_BYTES], content, signature):
             raise Refused(f"key holder {holders.numbers[position]} has not signed the joint public key")
         previous = digest
@@ -131,7 +131,7 @@ def make_card(own: Participant) -> Mapping[str, Message]:
     unsealer = Unsealer(own.random(KEY_BYTES))
     own.vault.write("homomorphic unsealer", unsealer.private)
     return {
-        "card": (_tensor(own.signer.public + unsealer.public + own.signer.sign(_signed(b"card", unsealer.public))),)
+        "card": (_bytes_to_tensor(own.signer.public + unsealer.public + own.signer.sign(_signing_payload(b"card", unsealer.public))),)
     }
 
 
@@ -160,7 +160,7 @@ def add_keys(request: Mapping[str, Message], threshold: int, scheme: Scheme, own
     _require_links(holders, links, min(position, threshold), key)  # the others sign the final one
     own.vault.write("homomorphic holders", holders.name)  # first: a second public key would weaken the first one
     own.vault.write("homomorphic identities", b"".join(card[:KEY_BYTES] for card in cards))
-    received, sealed = iter(_rows(request["sealed"][0])), []
+    received, sealed = iter(_rows_as_bytes(request["sealed"][0])), []
     previous = _digest(key) if position else _NONE
     public = _residues(key) if position else None
     for number, group in enumerate(groups(len(cards), threshold)):
@@ -175,9 +175,9 @@ def add_keys(request: Mapping[str, Message], threshold: int, scheme: Scheme, own
         own.vault.write(f"homomorphic key {number}", content)
     assert public is not None  # the first holder is the first member of a group
     digest = _digest(public.view(torch.uint8))
-    link = digest + own.signer.sign(_signed(b"link", holders.name, bytes([position]), previous, digest))
-    rows = torch.stack([_tensor(each) for each in sealed]) if sealed else _no_rows()
-    return {"key": (public.view(torch.uint8),), "link": (_tensor(link),), "sealed": Ragged((rows,))}
+    link = digest + own.signer.sign(_signing_payload(b"link", holders.name, bytes([position]), previous, digest))
+    rows = torch.stack([_bytes_to_tensor(each) for each in sealed]) if sealed else _no_rows()
+    return {"key": (public.view(torch.uint8),), "link": (_bytes_to_tensor(link),), "sealed": Ragged((rows,))}
 
 
 def held_key(number: int, own: Participant) -> Tensor:
@@ -194,7 +194,7 @@ def held_key(number: int, own: Participant) -> Tensor:
 
 def _seal(content: bytes, holders: Holders, number: int, receiver: int, own: Participant) -> bytes:
     """Encrypt a group's secret key to the holder at position `receiver`, and sign it."""
-    label = _signed(b"share", holders.name, bytes([number, receiver]))
+    label = _signing_payload(b"share", holders.name, bytes([number, receiver]))
     sealed = seal(content, holders.cards[receiver][KEY_BYTES : 2 * KEY_BYTES], label)
     return sealed + own.signer.sign(label + sha256(sealed).digest())
 
@@ -202,7 +202,7 @@ def _seal(content: bytes, holders: Holders, number: int, receiver: int, own: Par
 def _unseal(row: bytes, holders: Holders, number: int, maker: int, unsealer: Unsealer) -> bytes:
     """Verify and decrypt a group's secret key that the holder at position `maker` has sent."""
     receiver = [card[KEY_BYTES : 2 * KEY_BYTES] for card in holders.cards].index(unsealer.public)
-    label = _signed(b"share", holders.name, bytes([number, receiver]))
+    label = _signing_payload(b"share", holders.name, bytes([number, receiver]))
     sealed, signature = row[:-SIGNATURE_BYTES], row[-SIGNATURE_BYTES:]
     if not is_signed(holders.cards[maker][:KEY_BYTES], label + sha256(sealed).digest(), signature):
         raise Refused(f"key {number} is not signed by its maker, client {holders.numbers[maker]}")
@@ -217,7 +217,7 @@ def _unseal(row: bytes, holders: Holders, number: int, maker: int, unsealer: Uns
 
 def identities(announcement: Mapping[str, Message]) -> dict[int, bytes]:
     """Return the identities of the holders, by number."""
-    rows = _rows(announcement["holders"][0])
+    rows = _rows_as_bytes(announcement["holders"][0])
     return {int.from_bytes(row[:_NUMBER], "little"): row[_NUMBER:][:KEY_BYTES] for row in rows}
 
 
@@ -241,7 +241,7 @@ def set_up(
         cards = yield Phase("keys", dict.fromkeys(chosen, nothing), patient=True)
         lost = [each for each in chosen if each not in cards]
         if not lost:
-            rows = [_tensor(each.to_bytes(_NUMBER, "little") + bytes(CARD + LINK)) for each in chosen]
+            rows = [_bytes_to_tensor(each.to_bytes(_NUMBER, "little") + bytes(CARD + LINK)) for each in chosen]
             for row, client in zip(rows, chosen, strict=True):
                 row[_NUMBER:-LINK] = cards[client]["card"][0]
             announcement, lost = yield from collect(chosen, threshold, torch.stack(rows))
@@ -290,7 +290,7 @@ def _no_rows() -> Tensor:
     return torch.empty(0, SEALED, dtype=torch.uint8)
 
 
-def _signed(kind: bytes, *parts: bytes) -> bytes:
+def _signing_payload(kind: bytes, *parts: bytes) -> bytes:
     """Return the bytes to sign: a prefix, the kind and the parts, whose lengths are fixed for each kind."""
     return b"quorate homomorphic " + kind + b" " + b"".join(parts)
 
@@ -304,9 +304,9 @@ def _digest(tensor: Tensor) -> bytes:
     return sha256(as_bytes(tensor)).digest()
 
 
-def _rows(tensor: Tensor) -> list[bytes]:
+def _rows_as_bytes(tensor: Tensor) -> list[bytes]:
     return [row.numpy().tobytes() for row in tensor]
 
 
-def _tensor(content: bytes) -> Tensor:
+def _bytes_to_tensor(content: bytes) -> Tensor:
     return torch.frombuffer(bytearray(content), dtype=torch.uint8)

@@ -32,8 +32,8 @@ def require_member(own: Participant, number: int, identity: bytes) -> None:
         return
     if number == own.number:  # its earlier one, if it has lost its folder
         return
-    known = _read(own, _FILE)
-    if known.get(str(number)) == identity.hex() or _read(own, _EARLIER).get(identity.hex()) == number:
+    known = _read_json_entry(own, _FILE)
+    if known.get(str(number)) == identity.hex() or _read_json_entry(own, _EARLIER).get(identity.hex()) == number:
         return
     if str(number) in known:
         raise Refused(
@@ -50,7 +50,7 @@ def make_card(own: Participant) -> bytes:
     """Return this client's card: its public key, signed with its certificate, as padded JSON."""
     if own.certificate is None:
         raise Refused(f"client {own.number} has no certificate")
-    signature = own.certificate.sign(_signed(own.number, own.signer.public))
+    signature = own.certificate.sign(_signing_payload(own.number, own.signer.public))
     card = {
         "number": own.number,
         "key": own.signer.public.hex(),
@@ -71,10 +71,10 @@ def accept_card(card: bytes, own: Participant) -> None:
     try:
         fields = json.loads(card)
         number, identity = int(fields["number"]), bytes.fromhex(fields["key"])
-        known, names = _read(own, _FILE), _read(own, _NAMES)
+        known, names = _read_json_entry(own, _FILE), _read_json_entry(own, _NAMES)
         if known.get(str(number)) == identity.hex() and str(number) in names:
             return
-        signed = fields["certificate"].encode(), _signed(number, identity), bytes.fromhex(fields["signature"])
+        signed = fields["certificate"].encode(), _signing_payload(number, identity), bytes.fromhex(fields["signature"])
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, struct.error) as error:
         raise Refused("the server has sent a damaged key card for a client") from error
     try:
@@ -88,16 +88,16 @@ def accept_card(card: bytes, own: Participant) -> None:
         )
     before = known.get(str(number))
     if before not in (None, identity.hex()):
-        own.vault.write(_EARLIER, json.dumps(_read(own, _EARLIER) | {before: number}).encode())
+        own.vault.write(_EARLIER, json.dumps(_read_json_entry(own, _EARLIER) | {before: number}).encode())
     own.vault.write(_NAMES, json.dumps(names | {str(number): name}).encode())
     own.vault.write(_FILE, json.dumps(known | {str(number): identity.hex()}).encode())
 
 
-def _signed(number: int, identity: bytes) -> bytes:
+def _signing_payload(number: int, identity: bytes) -> bytes:
     """Return the bytes that a certificate signs to vouch for a client's public key."""
     return b"quorate secure aggregation: public key of client " + struct.pack("<I", number) + identity
 
 
-def _read(own: Participant, name: str) -> dict[str, object]:
+def _read_json_entry(own: Participant, name: str) -> dict[str, object]:
     """Read a JSON object from the client's vault; empty if it is missing."""
     return dict(json.loads(own.vault.read(name) or b"{}"))

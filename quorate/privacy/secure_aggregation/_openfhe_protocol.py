@@ -68,11 +68,11 @@ class OpenFheProtocol:
         return announcement_like(self.holders)
 
     def protected_like(self, words: Words, clients: int) -> Message:
-        rows = _empty(_count(words, clients), *CIPHERTEXT, dtype=torch.int64)
+        rows = _empty(_count_ciphertexts(words, clients), *CIPHERTEXT, dtype=torch.int64)
         return _empty(self.holders, dtype=torch.int32), _empty(PROOF), rows
 
     def request_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
-        count = _count(words, clients)
+        count = _count_ciphertexts(words, clients)
         if kind == "keys":
             return {}
         if kind == "shares":
@@ -96,7 +96,7 @@ class OpenFheProtocol:
         if kind == "survivors":
             invalid = Ragged((_meta(min(clients, MOST_TERMS)),))
             return {"invalid": invalid, "signature": (_empty(SIGNATURE_BYTES),)}
-        return {"part": (_empty(_count(words, clients), *PART, dtype=torch.int64),)}
+        return {"part": (_empty(_count_ciphertexts(words, clients), *PART, dtype=torch.int64),)}
 
     def protect(self, words: Words, announcement: Mapping[str, Message], own: Participant) -> Message:
         holders, key = require_key(announcement, self.threshold, own)
@@ -118,12 +118,12 @@ class OpenFheProtocol:
 
     def recover(self, uploads: Sequence[Upload], words: Words, clients: int) -> Steps[Words]:
         scheme = load_scheme(self.python)
-        summed = add_up(uploads, _count(words, clients), scheme)
+        summed = add_up(uploads, _count_ciphertexts(words, clients), scheme)
         integers = yield from decrypt(summed, uploads, self.threshold, scheme)
         return packing.unpack(integers, words, largest_weight(clients))
 
 
-def _count(words: Words, clients: int) -> int:
+def _count_ciphertexts(words: Words, clients: int) -> int:
     """Return the number of ciphertexts needed for one client's packed words."""
     return ciphertexts(packing.length(words, largest_weight(clients)))
 

@@ -18,7 +18,7 @@ def clients_at(stages: bytes, stage: int) -> list[int]:
 
 
 @lru_cache(maxsize=16)
-def ring_of(stages: bytes, round: int) -> tuple[list[int], dict[int, int]]:
+def client_ring(stages: bytes, round: int) -> tuple[list[int], dict[int, int]]:
     """Return a round's clients in pseudorandom ring order (nearby clients are neighbours), and each one's position."""
     clients = clients_at(stages, KNOWN)
     seed = hashlib.sha256(LABEL + struct.pack(f"<Q{len(clients)}I", round, *clients)).digest()

@@ -33,11 +33,11 @@ class Keys:
     mask: bytes
     signature: bytes = b""
 
-    def signed(self, number: int, round: int) -> bytes:
+    def keys_payload(self, number: int, round: int) -> bytes:
         """Return the bytes that a client signs to authenticate its share and mask keys in a round."""
         return LABEL + b"keys" + struct.pack("<IQ", number, round) + self.share + self.mask
 
-    def listed(self, stages: bytes) -> bytes:
+    def survivors_payload(self, stages: bytes) -> bytes:
         """Return the bytes that a client signs to confirm the survivors; they include its keys, new for each
         attempt.
         """
@@ -49,7 +49,7 @@ def public_key(private: bytes) -> bytes:
     return X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
 
 
-def _agree(private: bytes, public: bytes, label: bytes) -> bytes:
+def _derive_shared_key(private: bytes, public: bytes, label: bytes) -> bytes:
     """Derive the key that two clients share for the purpose `label`, by X25519 key agreement and HKDF."""
     try:
         shared = X25519PrivateKey.from_private_bytes(private).exchange(X25519PublicKey.from_public_bytes(public))
@@ -58,18 +58,18 @@ def _agree(private: bytes, public: bytes, label: bytes) -> bytes:
     return HKDF(SHA256(), KEY_BYTES, None, LABEL + label).derive(shared)
 
 
-def mask_key_of(private: bytes, own: bytes, other: bytes) -> bytes:
+def derive_mask_key(private: bytes, own: bytes, other: bytes) -> bytes:
     """Return the key of the mask that two clients share.
 
     Args:
         own: the public key of `private`.
         other: the other client's public key.
     """
-    return _agree(private, other, b"mask" + min(own, other) + max(own, other))
+    return _derive_shared_key(private, other, b"mask" + min(own, other) + max(own, other))
 
 
 def cipher(private: bytes, public: bytes, direction: bytes) -> ChaCha20Poly1305:
     """Return the cipher for one message of shares between two clients; its key is single-use, so the nonce may be
     constant.
     """
-    return ChaCha20Poly1305(_agree(private, public, b"shares" + direction))
+    return ChaCha20Poly1305(_derive_shared_key(private, public, b"shares" + direction))

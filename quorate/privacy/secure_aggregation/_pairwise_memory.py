@@ -81,11 +81,11 @@ def new_keys(own: Participant) -> bytes:
     Raises:
         Refused: if the client has signed survivors of the round, so that a part of their sum may have been revealed.
     """
-    if own.round in _lists(own):
+    if own.round in _signed_survivor_lists(own):
         raise Refused(f"client {own.number} has taken part in round {own.round + 1}: it takes part in the next one")
     share_key, mask_key, seed = (own.random(KEY_BYTES) for _ in range(3))
     keys = Keys(own.signer.public, public_key(share_key), public_key(mask_key))
-    keys = replace(keys, signature=own.signer.sign(keys.signed(own.number, own.round)))
+    keys = replace(keys, signature=own.signer.sign(keys.keys_payload(own.number, own.round)))
     Memory(own.round, share_key, mask_key, seed, b"", {own.number: keys}, {}).write(own)
     return KEYS.pack(keys.identity, keys.share, keys.mask, keys.signature)
 
@@ -99,10 +99,10 @@ def require_next(stages: bytes, stage: int, memory: Memory, own: Participant) ->
         )
 
 
-def require_only_list(stages: bytes, own: Participant) -> None:
+def require_single_survivor_list(stages: bytes, own: Participant) -> None:
     """Record a round's survivor list, and refuse a different second one: the two sums would reveal single updates."""
     survivors = hashlib.sha256(bytes(stage == SURVIVED for stage in stages)).hexdigest()
-    lists = _lists(own)
+    lists = _signed_survivor_lists(own)
     if own.round <= max(lists, default=0) - _REMEMBERED:
         raise Refused(f"round {own.round + 1} is more than {_REMEMBERED} rounds old")
     if lists.setdefault(own.round, survivors) != survivors:
@@ -114,6 +114,6 @@ def require_only_list(stages: bytes, own: Participant) -> None:
     own.vault.write(_SURVIVORS, json.dumps(newest).encode())
 
 
-def _lists(own: Participant) -> dict[int, str]:
+def _signed_survivor_lists(own: Participant) -> dict[int, str]:
     """Return digests of the lists of survivors that a client has signed, by round."""
     return {int(round): digest for round, digest in json.loads(own.vault.read(_SURVIVORS) or b"{}").items()}

@@ -46,7 +46,7 @@ def combine(shares: Mapping[int, bytes]) -> bytes:
     Raises:
         DataError: if the shares belong to different secrets, or have been altered; it is not always noticed.
     """
-    weights = _weights(tuple(shares))
+    weights = _lagrange_weights(tuple(shares))
     parts = (int.from_bytes(share, "little") * weight for share, weight in zip(shares.values(), weights, strict=True))
     secret = sum(parts) % PRIME
     if secret >= 1 << 8 * SECRET_BYTES:
@@ -61,7 +61,7 @@ def _powers(point: int, count: int) -> list[int]:
 
 
 @lru_cache(maxsize=16)
-def _weights(points: tuple[int, ...]) -> list[int]:
+def _lagrange_weights(points: tuple[int, ...]) -> list[int]:
     """Return the Lagrange basis polynomials' values at 0."""
     product = prod(points)
     below = [point * prod([other - point for other in points if other != point]) for point in points]

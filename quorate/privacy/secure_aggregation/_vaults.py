@@ -123,7 +123,7 @@ class ClientSecrets:
         self._vault: Vault = MemoryVault()
         self._members = None if settings.members is None else tuple(map(bytes.fromhex, settings.members))
 
-    def enter(self, folder: Path) -> None:
+    def use_run_vault(self, folder: Path) -> None:
         """Switch to the vault in the `secrets` subfolder of a run folder."""
         self._vault = FolderVault(folder / "secrets")
 

@@ -75,7 +75,7 @@ class Homomorphic:
     @property
     def falls_back(self) -> bool:
         """Whether OpenFHE is used because no library is named, and it is the only one that is installed."""
-        numbers = self._numbers(_HOLDERS)
+        numbers = self._holders_and_threshold(_HOLDERS)
         if not self.follows_server or _is_installed(SealProtocol(*numbers)):
             return False
         openfhe = OpenFheProtocol(*numbers, None)
@@ -92,7 +92,7 @@ class Homomorphic:
         """Validate the library, holders, threshold and sum size; raise if nothing is protected or no sum is
         possible.
         """
-        n, t = self._numbers(clients)
+        n, t = self._holders_and_threshold(clients)
         if self.library == "seal" and self.python is not None:
             raise RecipeError(
                 '`python` names the Python that runs OpenFHE, but `library` is "seal"', "remove one of the two settings"
@@ -124,15 +124,15 @@ class Homomorphic:
         Raises:
             RunError: with the command that installs it.
         """
-        self._select(_HOLDERS).require_installed()
+        self._select_protocol(_HOLDERS).require_installed()
 
     def count_colluders(self, clients: int) -> int:
         """Return how many key holders can read an update if they give their secrets to the server."""
-        return self._numbers(clients)[1]
+        return self._holders_and_threshold(clients)[1]
 
     def visibility(self, clients: int) -> Mapping[str, str]:
         """Return what server, holders and colluding parties can read."""
-        n, t = self._numbers(clients)
+        n, t = self._holders_and_threshold(clients)
         if self.uses_openfhe:
             weakness = {"one client with a server that lies": "possibly each client's update (OpenFHE)"}
         else:
@@ -148,39 +148,39 @@ class Homomorphic:
 
     def announcement_like(self, clients: int) -> Mapping[str, Message]:
         """Return the schema of the announcement: the holders and their public keys."""
-        return self._select(clients).announcement_like()
+        return self._select_protocol(clients).announcement_like()
 
     def protected_like(self, words: Words, clients: int) -> Message:
         """Return the schema of an upload: the key holders' numbers, a proof, and ciphertexts."""
-        return self._select(clients).protected_like(words, clients)
+        return self._select_protocol(clients).protected_like(words, clients)
 
     def request_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
         """Return the schema of the requests in a phase of this kind."""
-        return self._select(clients).request_like(kind, words, clients)
+        return self._select_protocol(clients).request_like(kind, words, clients)
 
     def reply_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
         """Return the schema of the replies in a phase of this kind."""
-        return self._select(clients).reply_like(kind, words, clients)
+        return self._select_protocol(clients).reply_like(kind, words, clients)
 
-    def _numbers(self, clients: int) -> tuple[int, int]:
+    def _holders_and_threshold(self, clients: int) -> tuple[int, int]:
         """Return the number of key holders n and the threshold t, with defaults filled in."""
         n = min(_HOLDERS, clients) if self.holders is None else self.holders
         return n, n // 2 + 1 if self.threshold is None else self.threshold
 
-    def _select(self, clients: int, *, server_uses_openfhe: bool = False) -> SealProtocol | OpenFheProtocol:
+    def _select_protocol(self, clients: int, *, server_uses_openfhe: bool = False) -> SealProtocol | OpenFheProtocol:
         """Return the OpenFHE or the SEAL implementation, depending on the settings and the server's library."""
         if self.uses_openfhe or (server_uses_openfhe and self.follows_server):
-            return OpenFheProtocol(*self._numbers(clients), self.python)
-        return SealProtocol(*self._numbers(clients))
+            return OpenFheProtocol(*self._holders_and_threshold(clients), self.python)
+        return SealProtocol(*self._holders_and_threshold(clients))
 
     def protect(self, words: Words, announcement: Mapping[str, Message], own: Participant) -> Message:
         """Encrypt a client's integer update with the announced public keys."""
         is_joint = announcement["key"][0].dim() == len(PUBLIC_KEY)  # SEAL's keys have a dimension for the holders
-        return self._select(own.clients, server_uses_openfhe=is_joint).protect(words, announcement, own)
+        return self._select_protocol(own.clients, server_uses_openfhe=is_joint).protect(words, announcement, own)
 
     def reply(self, kind: str, request: Mapping[str, Message], words: Words, own: Participant) -> Mapping[str, Message]:
         """Compute a key holder's reply to the server's request."""
-        protocol = self._select(own.clients, server_uses_openfhe=not _OPENFHE_TENSORS.isdisjoint(request))
+        protocol = self._select_protocol(own.clients, server_uses_openfhe=not _OPENFHE_TENSORS.isdisjoint(request))
         return protocol.reply(kind, request, own)
 
     def prepare(
@@ -188,7 +188,7 @@ class Homomorphic:
     ) -> Steps[tuple[Sequence[int], Mapping[str, Message]]]:
         """Have the first clients generate keys as holders, waiting for any that are not connected yet."""
         candidates = [*clients, *(each for each in range(size) if each not in clients)]
-        return clients, (yield from self._select(size).set_up(candidates))
+        return clients, (yield from self._select_protocol(size).set_up(candidates))
 
     def identities(self, announcement: Mapping[str, Message]) -> Mapping[int, bytes]:
         """Return the identities of the key holders."""
@@ -201,14 +201,14 @@ class Homomorphic:
         unchanged.
         """
         left = [each for each in self.identities(announcement) if each not in lost]
-        if len(left) >= self._numbers(size)[1]:
+        if len(left) >= self._holders_and_threshold(size)[1]:
             return announcement
         candidates = dict.fromkeys([*present, *range(size)])  # each once
-        return (yield from self._select(size).set_up(list(candidates)))
+        return (yield from self._select_protocol(size).set_up(list(candidates)))
 
     def recover(self, uploads: Sequence[Upload], words: Words, size: int) -> Steps[Words]:
         """Add encrypted updates one by one, and let the key holders decrypt their sum."""
-        return self._select(size).recover(uploads, words, size)
+        return self._select_protocol(size).recover(uploads, words, size)
 
 
 def _is_installed(protocol: SealProtocol | OpenFheProtocol) -> bool:

@@ -75,8 +75,8 @@ class KeyHolders:
 
     def check(self, clients: int, cohort: int, minimum: int) -> None:
         """Validate `holders` and `threshold`: the server must not obtain two sums, and masks must not be too many."""
-        n, t = self._numbers(clients)
-        if not 1 <= n <= clients or {*self._members(clients)} - {*range(clients)} or len({*self._members(clients)}) < n:
+        n, t = self._holders_and_threshold(clients)
+        if not 1 <= n <= clients or {*self._holder_numbers(clients)} - {*range(clients)} or len({*self._holder_numbers(clients)}) < n:
             raise RecipeError(
                 f"`holders` must be a count of up to {clients} clients, or a list of distinct client numbers counted"
                 f" from 0; got {self.holders}",
@@ -96,11 +96,11 @@ class KeyHolders:
 
     def count_colluders(self, clients: int) -> int:
         """Return how many key holders can read an update if they give their secrets to the server."""
-        return self._numbers(clients)[1]
+        return self._holders_and_threshold(clients)[1]
 
     def visibility(self, clients: int) -> Mapping[str, str]:
         """Return what server, holders and colluding parties can read."""
-        n, t = self._numbers(clients)
+        n, t = self._holders_and_threshold(clients)
         return {
             "server": "the weighted sum of a round's updates; of each client, its number of samples and steps",
             "other clients": "the global model only",
@@ -108,12 +108,12 @@ class KeyHolders:
             f"{t} of {n} key holders with the server": "each client's update",
         }
 
-    def _numbers(self, clients: int) -> tuple[int, int]:
+    def _holders_and_threshold(self, clients: int) -> tuple[int, int]:
         """Return the number of key holders n and the threshold t, with defaults filled in."""
-        n = len(self._members(clients))
+        n = len(self._holder_numbers(clients))
         return n, max(n // 2 + 1, n - 1) if self.threshold is None else self.threshold
 
-    def _members(self, clients: int) -> Sequence[int]:
+    def _holder_numbers(self, clients: int) -> Sequence[int]:
         """Return the client numbers of the configured key holders."""
         if isinstance(self.holders, tuple):
             return self.holders
@@ -121,13 +121,13 @@ class KeyHolders:
 
     def _groups(self, clients: int) -> _Groups:
         """Return the groups of key holders that each share one mask stream."""
-        return _Groups(*self._numbers(clients))
+        return _Groups(*self._holders_and_threshold(clients))
 
     # Shapes.
 
     def announcement_like(self, clients: int) -> Mapping[str, Message]:
         """Return the schema of the announcement: one row of public keys for each holder."""
-        return {"holders": (torch.empty(self._numbers(clients)[0], _HOLDER.size, dtype=torch.uint8),)}
+        return {"holders": (torch.empty(self._holders_and_threshold(clients)[0], _HOLDER.size, dtype=torch.uint8),)}
 
     def protected_like(self, words: Words, clients: int) -> Message:
         """Return the schema of an upload: the masked words, and the envelope with the encrypted seeds."""
@@ -179,7 +179,7 @@ class KeyHolders:
         content += b"".join(struct.pack("<I", holder[0]) for holder in holders)
         content += b"".join(hashlib.sha256(label + seed).digest() for seed in seeds)
         for place, holder in enumerate(holders):
-            held = b"".join(seeds[group] for group in groups.of(place))
+            held = b"".join(seeds[group] for group in groups.groups_containing(place))
             content += seal(held, holder[1], label, own.random(KEY_BYTES))  # an auditor repeats `own.random`
         return (*words, _to_tensor(content + own.signer.sign(label + content)))
 
@@ -190,7 +190,7 @@ class KeyHolders:
             signed = own.signer.sign(_LABEL + struct.pack("<I", own.number) + key.public)
             return {"key": (_to_tensor(_HOLDER.pack(own.number, key.public, own.signer.public, signed)),)}
         envelopes, weights = request["uploads"]
-        opened = [self._open(row.numpy().tobytes(), own) for row in envelopes]
+        opened = [self._open_envelope(row.numpy().tobytes(), own) for row in envelopes]
         if kind == "survivors":
             faults = [each if isinstance(each, int) else 0 for each in opened]
             return {"invalid": Ragged((torch.tensor(faults, dtype=torch.uint8),))}
@@ -205,7 +205,7 @@ class KeyHolders:
                 add_mask(total, upload.seeds[group], weight)
         return {"masks": total}
 
-    def _open(self, envelope: bytes, own: Participant) -> _Envelope | int:
+    def _open_envelope(self, envelope: bytes, own: Participant) -> _Envelope | int:
         """Verify and decrypt an upload's envelope; return its content, or the index of its fault in `_FAULTS`."""
         groups = self._groups(own.clients)
         content, signature = envelope[:-SIGNATURE_BYTES], envelope[-SIGNATURE_BYTES:]
@@ -228,7 +228,7 @@ class KeyHolders:
             sealed = _holder_key(own).open(content[start : start + groups.sealed_bytes], label)
         except DataError:
             return 1
-        seeds = {group: sealed[32 * i : 32 * (i + 1)] for i, group in enumerate(groups.of(place))}
+        seeds = {group: sealed[32 * i : 32 * (i + 1)] for i, group in enumerate(groups.groups_containing(place))}
         if any(hashlib.sha256(label + seed).digest() != digests[group] for group, seed in seeds.items()):
             return 1  # other holders would have received another seed
         return _Envelope(number, round, identity, hashlib.sha256(envelope).digest(), seeds)
@@ -252,7 +252,7 @@ class KeyHolders:
         of_set = hashlib.sha256(
             b"".join(sorted(each.digest + bytes([w]) for each, w in zip(uploads, weights, strict=True)))
         ).hexdigest()
-        before = {round: _revealed(own, round) for round in {each.round for each in uploads}}
+        before = {round: _read_revealed_sums(own, round) for round in {each.round for each in uploads}}
         for each in uploads:
             if before[each.round].get(str(each.number), of_set) != of_set:
                 raise Refused(
@@ -271,12 +271,12 @@ class KeyHolders:
         self, round: int, clients: Sequence[int], size: int
     ) -> Steps[tuple[Sequence[int], Mapping[str, Message]]]:
         """Collect the holders' keys: from the first n clients or, if one of them is absent, the first n to connect."""
-        holders, nothing = self._members(size), dict[str, Message]()
+        holders, nothing = self._holder_numbers(size), dict[str, Message]()
         if isinstance(self.holders, tuple) or {*holders} <= {*clients}:
-            keys = _valid((yield Phase("keys", dict.fromkeys(holders, nothing), patient=True)))
+            keys = _verified_keys((yield Phase("keys", dict.fromkeys(holders, nothing), patient=True)))
         else:  # it may never come
             n = len(holders)
-            keys = _valid((yield Phase("keys", dict.fromkeys(range(size), nothing), n, patient=True)))
+            keys = _verified_keys((yield Phase("keys", dict.fromkeys(range(size), nothing), n, patient=True)))
             holders = sorted(keys)[:n] if len(keys) >= n else holders
         missing = [str(holder) for holder in holders if holder not in keys]
         if missing:
@@ -298,21 +298,21 @@ class KeyHolders:
         """Ask lost holders for new keys; if fewer than t holders remain, replace some, waiting for clients if
         needed.
         """
-        (rows,), nothing, (n, t) = announcement["holders"], dict[str, Message](), self._numbers(size)
+        (rows,), nothing, (n, t) = announcement["holders"], dict[str, Message](), self._holders_and_threshold(size)
         places = {number: place for place, number in enumerate(self.identities(announcement))}
         replies = yield Phase("keys", {each: nothing for each in places if each in lost and each in present})
-        new = {places[holder]: row for holder, row in _valid(replies).items()}
+        new = {places[holder]: row for holder, row in _verified_keys(replies).items()}
         missing = [each for each in places if each in lost and places[each] not in new]
         if n - len(missing) < t:
             others = [] if isinstance(self.holders, tuple) else [each for each in range(size) if each not in places]
             asked = [each for each in present if each in others][: len(missing)]
-            rows_of_others = _valid((yield Phase("keys", dict.fromkeys(asked, nothing))))
+            rows_of_others = _verified_keys((yield Phase("keys", dict.fromkeys(asked, nothing))))
             new |= {places[gone]: row for gone, row in zip(missing, rows_of_others.values(), strict=False)}
             missing = missing[len(rows_of_others) :]
             if n - len(missing) < t:  # holders may never return, for instance because they are revoked
                 awaited = [*missing, *(each for each in others if each not in rows_of_others)]
                 enough = len(missing) - n + t
-                found = _valid((yield Phase("keys", dict.fromkeys(awaited, nothing), enough, patient=True)))
+                found = _verified_keys((yield Phase("keys", dict.fromkeys(awaited, nothing), enough, patient=True)))
                 if len(found) < enough:
                     left = n - len(missing) + len(found)
                     raise NotRecoverable(f"{left} of {n} key holders reply, but {t} are needed")
@@ -361,7 +361,7 @@ class KeyHolders:
         )  # others in each round
         missing = set(range(len(groups.members)))
         while missing:
-            shares = groups.shared_out(missing, [holders.index(each) for each in able])
+            shares = groups.assign_groups(missing, [holders.index(each) for each in able])
             if not shares:
                 raise NotRecoverable(f"{len(able)} of {groups.n} key holders reply, but {groups.t} are needed")
             requests = {}
@@ -406,7 +406,7 @@ class _Groups:
         """The holders of each group."""
         return list(combinations(range(self.n), self.n - self.t + 1))
 
-    def of(self, holder: int) -> list[int]:
+    def groups_containing(self, holder: int) -> list[int]:
         """Return the indices of the groups that a holder belongs to."""
         return [group for group, members in enumerate(self.members) if holder in members]
 
@@ -421,7 +421,7 @@ class _Groups:
         own = 12 + KEY_BYTES + 4 * self.n + 32 * len(self.members)
         return own + self.n * self.sealed_bytes + SIGNATURE_BYTES
 
-    def shared_out(self, groups: Iterable[int], able: Sequence[int]) -> dict[int, list[int]]:
+    def assign_groups(self, groups: Iterable[int], able: Sequence[int]) -> dict[int, list[int]]:
         """Assign each group to an available member, preferring the first t in `able`; {} if a group has none."""
         shares: dict[int, list[int]] = {}
         for group in groups:
@@ -433,7 +433,7 @@ class _Groups:
         return shares
 
 
-def _valid(replies: Replies) -> dict[int, Tensor]:
+def _verified_keys(replies: Replies) -> dict[int, Tensor]:
     """Return the keys in the holders' replies, dropping those with a wrong client number or signature."""
     found = {}
     for holder, reply in replies.items():
@@ -468,7 +468,7 @@ def _revealed_name(round: int) -> str:
     return f"revealed {round}"
 
 
-def _revealed(own: Participant, round: int) -> dict[str, str]:
+def _read_revealed_sums(own: Participant, round: int) -> dict[str, str]:
     """Return, by client, the digest of the revealed sum that contained its upload of a round."""
     content = own.vault.read(_revealed_name(round))
     return {} if content is None else dict(json.loads(content))

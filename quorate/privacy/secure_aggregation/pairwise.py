@@ -52,9 +52,9 @@ from quorate.privacy.secure_aggregation import (
 )
 from quorate.privacy.secure_aggregation._masks import add_mask
 from quorate.privacy.secure_aggregation._members import require_member
-from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, KNOWN, SHARED, SURVIVED, clients_at, ring_of
-from quorate.privacy.secure_aggregation._pairwise_keys import KEYS, Keys, cipher, mask_key_of, public_key
-from quorate.privacy.secure_aggregation._pairwise_memory import Memory, new_keys, require_next, require_only_list
+from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, KNOWN, SHARED, SURVIVED, clients_at, client_ring
+from quorate.privacy.secure_aggregation._pairwise_keys import KEYS, Keys, cipher, derive_mask_key, public_key
+from quorate.privacy.secure_aggregation._pairwise_memory import Memory, new_keys, require_next, require_single_survivor_list
 from quorate.privacy.secure_aggregation._shamir import SHARE_BYTES, combine, split
 
 _SEALED_BYTES = 2 * SHARE_BYTES + 16
@@ -85,7 +85,7 @@ class Pairwise:
                 f"`neighbors` must be an even number, at least 2; got {self.neighbors}",
                 f"neighbors = {max(2, self.neighbors + 1)}",
             )
-        holders, threshold = self._numbers(cohort)
+        holders, threshold = self._holders_and_threshold(cohort)
         if not holders // 2 < threshold <= holders:
             raise RecipeError(
                 f"`threshold` must be more than half of the {holders} clients that hold shares of a secret, and at most"
@@ -95,11 +95,11 @@ class Pairwise:
 
     def count_colluders(self, clients: int) -> int:
         """Return how many neighbours can read an update if they give their secrets to the server."""
-        return self._numbers(clients)[1]
+        return self._holders_and_threshold(clients)[1]
 
     def visibility(self, clients: int) -> Mapping[str, str]:
         """Return what server, clients and colluding parties can read."""
-        holders, threshold = self._numbers(clients)
+        holders, threshold = self._holders_and_threshold(clients)
         colluding = min(2 * threshold - holders, holders - 1)
         return {
             "server": "the sum of a round's updates; of each client, its number of samples and steps",
@@ -108,7 +108,7 @@ class Pairwise:
             f"{colluding} of a client's {holders - 1} neighbours with the server": "possibly that client's update",
         }
 
-    def _numbers(self, selected: int) -> tuple[int, int]:
+    def _holders_and_threshold(self, selected: int) -> tuple[int, int]:
         """Return how many clients hold shares of a secret (including its owner), and how many shares recover it."""
         neighbors = 2 * ceil(2.5 * (28 + log(selected))) if self.neighbors is None else self.neighbors
         holders = min(selected, neighbors + 1)
@@ -116,15 +116,15 @@ class Pairwise:
 
     def _holders(self, client: int, stages: bytes, round: int, stage: int = KNOWN) -> list[int]:
         """Return the holders of a client's secrets (its neighbours and itself) that have reached a stage."""
-        ring, places = ring_of(stages, round)
-        holders, _ = self._numbers(len(ring))
+        ring, places = client_ring(stages, round)
+        holders, _ = self._holders_and_threshold(len(ring))
         first = places[client] - holders // 2
         found = (ring[(first + step) % len(ring)] for step in range(holders))
         return sorted(each for each in found if stages[each] >= stage)
 
     def _threshold(self, stages: bytes) -> int:
         """Return how many shares recover a secret: more than half, even if the server selects too many clients."""
-        holders, threshold = self._numbers(len(stages) - stages.count(ABSENT))
+        holders, threshold = self._holders_and_threshold(len(stages) - stages.count(ABSENT))
         return max(threshold, holders // 2 + 1)
 
     # Shapes.
@@ -143,12 +143,12 @@ class Pairwise:
         if kind == "shares":
             return {
                 "stages": stages,
-                "keys": self._rows_like(KEYS.size, clients),
-                "sealed": self._rows_like(_SEALED_BYTES, clients),
+                "keys": self._rows_schema(KEYS.size, clients),
+                "sealed": self._rows_schema(_SEALED_BYTES, clients),
             }
         if kind == "survivors":
             return {"stages": stages}
-        return {} if kind == "keys" else {"signatures": self._rows_like(SIGNATURE_BYTES, clients)}
+        return {} if kind == "keys" else {"signatures": self._rows_schema(SIGNATURE_BYTES, clients)}
 
     def reply_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
         """Return the schema of a reply: the client's keys, encrypted shares, survivors' signature, or revealed
@@ -157,14 +157,14 @@ class Pairwise:
         if kind == "keys":
             return {"keys": (torch.empty(KEYS.size, dtype=torch.uint8),)}
         if kind == "shares":
-            return {"sealed": self._rows_like(_SEALED_BYTES, clients)}
+            return {"sealed": self._rows_schema(_SEALED_BYTES, clients)}
         if kind == "survivors":
             return {"signature": (torch.empty(SIGNATURE_BYTES, dtype=torch.uint8),)}
-        return {"shares": self._rows_like(SHARE_BYTES, clients)}
+        return {"shares": self._rows_schema(SHARE_BYTES, clients)}
 
-    def _rows_like(self, size: int, clients: int) -> Ragged:
+    def _rows_schema(self, size: int, clients: int) -> Ragged:
         """Return the schema of a table with up to one row of `size` bytes for each holder."""
-        return Ragged((torch.empty(self._numbers(clients)[0], size, dtype=torch.uint8, device="meta"),))
+        return Ragged((torch.empty(self._holders_and_threshold(clients)[0], size, dtype=torch.uint8, device="meta"),))
 
     # The clients' half.
 
@@ -184,7 +184,7 @@ class Pairwise:
         add_mask(words, memory.seed)
         for other in self._holders(own.number, memory.stages, own.round, SHARED):
             if other != own.number:
-                key = mask_key_of(memory.mask_key, public, memory.keys[other].mask)
+                key = derive_mask_key(memory.mask_key, public, memory.keys[other].mask)
                 add_mask(words, key, 1 if own.number > other else -1)
         return (*words, _to_tensor(memory.stages + public))
 
@@ -196,16 +196,16 @@ class Pairwise:
             return {"keys": (_to_tensor(new_keys(own)),)}
         memory = Memory.read(own)
         if kind == "sum":
-            return {"shares": self._reveal(_from_rows(request["signatures"]), memory, own)}
+            return {"shares": self._reveal_shares(_from_rows(request["signatures"]), memory, own)}
         stages = request["stages"][0].numpy().tobytes()
         if kind == "survivors":
-            return {"signature": (_to_tensor(self._sign(stages, memory, own)),)}
+            return {"signature": (_to_tensor(self._sign_survivors(stages, memory, own)),)}
         if max(stages) == KNOWN:
-            return {"sealed": self._share(stages, _from_rows(request["keys"]), memory, own)}
-        self._receive(stages, _from_rows(request["sealed"]), memory, own)
+            return {"sealed": self._share_secrets(stages, _from_rows(request["keys"]), memory, own)}
+        self._receive_shares(stages, _from_rows(request["sealed"]), memory, own)
         return {"sealed": _to_rows([], _SEALED_BYTES)}
 
-    def _share(self, stages: bytes, rows: list[bytes], memory: Memory, own: Participant) -> Ragged:
+    def _share_secrets(self, stages: bytes, rows: list[bytes], memory: Memory, own: Participant) -> Ragged:
         """Verify the holders' keys, split the client's seed and mask key into shares, and encrypt one for each
         holder.
         """
@@ -227,7 +227,7 @@ class Pairwise:
             )
         keys = {number: Keys(*KEYS.unpack(row)) for number, row in zip(holders, rows, strict=True)}
         for number, each in keys.items():
-            if not is_signed(each.identity, each.signed(number, own.round), each.signature):
+            if not is_signed(each.identity, each.keys_payload(number, own.round), each.signature):
                 raise Refused(
                     f"the keys that the server names for client {number}, a neighbour in this round's graph, are not"
                     f" signed by it for round {own.round + 1}"
@@ -247,7 +247,7 @@ class Pairwise:
         replace(memory, stages=stages, keys=keys, sealed=b"".join(sealed)).write(own)
         return _to_rows(sealed, _SEALED_BYTES)
 
-    def _receive(self, stages: bytes, rows: list[bytes], memory: Memory, own: Participant) -> None:
+    def _receive_shares(self, stages: bytes, rows: list[bytes], memory: Memory, own: Participant) -> None:
         """Decrypt and store the shares of other clients' secrets."""
         if stages == memory.stages:
             return  # a repeated request
@@ -266,20 +266,20 @@ class Pairwise:
                 raise Refused(f"the shares of client {number}'s secrets have been altered") from error
         replace(memory, stages=stages, shares=shares, share_key=b"", sealed=b"").write(own)
 
-    def _sign(self, stages: bytes, memory: Memory, own: Participant) -> bytes:
+    def _sign_survivors(self, stages: bytes, memory: Memory, own: Participant) -> bytes:
         """Sign the survivor list, after deleting the secrets and shares that must not be revealed given that list."""
         if stages != memory.stages or memory.stage != SURVIVED:  # else a repeated request
             require_next(stages, SURVIVED, memory, own)
             self._require_enough(stages, SURVIVED, own)
-            require_only_list(stages, own)
+            require_single_survivor_list(stages, own)
             shares = {
                 number: both[:SHARE_BYTES] if stages[number] == SURVIVED else both[SHARE_BYTES:]
                 for number, both in memory.shares.items()
             }
             replace(memory, stages=stages, shares=shares, mask_key=b"", seed=b"").write(own)
-        return own.signer.sign(memory.keys[own.number].listed(stages))
+        return own.signer.sign(memory.keys[own.number].survivors_payload(stages))
 
-    def _reveal(self, signatures: list[bytes], memory: Memory, own: Participant) -> Ragged:
+    def _reveal_shares(self, signatures: list[bytes], memory: Memory, own: Participant) -> Ragged:
         """Return the stored shares, after verifying that enough neighbours have signed the same survivor list."""
         if memory.stage != SURVIVED:
             raise Refused(f"client {own.number} has signed no list of survivors of round {own.round + 1}")
@@ -288,7 +288,7 @@ class Pairwise:
         valid = 0
         for number, signature in zip(signers, signatures, strict=False):
             keys = memory.keys[number]
-            if valid < threshold and is_signed(keys.identity, keys.listed(memory.stages), signature):
+            if valid < threshold and is_signed(keys.identity, keys.survivors_payload(memory.stages), signature):
                 valid += 1
         if valid < threshold:
             raise Refused(
@@ -428,7 +428,7 @@ class Pairwise:
                     continue
                 public = public_key(secret)
                 for other in self._holders(client, stages, round, SURVIVED):
-                    add_mask(total, mask_key_of(secret, public, publics[other]), -1 if other > client else 1)
+                    add_mask(total, derive_mask_key(secret, public, publics[other]), -1 if other > client else 1)
             except (DataError, Refused) as error:
                 raise NotRecoverable(f"the masks of client {client} can't be removed: {error.problem}") from error
 

@@ -120,7 +120,7 @@ def plan_model(model: nn.Module, shape: tuple[int, ...], largest_input: float) -
         RunError: if a layer is not supported, or its weights are too large or not finite.
     """
     model = convert_model(model, shape)
-    parts = layers.of(model, owner=True)
+    parts = layers.extract_layers(model, owner=True)
     for name, parameter in model.named_parameters():
         if not bool((parameter.detach().double().abs() < 2.0**30).all()):  # larger ones can't be encoded
             raise RunError(f"the model's parameter `{name}` is too large or not finite", "train the model again")

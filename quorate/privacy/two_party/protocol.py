@@ -37,7 +37,7 @@ def predict_as_client(receiver: Receiver, plan: Plan, x: Tensor) -> Steps[Tensor
         RunError: if the owner's messages don't yield a class.
     """
     gates = Evaluator(receiver.channel, receiver.hasher)
-    numbers = _select_plainly(plan.leading, encode(x)) + (1 << (plan.input_bits - 1))
+    numbers = _apply_selections_in_clear(plan.leading, encode(x)) + (1 << (plan.input_bits - 1))
     in_range = gates.constant(np.ones(len(x), np.uint8))
     for stage in plan.stages:
         rows = yield from multiply_as_client(receiver, stage.product, _to_unsigned(stage.to_rows(numbers)))
@@ -60,7 +60,7 @@ def predict_as_owner(sender: Sender, plan: Plan, count: int) -> Steps[None]:
     """Answer the client's requests for a batch of `count` inputs."""
     gates = Garbler(sender.channel, sender.hasher, sender.delta)
     # A value is the client's number plus `offsets`. Where `flips` is 1, that number's highest bit counts negatively.
-    flips = _select_plainly(plan.leading, torch.zeros(count, *plan.shape, dtype=torch.int64))
+    flips = _apply_selections_in_clear(plan.leading, torch.zeros(count, *plan.shape, dtype=torch.int64))
     offsets = flips - (1 << (plan.input_bits - 1))
     in_range = gates.constant(np.ones(count, np.uint8))
     for stage in plan.stages:
@@ -108,11 +108,11 @@ def _share_bits(stage: Stage, rows: Array) -> Array:
     return circuits.split_bits(stage.from_rows(torch.from_numpy(rows.view(np.int64))).numpy(), stage.product.ring_bits)
 
 
-def _select_plainly(selections: Sequence[Selection], x: Tensor) -> Tensor:
+def _apply_selections_in_clear(selections: Sequence[Selection], x: Tensor) -> Tensor:
     """Apply ReLU, max pooling and flatten layers to an unencrypted tensor."""
     for layer in selections:
         if isinstance(layer, MaxPool):
-            x = layer.window.of(x).amax((4, 5))
+            x = layer.window.unfold_input(x).amax((4, 5))
         else:
             x = x.relu() if isinstance(layer, ReLU) else x.flatten(1)
     return x
@@ -129,7 +129,7 @@ def _run_selections(gates: Gates, stage: Stage, of_client: Array, of_owner: Arra
         if isinstance(layer, Flatten):
             word = flat
         elif isinstance(layer, MaxPool):
-            windows = layer.window.of(torch.arange(prod(shape)).view(1, *shape))[0].flatten(3)
+            windows = layer.window.unfold_input(torch.arange(prod(shape)).view(1, *shape))[0].flatten(3)
             word = circuits.maximum(gates, np.moveaxis(flat[:, :, windows.numpy()], -2, 1))
         elif not is_rectified:
             word, is_rectified = circuits.relu(gates, word), True

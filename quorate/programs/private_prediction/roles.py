@@ -21,7 +21,7 @@ from quorate.core.node import Node
 from quorate.privacy.private_prediction import layers, protocol
 from quorate.privacy.private_prediction.comparisons import Rounds
 from quorate.privacy.private_prediction.conversion import convert_model
-from quorate.privacy.private_prediction.description import FIELDS, MAX_LAYERS, described, from_description
+from quorate.privacy.private_prediction.description import FIELDS, MAX_LAYERS, describe_layers, from_description
 from quorate.privacy.private_prediction.shares import KEY_BYTES, Dealer, Holder, Stream
 from quorate.programs.private_prediction.client_inputs import Encoder, announce_schema, prepare_inputs, send_schema
 
@@ -136,17 +136,17 @@ async def _client(node: Node, x: Tensor, shape: tuple[int, ...], batch: int) -> 
         for each in sending:
             await each
         shares = [await _receive_any(node, server, CLASSES) for server in (FIRST, SECOND)]
-        found.append(await node.compute(protocol.classes, *shares, len(part)))
+        found.append(await node.compute(protocol.reconstruct_classes, *shares, len(part)))
     return Outcome(torch.cat(found), seconds=node.now() - began)
 
 
 async def _owner(node: Node, offer: Offer) -> Outcome:
     """Run the owner's role: describe the model, share its weights, and deal correlated randomness for each batch."""
-    parts = layers.of(convert_model(offer.model, offer.shape), owner=True)
+    parts = layers.extract_layers(convert_model(offer.model, offer.shape), owner=True)
     sides = torch.tensor(offer.shape, dtype=torch.int64)
     for rank in (CLIENT, FIRST, SECOND):
         sizes = announce_schema(offer.batch, offer.schema if rank == CLIENT else None)
-        await node.send(rank, Ragged((described(parts), sides, sizes)), MODEL)
+        await node.send(rank, Ragged((describe_layers(parts), sides, sizes)), MODEL)
     await send_schema(node, CLIENT, offer.schema)
     shapes = _shapes(await receive_count(node), offer.shape, offer.batch)
     _, (of_client,) = await node.recv(CLIENT, (torch.empty(KEY_BYTES, dtype=torch.uint8),), KEY)
@@ -155,11 +155,11 @@ async def _owner(node: Node, offer: Offer) -> Outcome:
         await node.send(server, (_tensor(key),), KEY)
     dealer, stream = Dealer(keys, draw_key(node, "owner")), Stream(_bytes(of_client))
     prepared = await node.compute(protocol.share_weights, dealer, parts)
-    weights, dealt = dealer.sent(), 0
+    weights, dealt = dealer.take_outgoing(), 0
     await node.send(SECOND, Ragged((weights,)), WEIGHTS)
     for shape in shapes:
         await node.compute(protocol.deal, dealer, prepared, shape, stream)
-        sent = dealer.sent()
+        sent = dealer.take_outgoing()
         dealt += len(sent)
         await node.send(SECOND, Ragged((sent,)), DEALT)
     return Outcome(dealt=(len(weights), dealt))

@@ -16,7 +16,7 @@ from quorate.core.messages import RAGGED_BYTES, Ragged
 from quorate.core.node import Node
 from quorate.privacy.private_prediction import layers
 from quorate.privacy.private_prediction.conversion import convert_model
-from quorate.privacy.private_prediction.description import FIELDS, MAX_LAYERS, described, from_description
+from quorate.privacy.private_prediction.description import FIELDS, MAX_LAYERS, describe_layers, from_description
 from quorate.privacy.private_prediction.shares import Stream
 from quorate.privacy.two_party.channel import Channel, Steps
 from quorate.privacy.two_party.plan import Plan, plan_layers, plan_model, require_inputs
@@ -94,7 +94,7 @@ async def _run_client(node: Node, given: Tensor | Encoder) -> Outcome:
 async def _run_owner(node: Node, offer: Offer) -> Outcome:
     """Run the owner's role: describe the model to the client, and answer its requests batch by batch."""
     plan = await node.compute(plan_model, offer.model, offer.shape, offer.largest_input)
-    description = described(layers.of(convert_model(offer.model, offer.shape), owner=False))
+    description = describe_layers(layers.extract_layers(convert_model(offer.model, offer.shape), owner=False))
     bits = announce_schema(plan.input_bits, offer.schema)
     await node.send(CLIENT, Ragged((description, torch.tensor(plan.shape), bits)), MODEL)
     await send_schema(node, CLIENT, offer.schema)

@@ -18,7 +18,7 @@ from quorate.core.errors import RunError
 from quorate.core.messages import Ragged
 from quorate.core.node import Departed, Node
 from quorate.exchange.replica_votes import digest, vote_by_bits
-from quorate.privacy.group_masks import PairKeys, derived
+from quorate.privacy.group_masks import PairKeys, derive_key
 from quorate.privacy.projections import inner_products, sketch
 from quorate.programs.redundancy.group_keys import Roles
 
@@ -43,7 +43,7 @@ class Ballot(NamedTuple):
     @property
     def seed(self) -> bytes:
         """A public seed, which nobody knows before all groups have voted."""
-        return derived(tensor_digest(self.digests), "seed of a vote")
+        return derive_key(tensor_digest(self.digests), "seed of a vote")
 
 
 async def vote(node: Node, roles: Roles, groups: Sequence[int], message: Tensor | None) -> Ballot:
@@ -186,7 +186,7 @@ async def verify_sum(
 
 def _seed(total: bytes, digests: Tensor) -> bytes:
     """Derive the seed of the verification coefficients from the digests of the sum and of the groups' messages."""
-    return derived(total + tensor_digest(digests), "coefficients")
+    return derive_key(total + tensor_digest(digests), "coefficients")
 
 
 def _require_sum(products: Tensor, total: Tensor, d: int, seed: bytes, server: int) -> None:

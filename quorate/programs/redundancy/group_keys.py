@@ -15,10 +15,10 @@ from quorate.exchange.replica_votes import vote_by_bits
 from quorate.privacy.group_masks import (
     SEALED_SECRET_BYTES,
     PairKeys,
-    agreed_key,
+    agree_on_key,
     pair_keys,
     public_key,
-    sealed_to_all,
+    seal_to_all,
 )
 
 
@@ -55,12 +55,12 @@ async def agree_on_keys(node: Node, roles: Roles) -> PairKeys | None:
     sealed, members = None, range(0)
     if own is not None:
         members = roles.groups[roles.group_of(node.rank)]
-        sealed = await node.compute(sealed_to_all, token_bytes(KEY_BYTES), [publics[rank] for rank in members])
+        sealed = await node.compute(seal_to_all, token_bytes(KEY_BYTES), [publics[rank] for rank in members])
     everything = await _gather_bytes(node, sealed, len(roles.groups[0]) * SEALED_SECRET_BYTES)
     key = None
     if own is not None:
         key = await node.compute(
-            agreed_key, own, [publics[rank] for rank in members], [everything[rank] for rank in members]
+            agree_on_key, own, [publics[rank] for rank in members], [everything[rank] for rank in members]
         )
     groups = await _gather_bytes(node, None if key is None else public_key(key), KEY_BYTES)
     votes = [torch.frombuffer(bytearray(each), dtype=torch.uint8) for each in groups[: roles.workers]]

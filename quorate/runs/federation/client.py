@@ -277,7 +277,7 @@ async def run_with_task(
         """Remember the folder of the client's state in this run, and point the secure aggregation secrets to it."""
         folders.append(folder)
         if secrets is not None:
-            secrets.enter(folder)
+            secrets.use_run_vault(folder)
 
     @with_last_round(clients.algorithm, log)
     def handle(memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:

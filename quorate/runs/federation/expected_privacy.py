@@ -140,7 +140,7 @@ def _spent_before(recipe: Recipe, unit: Unit) -> Spent:
     """Return the privacy budget that clients spent in earlier runs, with one representative per distinct amount."""
     with copied_ledger(recipe) as ledger:
         clients = ledger.representatives(map(str, range(recipe.workers)), unit)
-        return {client: ledger.spent(client, unit) for client in clients}
+        return {client: ledger.spent_releases(client, unit) for client in clients}
 
 
 def replies(recipe: Recipe) -> int:

@@ -150,7 +150,7 @@ def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
     facts = {"samples": float(clients.samples(number, shard)), **base_model_of(training.base_model)}
     runtime = ClientRuntime(handle, request_limits(clients), configuration(recipe), facts)
     runtime = add_library(runtime, recipe, clients, log_to_stderr)
-    return FlowerClient(number, runtime if secrets is None else replace(runtime, enter=secrets.enter), home)
+    return FlowerClient(number, runtime if secrets is None else replace(runtime, enter=secrets.use_run_vault), home)
 
 
 def serve(

@@ -171,7 +171,7 @@ def step_privately(trial: Trial) -> Step:
     with trial.isolate():
         training = trial.prepare()
         private = PrivateGradient(training.gradient, 1e30, 0.0, len(trial.samples), system_randomness())
-        _, gradient = private.of_examples(training.initial(), *trial.samples.take(trial.batch.indices, trial.rand))
+        _, gradient = private.compute_for_examples(training.initial(), *trial.samples.take(trial.batch.indices, trial.rand))
         return Step(None, project_flat(training.layout, training.initial() - trial.lr * gradient), True)
 
 

@@ -232,7 +232,7 @@ def require_same_classes(model: nn.Module, x: Tensor, batch: int) -> None:
     Raises:
         RunError: if more than one input, and more than 1 % of them, get another class.
     """
-    changed, parts = 0, layers.of(convert_model(model, x.shape[1:]), owner=True)
+    changed, parts = 0, layers.extract_layers(convert_model(model, x.shape[1:]), owner=True)
     for part in x.split(batch):
         plain = model(part.clone())  # which may work in place
         if plain.dim() != 2 and plain.numel() != len(part):

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from quorate.core.settings import PrivacySettings
-from quorate.privacy.differential.accounting import Release, import_accounting, normalized
+from quorate.privacy.differential.accounting import Release, import_accounting, normalize_releases
 from quorate.privacy.differential.ledger import Charge, Unit
 from quorate.privacy.differential.tree_noise import sensitivity
 
@@ -91,7 +91,7 @@ def compose(costs: Iterable[Cost]) -> dict[Release, float]:
         release = each.release
         if each.unit == "client" and of_people:
             release = Release(release.noise_multiplier / 2)
-        for kind, count in normalized({release: each.times}).items():
+        for kind, count in normalize_releases({release: each.times}).items():
             found[kind] = found.get(kind, 0) + count
     return found
 

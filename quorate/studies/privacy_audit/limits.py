@@ -11,12 +11,12 @@ from quorate.core.errors import DataError
 from quorate.privacy.leakage.bounds import (
     area_of_privacy,
     attack_and_bounds,
-    for_records,
+    record_level_privacy,
     information_of_noise,
     true_positive_rate_of_privacy,
 )
-from quorate.privacy.leakage.membership import joined
-from quorate.privacy.leakage.sample_losses import adversary_training, losses_of
+from quorate.privacy.leakage.membership import concatenate_samples
+from quorate.privacy.leakage.sample_losses import adversary_training, per_sample_losses
 from quorate.runs.recipe.recipe import Recipe
 from quorate.studies.privacy_audit.attacks import training_and_other_samples
 from quorate.studies.privacy_audit.parties import RunViews
@@ -63,7 +63,7 @@ def guarantee(recipe: Recipe, spent: Mapping[str, Any], reader: str) -> Guarante
         found.append(Guarantee(float(example), settings.delta, {"server", reader}))
     if (client := spent.get("epsilon")) is not None:
         protected = {"server", reader} if settings.noise in ("local", "distributed") else {reader}
-        found.append(Guarantee(*for_records(float(client), settings.delta), protected))
+        found.append(Guarantee(*record_level_privacy(float(client), settings.delta), protected))
     return min(found, key=lambda each: each.epsilon, default=None)
 
 
@@ -77,8 +77,8 @@ def bounds(played: RunViews, recipe: Recipe, noise: Guarantee | None) -> Sequenc
         return []
     rand = played.training.rand.fold("audit", "model")
     members, others = training_and_other_samples(played, rand)
-    samples = joined(members, others)
-    losses = losses_of(adversary_training(played.knowledge, samples, rand), played.parameters, samples)
+    samples = concatenate_samples(members, others)
+    losses = per_sample_losses(adversary_training(played.knowledge, samples, rand), played.parameters, samples)
     information, settings = None, recipe.privacy
     if settings.noise_multiplier and settings.noise != "tree" and noise is not None:
         share = recipe.program.keywords.get("cohort", 10) / recipe.workers

@@ -17,9 +17,9 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.privacy.leakage import Finding
 from quorate.privacy.leakage.activation_inversion import train_decoder
-from quorate.privacy.leakage.feature_hijacking import Hijacker, rehearsed
+from quorate.privacy.leakage.feature_hijacking import Hijacker, tune_hijacker
 from quorate.privacy.leakage.prior import Prior
-from quorate.privacy.leakage.split_learning import CutView, hijacked, inversion, labels
+from quorate.privacy.leakage.split_learning import CutView, score_hijacking, run_inversion_attacks, run_label_attacks
 from quorate.privacy.leakage.surrogate_layers import train_surrogate
 from quorate.studies.privacy_audit.cost import PER_SECOND, operations, steps_within
 from quorate.studies.privacy_audit.parties import RunViews
@@ -47,19 +47,19 @@ def on_activations(played: RunViews, progress: Callable[[float], None]) -> list[
     if run is None:
         return []
     x, y = _public(played)
-    prior, true = Prior.of(x, y), played.training.task.train
+    prior, true = Prior.from_samples(x, y), played.training.task.train
     _, batches, _ = run.play(1, lambda step: True)
     view, indices = batches.whole
     found = _inverted(
         run, run.split(played.training.initial())[0], view, true.x[indices], prior, "first batch", "server"
     )
-    found += labels(view, true.y[indices], "first batch", _classes(played), partial(_derivatives, run), y)
+    found += run_label_attacks(view, true.y[indices], "first batch", _classes(played), partial(_derivatives, run), y)
     progress(0.3)
     view, indices = run.last_batches(played.parameters)
     surrogate = _surrogate(run, played.parameters, view.activations, x, y)
     progress(0.6)
     found += _inverted(run, surrogate, view, true.x[indices], prior, "last batches", "server")
-    found += labels(view, true.y[indices], "last batches", _classes(played), partial(_derivatives, run), y)
+    found += run_label_attacks(view, true.y[indices], "last batches", _classes(played), partial(_derivatives, run), y)
     progress(0.8)
     known = run.split(played.parameters)[0] if run.clients > 1 else surrogate
     return found + _inverted(run, known, view, true.x[indices], prior, "last batches", "network")
@@ -86,14 +86,14 @@ def on_hijacking(played: RunViews, progress: Callable[[float], None]) -> list[Fi
         progress(min(0.5, 0.04 * next(rehearsals)))
         return _rehearse(run, hijacker, x, y, rehearsed_steps)
 
-    hijacker = rehearsed(target, float(huge.abs().max()) < 10 * float(target.abs().max()), error)
+    hijacker = tune_hijacker(target, float(huge.abs().max()) < 10 * float(target.abs().max()), error)
     decode = _decoder(run, initial, x)
     batches = _hijack(run, hijacker, steps, 256, lambda share: progress(0.5 + 0.5 * share))
     if batches is None:
         return []
     view, indices = batches
     true = played.training.task.train.x[indices]
-    return hijacked(decode, view, true, Prior.of(x, y), hijacker.factor(steps))
+    return score_hijacking(decode, view, true, Prior.from_samples(x, y), hijacker.factor(steps))
 
 
 def _hijack(
@@ -154,7 +154,7 @@ def _inverted(
     decode = _decoder(run, parameters, x)
     few = x[:32].clone().requires_grad_()
     steps = steps_within(_SECONDS, lambda: torch.autograd.grad(layers(few).sum(), few), _SEARCH)
-    return inversion(view, layers, decode, true, prior, when, steps, party)
+    return run_inversion_attacks(view, layers, decode, true, prior, when, steps, party)
 
 
 def _decoder(run: SplitRun, parameters: Tensor, x: Tensor) -> Callable[[Tensor], Tensor]:

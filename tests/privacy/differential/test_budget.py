@@ -54,4 +54,4 @@ def test_without_a_limit_only_the_ledger_grows(tmp_path):
     with Ledger(tmp_path / "ledger") as ledger:
         budget = Budget(ledger, "run", "a", 5, 1e-5)
         assert rounds_until_the_end(budget, lambda round: [Charge(Release(0.1))]) == (5, None)
-        assert ledger.spent("a") == {Release(1.0): pytest.approx(500)}
+        assert ledger.spent_releases("a") == {Release(1.0): pytest.approx(500)}

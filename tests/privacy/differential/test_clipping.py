@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from quorate.privacy.differential.clipping import AdaptiveClipping, clip_factor, joint_norm
-from quorate.privacy.differential.randomness import stream_of
+from quorate.privacy.differential.randomness import keyed_stream
 
 
 def test_all_tensors_of_an_update_are_clipped_together():
@@ -16,7 +16,7 @@ def test_all_tensors_of_an_update_are_clipped_together():
 
 
 def test_the_clipping_norm_approaches_the_quantile():
-    norms, random = torch.linspace(0, 10, 1000), stream_of(bytes(32))
+    norms, random = torch.linspace(0, 10, 1000), keyed_stream(bytes(32))
     clipping, norm = AdaptiveClipping(0.7, 1.0, 1000), 0.1
     for _ in range(100):
         norm = clipping.next(norm, int((norms <= norm).sum()), len(norms), random)

@@ -9,7 +9,7 @@ from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.privacy.differential import example_level
 from quorate.privacy.differential.example_level import PrivateGradient, check_model, poisson_batches
-from quorate.privacy.differential.randomness import stream_of
+from quorate.privacy.differential.randomness import keyed_stream
 from quorate.tasks import Data
 from quorate.tasks.data.samples import Samples
 from quorate.training.gradient import Batch, Gradient, Objective, TaskError
@@ -37,23 +37,23 @@ def test_examples_are_clipped_one_by_one(l2):
         norms.append(float(one.norm()))
         expected = expected + one * min(1.0, clip / norms[-1])
     assert min(norms) < clip < max(norms)
-    private = PrivateGradient(gradient_of(small_model(), l2), clip, 0.0, 10, stream_of(bytes(32)))
-    loss, found = private.of_examples(parameters, X, Y)
+    private = PrivateGradient(gradient_of(small_model(), l2), clip, 0.0, 10, keyed_stream(bytes(32)))
+    loss, found = private.compute_for_examples(parameters, X, Y)
     assert torch.allclose(found, expected / 10 + l2 * parameters, atol=1e-6)
     assert loss == pytest.approx(gradient(parameters, Batch(torch.arange(20), 20, (), Rand(0)))[0], abs=1e-6)
 
 
 def test_an_empty_batch_is_pure_noise():
     gradient = gradient_of(small_model())
-    private = PrivateGradient(gradient, 1.0, 2.0, 4, stream_of(bytes(32)))
-    (empty,) = private.marked([torch.empty(0, dtype=torch.int64)])
+    private = PrivateGradient(gradient, 1.0, 2.0, 4, keyed_stream(bytes(32)))
+    (empty,) = private.prepend_placeholder([torch.empty(0, dtype=torch.int64)])
     loss, found = private(gradient.layout.flatten(gradient.objective), Batch(empty, 1, (), Rand(0)))
     assert loss == 0
     assert 0 < found.norm() < 5
 
 
 def test_each_example_is_in_a_batch_with_the_same_probability():
-    batches = poisson_batches(torch.arange(100, 120), 5000, 5, stream_of(bytes(32)))
+    batches = poisson_batches(torch.arange(100, 120), 5000, 5, keyed_stream(bytes(32)))
     counts = torch.cat(batches).bincount()[100:]
     assert counts.double().mean() / 5000 == pytest.approx(0.25, abs=0.01)
     assert (counts - 1250).abs().max() < 5 * (5000 * 0.25 * 0.75) ** 0.5
@@ -74,27 +74,27 @@ def test_a_model_that_branches_on_values_gets_the_same_gradients():
     model, found = small_model(), []
     for loss in (nn.functional.cross_entropy, branching):
         gradient = gradient_of(model, loss=loss)
-        private = PrivateGradient(gradient, 0.4, 0.0, 10, stream_of(bytes(32)))
-        found.append(private.of_examples(gradient.layout.flatten(gradient.objective), X, Y))
+        private = PrivateGradient(gradient, 0.4, 0.0, 10, keyed_stream(bytes(32)))
+        found.append(private.compute_for_examples(gradient.layout.flatten(gradient.objective), X, Y))
     assert found[1][0] == pytest.approx(found[0][0])
     assert torch.allclose(found[1][1], found[0][1], atol=1e-6)
 
 
 def test_a_loss_without_a_gradient_for_each_example_is_explained():
     gradient = gradient_of(small_model(), loss=lambda output, y: output)
-    private = PrivateGradient(gradient, 1.0, 1.0, 4, stream_of(bytes(32)))
+    private = PrivateGradient(gradient, 1.0, 1.0, 4, keyed_stream(bytes(32)))
     with pytest.raises(TaskError, match="each example by itself") as caught:
-        private.of_examples(gradient.layout.flatten(gradient.objective), X, Y)
+        private.compute_for_examples(gradient.layout.flatten(gradient.objective), X, Y)
     assert "example_clip_norm" in caught.value.hint
 
 
 def test_as_many_examples_are_computed_at_a_time_as_fit_into_memory(monkeypatch):
     gradient = gradient_of(small_model())
     private, parameters = (
-        PrivateGradient(gradient, 0.4, 0.0, 10, stream_of(bytes(32))),
+        PrivateGradient(gradient, 0.4, 0.0, 10, keyed_stream(bytes(32))),
         gradient.layout.flatten(gradient.objective),
     )
-    whole, sizes, of_part = private.of_examples(parameters, X, Y), [], PrivateGradient._per_example
+    whole, sizes, of_part = private.compute_for_examples(parameters, X, Y), [], PrivateGradient._per_example
 
     def counted(self, parameters, x, y):
         sizes.append(len(y))
@@ -102,7 +102,7 @@ def test_as_many_examples_are_computed_at_a_time_as_fit_into_memory(monkeypatch)
 
     monkeypatch.setattr(PrivateGradient, "_per_example", counted)
     monkeypatch.setattr(example_level, "_ACTIVATIONS", 7 * private._bytes_of_one(parameters, X, Y))
-    parts = private.of_examples(parameters, X, Y)
+    parts = private.compute_for_examples(parameters, X, Y)
     assert sizes == [7, 7, 6]
     assert torch.allclose(parts[1], whole[1], atol=1e-6)
 
@@ -111,8 +111,8 @@ def test_as_many_examples_are_computed_at_a_time_as_fit_into_memory(monkeypatch)
 def test_the_noise_has_the_deviation_of_the_paper(clip_norm):
     """Abadi et al. (2016), algorithm 1: the noise multiplier times the clip norm, over the expected batch size."""
     gradient = gradient_of(nn.Sequential(nn.Linear(3, 2500)))
-    private = PrivateGradient(gradient, clip_norm, 2.0, 4, stream_of(bytes(32)))
-    (empty,) = private.marked([torch.empty(0, dtype=torch.int64)])
+    private = PrivateGradient(gradient, clip_norm, 2.0, 4, keyed_stream(bytes(32)))
+    (empty,) = private.prepend_placeholder([torch.empty(0, dtype=torch.int64)])
     _, noise = private(gradient.layout.flatten(gradient.objective), Batch(empty, 1, (), Rand(0)))
     assert float(noise.std()) == pytest.approx(2.0 * clip_norm / 4, rel=0.03)
 
@@ -123,8 +123,8 @@ def summed(dataset, collate, indices):
     nn.init.zeros_(model[1][0].bias)
     objective = Objective(model, nn.functional.cross_entropy, 0.0)
     gradient = Gradient(objective, Layout.from_module(objective), Samples(dataset, collate))
-    private = PrivateGradient(gradient, 0.1, 0.0, 1, stream_of(bytes(32)))
-    (marked,) = private.marked([torch.tensor(indices, dtype=torch.int64)])
+    private = PrivateGradient(gradient, 0.1, 0.0, 1, keyed_stream(bytes(32)))
+    (marked,) = private.prepend_placeholder([torch.tensor(indices, dtype=torch.int64)])
     return private(gradient.layout.flatten(objective), Batch(marked, len(marked), (), Rand(0)))[1]
 
 
@@ -157,8 +157,8 @@ def test_a_model_that_writes_to_its_parameters_is_refused():
             return super().forward(x)
 
     gradient = gradient_of(Rescaling(3, 2))
-    private = PrivateGradient(gradient, 1.0, 1.0, 4, stream_of(bytes(32)))
+    private = PrivateGradient(gradient, 1.0, 1.0, 4, keyed_stream(bytes(32)))
     with pytest.raises(RecipeError, match="changes its parameters"):
-        private.of_examples(gradient.layout.flatten(gradient.objective), X, Y)
+        private.compute_for_examples(gradient.layout.flatten(gradient.objective), X, Y)
     with pytest.raises(RecipeError, match="`0` has `max_norm`"):
         check_model(nn.Sequential(nn.Embedding(5, 2, max_norm=1.0)))

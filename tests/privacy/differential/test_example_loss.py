@@ -3,7 +3,7 @@ import torch
 from torch import nn
 
 from quorate.privacy.differential.example_level import PrivateGradient
-from quorate.privacy.differential.randomness import stream_of
+from quorate.privacy.differential.randomness import keyed_stream
 from quorate.tasks import Data, Task
 from tests.conformance.training import losses
 from tests.tiny import training
@@ -13,8 +13,8 @@ PATIENTS = Data(torch.zeros(8, 1), torch.tensor([1, 0, 0, 0, 0, 0, 0, 0]))
 
 
 def private(made, clip_norm, samples=slice(None)):
-    gradient = PrivateGradient(made.gradient, clip_norm, 0.0, len(made.train), stream_of(bytes(32)))
-    return gradient.of_examples(made.initial(), made.train.x[samples], made.train.y[samples])
+    gradient = PrivateGradient(made.gradient, clip_norm, 0.0, len(made.train), keyed_stream(bytes(32)))
+    return gradient.compute_for_examples(made.initial(), made.train.x[samples], made.train.y[samples])
 
 
 def plain(made):

@@ -22,14 +22,14 @@ def test_two_runs_one_after_the_other_add_up(tmp_path):
     charge_rounds(tmp_path / "ledger", "first", 3)
     charge_rounds(tmp_path / "ledger", "second", 4, ("b", "c"))
     with Ledger(tmp_path / "ledger") as ledger:
-        assert [ledger.spent(client) for client in "abcd"] == [{NOISE: 3}, {NOISE: 7}, {NOISE: 4}, {}]
+        assert [ledger.spent_releases(client) for client in "abcd"] == [{NOISE: 3}, {NOISE: 7}, {NOISE: 4}, {}]
 
 
 def test_a_resumed_run_is_not_charged_twice(tmp_path):
     charge_rounds(tmp_path / "ledger", "run", 3)
     charge_rounds(tmp_path / "ledger", "run", 5)
     with Ledger(tmp_path / "ledger") as ledger:
-        assert ledger.spent("a") == {NOISE: 5}
+        assert ledger.spent_releases("a") == {NOISE: 5}
 
 
 def test_a_client_pays_for_its_own_rounds_where_it_is_not_sampled(tmp_path):
@@ -37,7 +37,7 @@ def test_a_client_pays_for_its_own_rounds_where_it_is_not_sampled(tmp_path):
         ledger.begin("run", "abc")
         for round, clients in enumerate(("ab", "b", "bc")):
             ledger.charge("run", round, 0, [Charge(Release(2.0), tuple(clients))])
-        assert [ledger.spent(client) for client in "abc"] == [
+        assert [ledger.spent_releases(client) for client in "abc"] == [
             {Release(1): 0.25},
             {Release(1): 0.75},
             {Release(1): 0.25},
@@ -49,7 +49,7 @@ def test_two_selections_for_one_sum_add_up_their_probabilities(tmp_path):
         ledger.begin("run", "a")
         ledger.charge("run", 0, 0, [Charge(NOISE)])
         ledger.charge("run", 0, 1, [Charge(NOISE)])
-        assert ledger.spent("a") == {NOISE._replace(drawn=2): 1}
+        assert ledger.spent_releases("a") == {NOISE._replace(drawn=2): 1}
 
 
 def test_rounds_of_correlated_noise_are_charged_together(tmp_path):
@@ -57,7 +57,7 @@ def test_rounds_of_correlated_noise_are_charged_together(tmp_path):
         ledger.begin("run", "a")
         for round in (0, 1):
             ledger.charge("run", round, 0, [Charge(Release(1.0), ("a",), tree=2)])
-        assert ledger.spent("a") == {Release(1): pytest.approx(1 + 1 + 4)}
+        assert ledger.spent_releases("a") == {Release(1): pytest.approx(1 + 1 + 4)}
 
 
 @pytest.mark.parametrize("cut", range(1, 200, 7))
@@ -68,10 +68,10 @@ def test_a_file_cut_anywhere_counts_all_rounds_that_were_paid_for(tmp_path, cut)
     path.write_bytes(content[:-cut])
     complete = sum(b'"round"' in line for line in content[:-cut].split(b"\n")[:-1])
     with Ledger(path) as ledger:
-        assert ledger.spent("a").get(NOISE, 0) == complete
+        assert ledger.spent_releases("a").get(NOISE, 0) == complete
     charge_rounds(path, "run", 4)
     with Ledger(path) as ledger:
-        assert ledger.spent("a") == {NOISE: 4}
+        assert ledger.spent_releases("a") == {NOISE: 4}
 
 
 CHILD = """
@@ -105,10 +105,10 @@ def test_a_run_killed_at_any_write_has_counted_too_much_rather_than_too_little(t
     assert done.returncode == -9
     rounds = len(used.read_text().splitlines()) if used.exists() else 0
     with Ledger(path) as ledger:
-        assert rounds <= ledger.spent("a").get(NOISE, 0) <= rounds + 1
+        assert rounds <= ledger.spent_releases("a").get(NOISE, 0) <= rounds + 1
     charge_rounds(path, "run", 4, ("a",))
     with Ledger(path) as ledger:
-        assert ledger.spent("a") == {NOISE: 4}
+        assert ledger.spent_releases("a") == {NOISE: 4}
 
 
 def test_a_damaged_ledger_is_refused(tmp_path):
@@ -134,9 +134,9 @@ def test_a_charge_that_a_check_refuses_is_taken_back(tmp_path):
         ledger.begin("run", "a")
         with pytest.raises(DataError, match="no"):
             ledger.charge("run", 0, 0, [Charge(NOISE)], refuse)
-        assert ledger.spent("a") == {}
+        assert ledger.spent_releases("a") == {}
     with Ledger(tmp_path / "ledger") as ledger:
-        assert ledger.spent("a") == {}
+        assert ledger.spent_releases("a") == {}
 
 
 def test_equal_charges_of_one_call_all_count(tmp_path):
@@ -146,7 +146,7 @@ def test_equal_charges_of_one_call_all_count(tmp_path):
         for _ in range(2):  # the second call repeats the first
             ledger.charge("run", 0, 0, [charge, charge])
     with Ledger(tmp_path / "ledger") as ledger:
-        assert ledger.spent("a") == {Release(1.0): 2}
+        assert ledger.spent_releases("a") == {Release(1.0): 2}
 
 
 def test_a_round_that_is_repeated_after_a_later_one_is_a_second_sum(tmp_path):
@@ -154,7 +154,7 @@ def test_a_round_that_is_repeated_after_a_later_one_is_a_second_sum(tmp_path):
         ledger.begin("run", "a")
         for draw, round in enumerate((0, 1, 0, 1)):
             ledger.charge("run", round, draw, [Charge(Release(1.0, "fixed", 3, 3))])
-        assert ledger.spent("a") == {Release(1.0): pytest.approx(4)}
+        assert ledger.spent_releases("a") == {Release(1.0): pytest.approx(4)}
 
 
 def test_a_run_that_is_extended_keeps_its_tree(tmp_path):
@@ -163,7 +163,7 @@ def test_a_run_that_is_extended_keeps_its_tree(tmp_path):
         ledger.begin("run", "a")
         ledger.charge("run", 0, 0, [Charge(Release(1.0), ("a",), tree=2)])
         ledger.charge("run", 2, 0, [Charge(Release(1.0), ("a",), tree=4)])
-        assert ledger.spent("a") == {Release(1): pytest.approx(2 + 2 + 4)}
+        assert ledger.spent_releases("a") == {Release(1): pytest.approx(2 + 2 + 4)}
 
 
 @pytest.mark.parametrize("number", ['"times": -3', '"drawn": -1', '"noise_multiplier": NaN', '"times": "2"'])

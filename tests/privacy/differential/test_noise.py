@@ -8,7 +8,7 @@ from scipy import stats
 from quorate.core.errors import RecipeError
 from quorate.privacy.differential.discrete_noise import add_discrete_gaussian, discrete_gaussian, part_deviation
 from quorate.privacy.differential.noise import add_gaussian, grid
-from quorate.privacy.differential.randomness import normal, stream_of
+from quorate.privacy.differential.randomness import normal, keyed_stream
 from quorate.privacy.differential.tree_noise import add_tree_noise, nodes, sensitivity
 
 KEY = bytes(32)
@@ -16,30 +16,30 @@ ALPHA = 1e-3  # seeded: the tests fail always or never
 
 
 def test_streams_are_repeatable_however_they_are_read():
-    whole, parts = stream_of(KEY, "a", 1)(10_000), stream_of(KEY, "a", 1)
+    whole, parts = keyed_stream(KEY, "a", 1)(10_000), keyed_stream(KEY, "a", 1)
     assert b"".join(parts(count) for count in (1, 4095, 4097, 1807)) == whole
-    assert stream_of(KEY, "a", 2)(100) != whole[:100] != stream_of(bytes(31) + b"1", "a", 1)(100)
+    assert keyed_stream(KEY, "a", 2)(100) != whole[:100] != keyed_stream(bytes(31) + b"1", "a", 1)(100)
 
 
 def test_noise_is_normal():
-    assert stats.kstest(normal(100_001, stream_of(KEY)), "norm").pvalue > ALPHA
+    assert stats.kstest(normal(100_001, keyed_stream(KEY)), "norm").pvalue > ALPHA
     noise = torch.zeros(100_000)
-    add_gaussian(noise, 3.0, stream_of(KEY, "b"))
+    add_gaussian(noise, 3.0, keyed_stream(KEY, "b"))
     assert stats.kstest(noise.numpy() / 3, "norm").pvalue > ALPHA
 
 
 def test_the_result_lies_on_one_grid_whatever_the_value():
     values = torch.rand(1000, dtype=torch.float64) * 1e3
     before = values.clone()
-    add_gaussian(values, 0.3, stream_of(KEY))
+    add_gaussian(values, 0.3, keyed_stream(KEY))
     assert torch.equal(values / grid(0.3), (values / grid(0.3)).round())
     assert 0 < (values - before).abs().max() < 3
-    add_gaussian(before, 0.0, stream_of(KEY))
+    add_gaussian(before, 0.0, keyed_stream(KEY))
 
 
 @pytest.mark.parametrize("deviation", [0.7, 4.0, 50.0])
 def test_discrete_noise_has_the_probabilities_of_its_definition(deviation):
-    drawn = discrete_gaussian(100_000, deviation, stream_of(KEY))
+    drawn = discrete_gaussian(100_000, deviation, keyed_stream(KEY))
     edge = math.ceil(2.5 * deviation)
     support = np.arange(-20 * edge, 20 * edge + 1)
     weights = np.exp(-(support**2) / (2 * deviation**2))
@@ -54,10 +54,10 @@ def test_the_parts_of_all_clients_add_up_to_the_noise_of_the_sum():
     deviation = part_deviation(2.0, 1.0, 1000.0, 20_000, 3)
     total = torch.zeros(20_000, dtype=torch.int32)
     for client in range(3):
-        add_discrete_gaussian(total, deviation, stream_of(KEY, client))
+        add_discrete_gaussian(total, deviation, keyed_stream(KEY, client))
     assert total.double().std() == pytest.approx(2.0 * (1000 + math.sqrt(20_000) / 2), rel=0.02)
     near = torch.full((1000,), 127, dtype=torch.int8)
-    add_discrete_gaussian(near, 5.0, stream_of(KEY))
+    add_discrete_gaussian(near, 5.0, keyed_stream(KEY))
     assert near.min() < 0
 
 

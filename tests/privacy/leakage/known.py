@@ -69,6 +69,6 @@ def seen(task, x, y, dtype=None, **settings):
     view = View("server", 0, parameters, {"client 3": update})
     return (
         KnownModel(knowledge, parameters, dtype),
-        Observation.of(view, knowledge, "client 3", len(x)),
-        Prior.of(task.test.x, task.test.y),
+        Observation.from_view(view, knowledge, "client 3", len(x)),
+        Prior.from_samples(task.test.x, task.test.y),
     )

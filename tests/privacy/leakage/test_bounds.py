@@ -13,7 +13,7 @@ from quorate.privacy.leakage.bounds import (
     attribute_accuracy,
     best_limit,
     del_grosso_bound,
-    for_records,
+    record_level_privacy,
     gap_bound,
     information_of_noise,
     information_of_privacy,
@@ -139,8 +139,8 @@ def test_the_largest_area_is_that_below_the_highest_true_positive_rates(epsilon,
 
 
 def test_a_record_s_change_is_the_presence_of_its_client_twice():
-    epsilon, delta = for_records(0.5, 0.01)
+    epsilon, delta = record_level_privacy(0.5, 0.01)
     rate = 0.1
     once = exp(0.5) * rate + 0.01
     assert exp(epsilon) * rate + delta == pytest.approx(exp(0.5) * once + 0.01)
-    assert for_records(800.0, 0.01)[1] == 1
+    assert record_level_privacy(800.0, 0.01)[1] == 1

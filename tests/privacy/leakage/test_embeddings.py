@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import torch
 
-from quorate.privacy.leakage.embeddings import overlap, recover_tokens
+from quorate.privacy.leakage.embeddings import token_f1_score, recover_tokens
 from tests.tiny import randn
 
 
@@ -15,6 +15,6 @@ def test_tokens_are_the_rows_with_a_gradient():
 
 
 def test_overlap_is_one_for_equal_sets_only():
-    assert overlap(torch.tensor([1, 2]), torch.tensor([1, 2])) == 1
-    assert overlap(torch.tensor([1, 2]), torch.tensor([2, 3, 4])) == 0.4
-    assert overlap(torch.tensor([], dtype=torch.int64), torch.tensor([1])) == 0
+    assert token_f1_score(torch.tensor([1, 2]), torch.tensor([1, 2])) == 1
+    assert token_f1_score(torch.tensor([1, 2]), torch.tensor([2, 3, 4])) == 0.4
+    assert token_f1_score(torch.tensor([], dtype=torch.int64), torch.tensor([1])) == 0

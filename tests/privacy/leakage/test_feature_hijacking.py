@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import torch
 
-from quorate.privacy.leakage.feature_hijacking import Hijacker, rehearsed
+from quorate.privacy.leakage.feature_hijacking import Hijacker, tune_hijacker
 from tests.tiny import randn
 
 LR = 0.1
@@ -43,7 +43,7 @@ def test_the_rehearsal_with_the_smallest_error_decides_and_bounded_layers_do_not
         tried.append(hijacker.length)
         return abs(hijacker.length - 0.0178) if hijacker.length < 0.5 else float("nan")
 
-    chosen = rehearsed(target, True, rehearsal)
+    chosen = tune_hijacker(target, True, rehearsal)
     assert abs(chosen.length - 0.0178) < 0.001
     assert chosen.factor(500) == 1
     assert max(tried) == 1

@@ -47,8 +47,8 @@ def test_simulated_steps_fit_an_update_that_the_average_gradient_does_not():
     x, y = images(2, 9), torch.tensor([2, 0])
     model, observation, prior = seen(classify(smooth), x, y, torch.float64, lr=2.0, batch=1, epochs=2)
     assert observation.steps == 4
-    exact = observation.predicted(model, x.double(), y) - observation.update
-    rough = observation.averaged().predicted(model, x.double(), y) - observation.update
+    exact = observation.predict_update(model, x.double(), y) - observation.update
+    rough = observation.averaged().predict_update(model, x.double(), y) - observation.update
     assert float(exact.norm()) < 1e-5 * float(observation.update.norm()) < 0.01 * float(rough.norm())
     found = deep_leakage(model, observation, y, prior, Rand(0), 80)
     assert float(psnr(found.x, x).min()) > 40
@@ -56,11 +56,11 @@ def test_simulated_steps_fit_an_update_that_the_average_gradient_does_not():
 
 def test_entries_that_sparsification_has_omitted_are_not_compared():
     model, observation, prior = seen(classify(smooth), X, Y)
-    assert observation.without_omitted(model, prior.x[:1], prior.y[:1]) is observation
+    assert observation.infer_sent_mask(model, prior.x[:1], prior.y[:1]) is observation
     update = observation.update
     update[update.abs() < update.abs().quantile(0.9)] = 0
-    sparse = observation.without_omitted(model, prior.x[:1], prior.y[:1])
-    assert torch.allclose(sparse.predicted(model, X, Y), update, atol=1e-6)
+    sparse = observation.infer_sent_mask(model, prior.x[:1], prior.y[:1])
+    assert torch.allclose(sparse.predict_update(model, X, Y), update, atol=1e-6)
 
 
 def test_total_variation_is_the_mean_difference_of_neighbours():

@@ -74,7 +74,7 @@ def test_the_steps_of_a_mean_are_those_of_each_client():
     knowledge, parameters = known(classify(dense), batch=2)
     update = local_update(knowledge, parameters, images(4), torch.arange(4))
     view = View("server", 0, parameters, {"2 clients": update}, {"2 clients": {"samples": 8, "steps": 2}})
-    seen = Observation.of(view, knowledge, "2 clients", 8)
+    seen = Observation.from_view(view, knowledge, "2 clients", 8)
     assert (seen.steps, seen.batch) == (2, 4)
 
 

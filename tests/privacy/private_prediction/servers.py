@@ -28,7 +28,7 @@ class Servers:
 
     def deal(self, deal):
         made = deal(self.dealer)
-        self.dealt = self.dealer.sent()
+        self.dealt = self.dealer.take_outgoing()
         self.holders[1].receive(self.dealt)
         return made
 

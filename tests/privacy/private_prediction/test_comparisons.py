@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.privacy.private_prediction import comparisons
-from quorate.privacy.private_prediction.comparisons import RANGE, unpacked
+from quorate.privacy.private_prediction.comparisons import RANGE, unpack_bits
 from tests.privacy.private_prediction.servers import Servers, numbers
 
 
@@ -30,7 +30,7 @@ def test_signs_are_exact_in_the_whole_range(values, seed):
     results, servers = evaluated(
         x, comparisons.deal_negative, lambda holder, masked, _: comparisons.negative(holder, masked), seed
     )
-    assert torch.equal(unpacked(results[0] ^ results[1]) == 1, x < 0)
+    assert torch.equal(unpack_bits(results[0] ^ results[1]) == 1, x < 0)
     assert len(servers.received[0]) == 1
 
 
@@ -45,10 +45,10 @@ def test_the_largest_is_chosen_and_of_equal_ones_the_first(count, largest, seed)
 
     def evaluate(holder, masked, share):
         chosen = yield from comparisons.largest(holder, masked)
-        return chosen, (yield from comparisons.selected(holder, masked, share, chosen))
+        return chosen, (yield from comparisons.sum_selected(holder, masked, share, chosen))
 
     ((first, one), (second, other)), _ = evaluated(x, deal, evaluate, seed)
-    bits = unpacked(first ^ second)
+    bits = unpack_bits(first ^ second)
     expected = (x == x.max(0).values).to(torch.int64)
     expected *= expected.cumsum(0) == 1
     assert torch.equal(bits, expected)

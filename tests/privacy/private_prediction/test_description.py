@@ -6,7 +6,7 @@ from torch import nn
 
 from quorate.core.errors import RunError
 from quorate.privacy.private_prediction import layers
-from quorate.privacy.private_prediction.description import described, from_description
+from quorate.privacy.private_prediction.description import describe_layers, from_description
 
 MODEL = nn.Sequential(
     nn.Conv2d(1, 4, (3, 2), padding=1), nn.MaxPool2d(2), nn.ReLU(), nn.AvgPool2d(2), nn.Flatten(), nn.Linear(8, 3)
@@ -14,8 +14,8 @@ MODEL = nn.Sequential(
 
 
 def test_a_description_holds_all_but_the_weights():
-    owners = layers.of(MODEL, owner=True)
-    assert from_description(described(owners)) == layers.of(MODEL, owner=False) != owners
+    owners = layers.extract_layers(MODEL, owner=True)
+    assert from_description(describe_layers(owners)) == layers.extract_layers(MODEL, owner=False) != owners
 
 
 @pytest.mark.parametrize(

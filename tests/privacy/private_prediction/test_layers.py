@@ -28,8 +28,8 @@ IMAGES = randn(3, 2, 7, 8, seed=1)
 )
 def test_outputs_are_those_of_the_module(module, x):
     owners, publics = [], []
-    servers = Servers(lambda dealer: owners.extend(protocol.share_weights(dealer, layers.of(module, owner=True))))
-    publics = [protocol.take_weights(holder, layers.of(module, owner=False)) for holder in servers.holders]
+    servers = Servers(lambda dealer: owners.extend(protocol.share_weights(dealer, layers.extract_layers(module, owner=True))))
+    publics = [protocol.take_weights(holder, layers.extract_layers(module, owner=False)) for holder in servers.holders]
     masks = []
 
     def deal(dealer):
@@ -46,12 +46,12 @@ def test_outputs_are_those_of_the_module(module, x):
 
 
 def test_a_maximum_is_taken_before_a_relu():
-    found = layers.of(nn.Sequential(nn.Sequential(nn.ReLU(), nn.MaxPool2d(2)), nn.Flatten(), nn.Dropout()), owner=True)
+    found = layers.extract_layers(nn.Sequential(nn.Sequential(nn.ReLU(), nn.MaxPool2d(2)), nn.Flatten(), nn.Dropout()), owner=True)
     assert [type(layer) for layer in found] == [layers.MaxPool, layers.ReLU, layers.Flatten]
 
 
 def test_weights_are_the_owners():
-    (public,) = layers.of(nn.Linear(3, 2), owner=False)
+    (public,) = layers.extract_layers(nn.Linear(3, 2), owner=False)
     assert public == layers.Weights(3, 2)
 
 
@@ -70,5 +70,5 @@ def test_weights_are_the_owners():
 )
 def test_other_layers_are_refused_by_name(module):
     with pytest.raises(RunError, match=r"can't compute layer 1\.0, ") as refused:
-        layers.of(nn.Sequential(nn.ReLU(), nn.Sequential(module)), owner=False)
+        layers.extract_layers(nn.Sequential(nn.ReLU(), nn.Sequential(module)), owner=False)
     assert str(module) in refused.value.problem

@@ -18,16 +18,16 @@ IMAGES = randn(96, 1, 6, 6, seed=2)
 def predicted(model, x, seed=0):
     """Return classes, both servers' answers, and the servers with what they have received."""
     owners = []
-    servers = Servers(lambda dealer: owners.extend(protocol.share_weights(dealer, layers.of(model, owner=True))), seed)
+    servers = Servers(lambda dealer: owners.extend(protocol.share_weights(dealer, layers.extract_layers(model, owner=True))), seed)
     weights = servers.dealt
-    public = layers.of(model, owner=False)
+    public = layers.extract_layers(model, owner=False)
     prepared = [protocol.take_weights(holder, public) for holder in servers.holders]
     servers.deal(lambda dealer: protocol.deal(dealer, owners, x.shape, Stream(key("client", seed))))
     protocol.require_inputs(x)
     masked = protocol.masked_inputs(x, Stream(key("client", seed)))
     answers = servers.run(lambda holder: protocol.evaluate(holder, prepared[holder.server], masked))
     dealt = torch.cat([weights, servers.dealt])
-    return protocol.classes(*answers, len(x)), answers, [masked, dealt, *servers.received]
+    return protocol.reconstruct_classes(*answers, len(x)), answers, [masked, dealt, *servers.received]
 
 
 @pytest.mark.parametrize("count", [1, 8, 96])
@@ -97,4 +97,4 @@ def test_answers_that_name_no_class_are_refused():
     zeros = torch.zeros(3, dtype=torch.uint8)
     for first, second in ((zeros, zeros), (zeros, zeros[:2]), (zeros[:0], zeros[:0])):
         with pytest.raises(RunError, match="do not combine to exactly one class"):
-            protocol.classes(first, second, 8)
+            protocol.reconstruct_classes(first, second, 8)

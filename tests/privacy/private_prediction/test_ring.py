@@ -4,7 +4,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.privacy.private_prediction.ring import FRACTION, Factor, decode, encode, matmul, truncated
+from quorate.privacy.private_prediction.ring import FRACTION, Factor, decode, encode, matmul, truncate_share
 from tests.privacy.private_prediction.servers import numbers
 from tests.tiny import randn
 
@@ -15,17 +15,17 @@ BITS = st.integers(1, 62)
 @given(BITS, BITS, st.sampled_from([1, 7, 2048, 2049, 4100]))
 def test_products_are_those_of_integers_modulo_two_to_the_64(left_bits, right_bits, depth):
     left, right = numbers(3, depth, largest=1 << left_bits), numbers(depth, 2, largest=1 << right_bits, seed=1)
-    assert torch.equal(matmul(left, Factor.of(right)), left @ right)
+    assert torch.equal(matmul(left, Factor.from_matrix(right)), left @ right)
 
 
 def test_products_of_the_extreme_numbers_are_exact():
     extreme = torch.tensor([-(2**63), 2**63 - 1, -1, 0, 2**21, -(2**21), 2**43 - 1]).repeat(600)
-    assert torch.equal(matmul(extreme[None], Factor.of(extreme[:, None])), extreme[None] @ extreme[:, None])
+    assert torch.equal(matmul(extreme[None], Factor.from_matrix(extreme[:, None])), extreme[None] @ extreme[:, None])
 
 
 def test_shares_are_truncated_one_by_one():
     x, first = encode(100 * randn(1000, 9), 2 * FRACTION), numbers(1000, 9, largest=2**62)
-    total = truncated(first, 0) + truncated(x - first, 1)
+    total = truncate_share(first, 0) + truncate_share(x - first, 1)
     assert (total - (x >> FRACTION)).abs().max() <= 1
 
 

@@ -14,6 +14,6 @@ def test_the_outputs_are_those_of_pytorch_in_fixed_point_numbers():
         pools = nn.MaxPool2d(2), nn.AvgPool2d(2, 1)
         model = nn.Sequential(nn.Conv2d(2, 3, 3, padding=1), nn.ReLU(), *pools, nn.Flatten(), nn.Linear(12, 4, False))
     x = randn(5, 2, 6, 6)
-    found = compute_rounded_outputs(layers.of(model, owner=True), x)
+    found = compute_rounded_outputs(layers.extract_layers(model, owner=True), x)
     torch.testing.assert_close(found.float(), model(x), atol=2e-4, rtol=0)
     assert torch.equal(found * 2**16, (found * 2**16).round())

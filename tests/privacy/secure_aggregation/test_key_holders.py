@@ -83,7 +83,7 @@ def test_any_t_holders_know_all_streams_and_fewer_lack_one():
             groups = _Groups(n, t)
             for some in range(2**n):
                 able = [holder for holder in range(n) if some >> holder & 1]
-                known = {group for holder in able for group in groups.of(holder)}
+                known = {group for holder in able for group in groups.groups_containing(holder)}
                 assert (len(known) == len(groups.members)) == (len(able) >= t)
 
 

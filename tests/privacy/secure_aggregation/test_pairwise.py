@@ -67,7 +67,7 @@ def is_sum(found, values, clients):
 def test_the_sum_is_that_of_the_plain_words_with_drop_outs_at_every_stage(n, neighbors, dtype, rng, data):
     protocol = Pairwise(neighbors)
     absent = data.draw(st.integers(0, n - 2))
-    holders, threshold = protocol._numbers(n - absent)
+    holders, threshold = protocol._holders_and_threshold(n - absent)
     order = rng.sample(range(n), n)
     lost = dict.fromkeys(order[:absent], "keys")
     lost |= {client: data.draw(st.sampled_from(STAGES[1:])) for client in order[absent : absent + holders - threshold]}
@@ -160,7 +160,7 @@ def test_masked_words_are_uniform():
 
 @pytest.mark.parametrize("n", [200, 1000, 10_000, 1_000_000])
 def test_by_default_a_tenth_of_all_clients_may_collude_or_be_lost(n):
-    holders, threshold = Pairwise()._numbers(n)
+    holders, threshold = Pairwise()._holders_and_threshold(n)
     assert holders < 250
     colluding = hypergeom(n - 1, n // 10, holders - 1).sf(2 * threshold - holders - 1)
     lost = hypergeom(n, n // 10, holders).sf(holders - threshold)

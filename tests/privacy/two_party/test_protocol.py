@@ -33,7 +33,7 @@ MODELS = {
 def predict(model, x, largest_input=1.0, both=None):
     """Return the client's results; the client's plan has no weights."""
     both, owners = both or Parties(), plan_model(model, tuple(x.shape[1:]), largest_input)
-    public = plan_layers(layers.of(model, owner=False), owners.shape, owners.input_bits)
+    public = plan_layers(layers.extract_layers(model, owner=False), owners.shape, owners.input_bits)
     return both.run(predict_as_client(both.receiver, public, x), predict_as_owner(both.sender, owners, len(x)))[0]
 
 

@@ -92,7 +92,7 @@ def test_counts_have_noise_and_are_charged_if_dp_sgd_protects_each_row(tmp_path,
     trained = {Release(2.0, "poisson", 800, 1600): 2}
     assert metrics[-1]["example_epsilon"] == pytest.approx(epsilon({Release(8.0): 3} | trained, 1e-5))
     with Ledger(tmp_path / "h0" / "privacy.jsonl") as ledger:
-        assert epsilon(ledger.spent("0", "example"), 1e-5) == pytest.approx(metrics[-1]["example_epsilon"])
+        assert epsilon(ledger.spent_releases("0", "example"), 1e-5) == pytest.approx(metrics[-1]["example_epsilon"])
 
 
 def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again(tmp_path, identities):

@@ -10,7 +10,7 @@ import polars as pl
 import pytest
 
 from quorate.core.errors import DataError, RecipeError
-from quorate.privacy.differential.accounting import epsilon, normalized
+from quorate.privacy.differential.accounting import epsilon, normalize_releases
 from quorate.runs.federation.expected_privacy import epsilon_of_examples
 from quorate.runs.federation.private_counts import charges, deviation, noisy, told
 from quorate.runs.recipe.recipe import resolve
@@ -61,7 +61,7 @@ def test_a_row_moves_the_counts_of_k_columns_by_the_root_of_k(tmp_path):
 def test_epsilon_is_that_of_the_closed_form_of_gaussian_mechanisms(tmp_path):
     """Source: Balle and Wang, "Improving the Gaussian mechanism for differential privacy", ICML 2018, theorem 8."""
     (charge,) = charges(recipe(tmp_path, count_noise_multiplier=5.0), ["0", "1"])
-    found = epsilon(normalized({charge.release: charge.times}), 1e-5)
+    found = epsilon(normalize_releases({charge.release: charge.times}), 1e-5)
     phi, shift = NormalDist().cdf, sqrt(3) / 5.0  # of three releases together
     assert phi(shift / 2 - found / shift) - exp(found) * phi(-shift / 2 - found / shift) == pytest.approx(
         1e-5, rel=1e-3
