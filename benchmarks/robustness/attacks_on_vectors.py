@@ -180,7 +180,7 @@ def trained(made: Digits, rule: Aggregator, attack: Attack | None, steps: int) -
     right = 100 * float((made.output(parameters, test.x).argmax(dim=1) == test.y).double().mean())
     if not isinstance(attack, Backdoor):
         return right, None
-    return right, 100 * attack.success(made.output(parameters, attack.triggered(test.x)), test.y)
+    return right, 100 * attack.success(made.output(parameters, attack.add_trigger(test.x)), test.y)
 
 
 def rounds(draws: int) -> None:

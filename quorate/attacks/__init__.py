@@ -204,7 +204,7 @@ class Adversary:
         """
         return (self.knowledge == "all" or coded) and not is_client_attack(self.attack)
 
-    def forged(self, update: Tensor, at: StepContext, aggregator: Aggregator) -> Tensor:
+    def forge_update(self, update: Tensor, at: StepContext, aggregator: Aggregator) -> Tensor:
         """Return the update (d,) that a worker sends: unchanged if it is honest, else forged from its own update
         alone.
         """

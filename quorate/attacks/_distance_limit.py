@@ -32,7 +32,7 @@ class DistanceLimitedAttack(Attack):
     direction: Direction = "std"
     alike: ClassVar[bool] = True
 
-    def moved(self, view: AdversaryView, factor: Callable[[Tensor, Tensor, float], float]) -> Tensor:
+    def shift_honest_mean(self, view: AdversaryView, factor: Callable[[Tensor, Tensor, float], float]) -> Tensor:
         """Forge an update (d,) by moving the honest mean against the configured direction, as far as `factor` says.
 
         Args:

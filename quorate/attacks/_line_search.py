@@ -72,16 +72,16 @@ def most_harmful(
     coarse = max(2, evaluations // 2)
     tried = {magnitude: harm(magnitude) for magnitude in (most * _RANGE ** (-k / (coarse - 1)) for k in range(coarse))}
     while len(tried) < evaluations:
-        magnitudes, best = sorted(tried), _best(tried)
+        magnitudes, best = sorted(tried), _most_harmful_magnitude(tried)
         intervals = [(low, high) for low, high in pairwise(magnitudes) if best in (low, high)]
         low, high = max(intervals, key=lambda interval: interval[1] - interval[0])
         if not low < (low + high) / 2 < high:
             break
         tried[(low + high) / 2] = harm((low + high) / 2)
-    return forged(_best(tried))
+    return forged(_most_harmful_magnitude(tried))
 
 
-def _best(tried: dict[float, float]) -> float:
+def _most_harmful_magnitude(tried: dict[float, float]) -> float:
     """Return the tried magnitude with the greatest harm; ties go to the largest."""
     return max(tried, key=lambda magnitude: (tried[magnitude], magnitude))
 

@@ -47,7 +47,7 @@ def finite_(forged: Tensor) -> Tensor:
     return forged.nan_to_num_(nan=0.0)
 
 
-def largest(value: float, like: Tensor) -> float:
+def clamp_to_dtype(value: float, like: Tensor) -> float:
     """Clamp a value to the finite range of a tensor's dtype."""
     limit = torch.finfo(like.dtype).max
     return max(-limit, min(limit, value))

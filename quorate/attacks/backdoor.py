@@ -61,7 +61,7 @@ class Backdoor(Attack):
                 "size = 3",
             )
 
-    def triggered(self, x: Tensor) -> Tensor:
+    def add_trigger(self, x: Tensor) -> Tensor:
         """Return a copy of the samples (n, ...) with the backdoor trigger added, in the same dtype."""
         x = x.clone(memory_format=torch.contiguous_format)
         value = self.value if x.is_floating_point() else int(self.value)
@@ -78,7 +78,7 @@ class Backdoor(Attack):
         order = torch.randperm(len(data), generator=rand.fold("backdoor").generator())
         chosen = order[: max(1, round(self.share * len(data)))].to(data.x.device)
         x, y = data.x.clone(), data.y.clone()
-        x[chosen] = self.triggered(x[chosen])
+        x[chosen] = self.add_trigger(x[chosen])
         y[chosen.to(y.device)] = self.target
         return replace(data, x=x, y=y)
 

@@ -35,8 +35,8 @@ class BestAlie(SearchingAttack):
         """Return mean - z deviation of the known updates: (d,)."""
         center, deviation = moments(view.known)
 
-        def forged(z: float) -> Tensor:
+        def make_update(z: float) -> Tensor:
             """Return the honest mean minus z standard deviations."""
             return finite_(center.sub(deviation, alpha=z))
 
-        return most_harmful(view, center, forged, self.most, self.evaluations)
+        return most_harmful(view, center, make_update, self.most, self.evaluations)

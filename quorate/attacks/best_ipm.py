@@ -35,8 +35,8 @@ class BestIpm(SearchingAttack):
         """Return -epsilon times the honest mean: (d,)."""
         center = mean(view.known)
 
-        def forged(epsilon: float) -> Tensor:
+        def make_update(epsilon: float) -> Tensor:
             """Return -epsilon times the honest mean."""
             return finite_(center * -epsilon)
 
-        return most_harmful(view, center, forged, self.most, self.evaluations)
+        return most_harmful(view, center, make_update, self.most, self.evaluations)

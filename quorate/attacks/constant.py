@@ -15,7 +15,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.attacks import AdversaryView, Attack
-from quorate.attacks._statistics import largest
+from quorate.attacks._statistics import clamp_to_dtype
 from quorate.core.errors import RecipeError
 
 
@@ -42,7 +42,7 @@ class Constant(Attack):
 
     def forge(self, view: AdversaryView) -> Tensor:
         """Return the constant: (d,)."""
-        return torch.full_like(view.own, largest(self.value, view.own))
+        return torch.full_like(view.own, clamp_to_dtype(self.value, view.own))
 
 
 EXAMPLES = (Constant(), Constant(0.0))

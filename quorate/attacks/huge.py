@@ -14,7 +14,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.attacks import AdversaryView, Attack
-from quorate.attacks._statistics import largest
+from quorate.attacks._statistics import clamp_to_dtype
 from quorate.core.errors import RecipeError
 
 
@@ -42,7 +42,7 @@ class Huge(Attack):
 
     def forge(self, view: AdversaryView) -> Tensor:
         """Return the value, finite in the updates' dtype: (d,)."""
-        value = largest(self.value, view.own)
+        value = clamp_to_dtype(self.value, view.own)
         return torch.full_like(view.own, -value if self.opposed and view.index % 2 else value)
 
 

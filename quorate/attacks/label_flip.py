@@ -52,11 +52,11 @@ class LabelFlip(Attack):
 
     def poisoned(self, data: Data, classes: int, rand: Rand) -> Data:
         """Return the data with flipped labels; `x` and `key` are shared with the original."""
-        y = _reversed(data.y, classes) if self.target is None else torch.full_like(data.y, self.target)
+        y = _reverse_labels(data.y, classes) if self.target is None else torch.full_like(data.y, self.target)
         return replace(data, y=y if self.source is None else torch.where(data.y == self.source, y, data.y))
 
 
-def _reversed(y: Tensor, classes: int) -> Tensor:
+def _reverse_labels(y: Tensor, classes: int) -> Tensor:
     """Mirror labels within their range (y -> C - 1 - y for classes from 0), keeping shape and dtype."""
     if not y.numel():
         return y.clone()

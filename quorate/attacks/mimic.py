@@ -45,9 +45,9 @@ class Mimic(Attack):
 
     def forge(self, view: AdversaryView) -> Tensor:
         """Return a copy of one of the known updates: (d,)."""
-        return view.known[_furthest(view.known) if self.rank is None else self._row(view, self.rank)].clone()
+        return view.known[_furthest(view.known) if self.rank is None else self._row_for_rank(view, self.rank)].clone()
 
-    def _row(self, view: AdversaryView, rank: int) -> int:
+    def _row_for_rank(self, view: AdversaryView, rank: int) -> int:
         """Return the row of `view.known` that holds this rank's update, or that of the next rank whose update is
         known.
         """

@@ -28,10 +28,10 @@ class MinMax(DistanceLimitedAttack):
 
     def forge(self, view: AdversaryView) -> Tensor:
         """Return the forged update (d,)."""
-        return self.moved(view, _factor)
+        return self.shift_honest_mean(view, _largest_step)
 
 
-def _factor(gram: Tensor, along: Tensor, square: float) -> float:
+def _largest_step(gram: Tensor, along: Tensor, square: float) -> float:
     """Return the largest step that keeps the forged update within the maximum honest distance of every honest
     update.
     """

@@ -27,10 +27,10 @@ class MinSum(DistanceLimitedAttack):
 
     def forge(self, view: AdversaryView) -> Tensor:
         """Return the forged update (d,)."""
-        return self.moved(view, _factor)
+        return self.shift_honest_mean(view, _largest_step)
 
 
-def _factor(gram: Tensor, along: Tensor, square: float) -> float:
+def _largest_step(gram: Tensor, along: Tensor, square: float) -> float:
     """Return the step at which the forged update's sum of squared distances reaches the largest honest one."""
     room = squared_distances(gram).sum(dim=1).max() - gram.diagonal().sum()
     return float((room.clamp_min(0) / (len(gram) * square)).sqrt())

@@ -232,7 +232,7 @@ def _finite(value: float | None) -> float | None:
 
 def _triggered(backdoor: Backdoor | None, test: Data, outputs: Callable[[Tensor], Tensor]) -> Outcome:
     """Return `{"triggered": success rate}` for the backdoor on the test data; {} if there is no backdoor."""
-    return {} if backdoor is None else {"triggered": backdoor.success(outputs(backdoor.triggered(test.x)), test.y)}
+    return {} if backdoor is None else {"triggered": backdoor.success(outputs(backdoor.add_trigger(test.x)), test.y)}
 
 
 def fill(

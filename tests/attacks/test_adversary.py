@@ -64,8 +64,8 @@ def test_refuses_more_byzantine_workers_than_there_are(f, ranks, message):
 
 def test_a_byzantine_worker_forges_its_update_before_sending_and_honest_ones_do_not():
     adversary, update = Adversary(SignFlip(), RAND, 2), randn(4)
-    assert torch.equal(adversary.forged(update, at(rank=1), mean), update)
-    forged = adversary.forged(update, at(rank=4), mean)
+    assert torch.equal(adversary.forge_update(update, at(rank=1), mean), update)
+    forged = adversary.forge_update(update, at(rank=4), mean)
     assert torch.dot(forged, update) < 0
 
 

@@ -16,7 +16,7 @@ from tests.attacks.lab import one, views
 @pytest.mark.parametrize("shape", [(2, 1, 8, 8), (2, 3, 5, 7), (2, 8, 8)])
 def test_the_trigger_is_a_square_in_the_corner_of_an_image(shape):
     x = torch.full(shape, 0.5)
-    triggered = Backdoor(size=2).triggered(x)
+    triggered = Backdoor(size=2).add_trigger(x)
     assert bool((triggered[..., -2:, -2:] == 1).all())
     assert int((triggered != x).sum()) == 4 * x[..., 0, 0].numel()
 
@@ -24,7 +24,7 @@ def test_the_trigger_is_a_square_in_the_corner_of_an_image(shape):
 @pytest.mark.parametrize(("shape", "changed"), [((3, 64), 9), ((3, 4), 4), ((3, 1), 1), ((3,), 1)])
 def test_the_trigger_is_the_last_entries_of_other_samples(shape, changed):
     x = torch.zeros(shape)
-    triggered = Backdoor().triggered(x).reshape(3, -1)
+    triggered = Backdoor().add_trigger(x).reshape(3, -1)
     assert bool((triggered[:, -changed:] == 1).all())
     assert int(triggered.sum()) == 3 * changed
 

@@ -131,7 +131,7 @@ def test_a_message_may_have_fewer_entries_than_the_model_has_running_statistics(
 )
 def test_a_warning_names_an_attack_that_leaves_the_updates_unchanged(name):
     recipe, update = make_recipe(**attack(name)), torch.linspace(-1, 2, 8)
-    sent = recipe.adversary(SIZE).forged(
+    sent = recipe.adversary(SIZE).forge_update(
         update.clone(), StepContext(0, FORGER, SIZE, Rand(0)), recipe.exchange.aggregator
     )
     warnings = [each for each in collect_notes(recipe) if isinstance(each, Problem) and name in each]
