@@ -25,7 +25,7 @@ def is_loopback(host: str) -> bool:
     return host == "localhost" or (is_ip(host) and ip_address(host).is_loopback)
 
 
-def _parse(text: str) -> Address | None:
+def _parse_host(text: str) -> Address | None:
     """Parse NAME or NAME:PORT into a normalised address; return None if the text is neither."""
     try:
         host, port = parse_address(text.strip(), default_port=0, min_port=0)
@@ -37,10 +37,10 @@ def _parse(text: str) -> Address | None:
 def _parse_origin(text: str) -> Address | None:
     """Parse an HTTP or HTTPS origin into a normalised address; return None if it is invalid."""
     scheme, _, rest = text.partition("://")
-    return _parse(rest) if scheme in ("http", "https") else None
+    return _parse_host(rest) if scheme in ("http", "https") else None
 
 
-def _format(address: Address) -> str:
+def _format_host(address: Address) -> str:
     """Format an address as HOST:PORT, omitting the default port."""
     return format_address(*address).removesuffix(":0")
 
@@ -53,7 +53,7 @@ def parse_names(names: Sequence[str]) -> tuple[Address, ...]:
     """
     found = []
     for name in names:
-        address = _parse_origin(name.removesuffix("/")) or _parse(name)
+        address = _parse_origin(name.removesuffix("/")) or _parse_host(name)
         if address is None:
             raise RecipeError(
                 f"--allow-host takes NAME or NAME:PORT, without a path or a wildcard; got `{name}`",
@@ -88,7 +88,7 @@ class AllowedHosts:
 
     def urls(self) -> list[str]:
         """Return the URL of each named address behind a proxy with TLS."""
-        return [f"https://{_format(each)}" for each in self.named]
+        return [f"https://{_format_host(each)}" for each in self.named]
 
     def require_host(self, headers: Message) -> None:
         """Reject a request whose `Host` header is not allowed. The port is not checked, as it may be a tunnel's.
@@ -98,10 +98,10 @@ class AllowedHosts:
         """
         names = {"localhost", self.own.lower(), *(name for name, _ in self.named)}
         for text in () if self.any_host else headers.get_all("Host", []):  # browsers always send one
-            host = _parse(text)
+            host = _parse_host(text)
             if host is None or not (host[0] in names or is_ip(host[0])):
                 problem = f"this server does not answer under the name {text[:100]!r}"
-                raise Refused(HTTPStatus.MISDIRECTED_REQUEST, problem, _hint(host))
+                raise Refused(HTTPStatus.MISDIRECTED_REQUEST, problem, _allow_host_hint(host))
 
     def require_origin(self, headers: Message, *, has_cookie: bool = False) -> None:
         """Reject a cross-origin request from another web page. Programs send no `Origin`, and are accepted.
@@ -116,14 +116,14 @@ class AllowedHosts:
         own = [headers.get("Host", ""), headers.get("X-Forwarded-Host", "") if has_cookie else ""]
         for text in headers.get_all("Origin", [""] if has_cookie else []):
             origin = _parse_origin(text)
-            if origin is None or origin not in (*map(_parse, own), *self.named):
+            if origin is None or origin not in (*map(_parse_host, own), *self.named):
                 raise Refused(
                     HTTPStatus.FORBIDDEN,
                     f"this request comes from a web page whose origin is not allowed: {text[:100]!r}",
-                    _hint(origin),
+                    _allow_host_hint(origin),
                 )
 
 
-def _hint(address: Address | None) -> str | None:
+def _allow_host_hint(address: Address | None) -> str | None:
     """Return the hint to start the server with `--allow-host` for a rejected address; None if there is no address."""
-    return None if address is None else f"if that is your proxy, start the server with --allow-host {_format(address)}"
+    return None if address is None else f"if that is your proxy, start the server with --allow-host {_format_host(address)}"

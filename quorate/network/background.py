@@ -35,11 +35,11 @@ def describe(error: BaseException) -> str:
     elif isinstance(error, OSError) and error.strerror:
         text = error.strerror if error.filename is None else f"`{error.filename}`: {error.strerror}"
     else:
-        text = ": ".join([type(error).__name__, *str(error).splitlines()[:1]]) + place_of(error)
+        text = ": ".join([type(error).__name__, *str(error).splitlines()[:1]]) + error_location(error)
     return text.encode(errors="replace").decode()[:_LONGEST]
 
 
-def place_of(error: BaseException) -> str:
+def error_location(error: BaseException) -> str:
     """Return " (FILE:LINE)" for the place at which an error was raised; "" if it has not been raised."""
     frames = traceback.extract_tb(error.__traceback__)
     return f" ({Path(frames[-1].filename).name}:{frames[-1].lineno})" if frames else ""
@@ -69,13 +69,13 @@ def start_task(coroutine: Coroutine[Any, Any, T], name: str, log: Log = log_to_s
         name: What the task does, as a noun phrase such as "certificate renewal".
     """
 
-    def check(task: asyncio.Task[T]) -> None:
+    def report_if_failed(task: asyncio.Task[T]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             _report_death(name, error, log)
 
     clear(name)
     task = asyncio.create_task(coroutine, name=name)
-    task.add_done_callback(check)
+    task.add_done_callback(report_if_failed)
     return task
 
 
@@ -101,7 +101,7 @@ def _report_death(name: str, error: BaseException, log: Log) -> None:
 
 
 @contextmanager
-def surviving(name: str, log: Log = log_to_stderr) -> Iterator[None]:
+def suppress_and_report(name: str, log: Log = log_to_stderr) -> Iterator[None]:
     """Suppress and report an exception in a step that the caller retries, and log when the step succeeds again.
 
     Args:

@@ -102,6 +102,6 @@ async def back_off(attempt: int, first: float, longest: float) -> None:
     await asyncio.sleep(min(longest, first * 2 ** min(attempt, 30)) * random.uniform(0.5, 1))
 
 
-def is_foreign(details: str) -> bool:
+def is_certificate_mismatch(details: str) -> bool:
     """Return whether gRPC's error details show that the server has no valid certificate of this federation."""
     return any(text in details for text in ("CERTIFICATE_VERIFY_FAILED", "Hostname Verification", "Peer name"))

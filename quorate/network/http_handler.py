@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Self
 
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem, log_to_stderr
-from quorate.network.background import describe, place_of
+from quorate.network.background import describe, error_location
 from quorate.network.http_server import PublicServer
 
 _BLOCK = 1 << 16  # bytes
@@ -186,7 +186,7 @@ class RequestHandler(BaseHTTPRequestHandler):
 
     def _fail(self, error: Exception) -> None:
         """Log an unexpected error, and answer with status 500; a public server does not disclose the cause."""
-        _log_once(f"an HTTP request has failed: {type(error).__name__}{place_of(error)}")
+        _log_once(f"an HTTP request has failed: {type(error).__name__}{error_location(error)}")
         self.close_connection = True
         if not self._has_answered:
             cause = "" if isinstance(self.server, PublicServer) else f": {describe(error)}"

@@ -123,7 +123,7 @@ class PublicServer(LimitedServer):
 
 
 @contextmanager
-def in_background(server: ThreadingHTTPServer) -> Iterator[None]:
+def serve_in_background(server: ThreadingHTTPServer) -> Iterator[None]:
     """Run an HTTP server in a background thread for the duration of the context, then shut it down."""
     thread = start_thread(lambda: server.serve_forever(poll_interval=0.1), f"HTTP server at port {server.server_port}")
     try:

@@ -22,7 +22,7 @@ class OutageLog:
     def __init__(self, log: Callable[[str], None]) -> None:
         self._log, self._since, self._due = log, -inf, 0.0
 
-    def failed(self, reason: str, since: float, give_up: float | None) -> None:
+    def record_failure(self, reason: str, since: float, give_up: float | None) -> None:
         """Record a failed connection attempt; log the first of an outage, and later ones at doubling intervals.
 
         Args:
@@ -37,11 +37,11 @@ class OutageLog:
             return
         lasting = f" for {seconds / 60:.0f} min" if self._due else ""
         self._due = max(_AGAIN, 2 * self._due)
-        until = "" if give_up is None or give_up == inf else f" until {_clock(give_up - seconds)}"
+        until = "" if give_up is None or give_up == inf else f" until {_format_time_in(give_up - seconds)}"
         self._log(Problem(f"no connection{lasting} to {reason}; reconnecting{until}"))
 
 
-def about_last_run(finished: bool | None) -> str | None:
+def last_run_hint(finished: bool | None) -> str | None:
     """Return a hint on the last run for a client that finds no server; None if it has not taken part in a run yet.
 
     Args:
@@ -54,6 +54,6 @@ def about_last_run(finished: bool | None) -> str | None:
     return "if the last run of this client has ended, `quorate resume RUN` on the server informs it"
 
 
-def _clock(seconds: float) -> str:
+def _format_time_in(seconds: float) -> str:
     """Format the local time `seconds` from now, with the date if that is a day or more away."""
     return time.strftime("%H:%M:%S" if seconds < _DAY else "%Y-%m-%d %H:%M", time.localtime(time.time() + seconds))

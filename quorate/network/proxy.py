@@ -39,7 +39,7 @@ def use_proxy(proxy: str | None) -> None:
         RecipeError: if it is not valid.
     """
     if proxy:
-        _address(proxy)
+        _proxy_url(proxy)
         os.environ[VARIABLE] = proxy
 
 
@@ -52,10 +52,10 @@ def proxy_options() -> list[tuple[str, int | str]]:
     proxy = os.environ.get(VARIABLE)
     if not proxy:
         return [("grpc.enable_http_proxy", 0)]
-    return [("grpc.enable_http_proxy", 1), ("grpc.http_proxy", _address(proxy))]
+    return [("grpc.enable_http_proxy", 1), ("grpc.http_proxy", _proxy_url(proxy))]
 
 
-def explained(reason: str) -> str:
+def explain_proxy_error(reason: str) -> str:
     """Turn gRPC's error text for a proxy's refusal into advice; return any other reason unchanged."""
     if (found := _REFUSED.search(reason)) is None:
         return reason
@@ -63,7 +63,7 @@ def explained(reason: str) -> str:
     return f"the HTTP proxy has refused the connection with status {found[1]}: {what}"
 
 
-def _address(proxy: str) -> str:
+def _proxy_url(proxy: str) -> str:
     """Validate a proxy setting and return it as an http:// URL; gRPC would ignore other forms and connect directly."""
     if proxy == _ENVIRONMENT:
         proxy = next((os.environ[name] for name in _USUAL if os.environ.get(name)), "")

@@ -50,7 +50,7 @@ _SAFETENSORS_NAMES = {
 _DTYPES = {str(dtype).removeprefix("torch."): dtype for dtype in _SAFETENSORS_NAMES}
 
 
-def specs_of(messages: Mapping[str, Message]) -> tuple[Spec, ...]:
+def message_specs(messages: Mapping[str, Message]) -> tuple[Spec, ...]:
     """Return the schema (`Spec`: dtypes and shapes) of each message, sorted by name."""
     return tuple(
         Spec(
@@ -62,7 +62,7 @@ def specs_of(messages: Mapping[str, Message]) -> tuple[Spec, ...]:
     )
 
 
-def mismatch(specs: Sequence[Spec], limits: Mapping[str, Message], complete: bool = True) -> str | None:
+def describe_mismatch(specs: Sequence[Spec], limits: Mapping[str, Message], complete: bool = True) -> str | None:
     """Describe how declared tensors differ from those that the recipe's components send; None if they match.
 
     Args:
@@ -129,10 +129,10 @@ class Blob:
     """
 
     def __init__(self, messages: Mapping[str, Message], chunk: int) -> None:
-        self.specs, self.chunk = specs_of(messages), chunk
+        self.specs, self.chunk = message_specs(messages), chunk
         rows, self.bytes = byte_ranges(self.specs)
         self._parts = [
-            (start, _bytes_of(tensor))
+            (start, _tensor_bytes(tensor))
             for (_, message), row in zip(sorted(messages.items()), rows, strict=True)
             for tensor, (start, count) in zip(message, row, strict=True)
             if count
@@ -180,7 +180,7 @@ def _sha256(pieces: Sequence[bytes | memoryview]) -> str:
     return digest.hexdigest()
 
 
-def _bytes_of(tensor: Tensor) -> memoryview:
+def _tensor_bytes(tensor: Tensor) -> memoryview:
     """Return a tensor's raw bytes, copying it only if it is not contiguous or not on the CPU."""
     return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
 
@@ -239,7 +239,7 @@ def save_tree(path: Path, tree: Tree, durable: bool = True) -> None:
     with temporary.open("wb") as file:
         file.write(len(text).to_bytes(8, "little") + text)
         for tensor in tensors:
-            content = _bytes_of(tensor) if tensor.numel() else b""
+            content = _tensor_bytes(tensor) if tensor.numel() else b""
             for start in range(0, len(content), WRITE_BACK_BYTES):
                 if file.write(content[start : start + WRITE_BACK_BYTES]) == WRITE_BACK_BYTES and durable:
                     start_write_back(file)

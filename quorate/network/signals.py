@@ -21,7 +21,7 @@ def run_until_signal(main: Coroutine[Any, Any, T]) -> T:
     handled = {each: signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGHUP)}
     handled = {each: handler for each, handler in handled.items() if callable(handler)}
 
-    async def cancellable() -> T:
+    async def run_with_signal_handlers() -> T:
         """Install handlers that cancel the current task on a signal, then await the main coroutine."""
         task = asyncio.current_task()
         assert task is not None
@@ -30,7 +30,7 @@ def run_until_signal(main: Coroutine[Any, Any, T]) -> T:
         return await main
 
     try:
-        return asyncio.run(cancellable())
+        return asyncio.run(run_with_signal_handlers())
     except asyncio.CancelledError:
         raise KeyboardInterrupt from None
     finally:

@@ -26,7 +26,7 @@ from quorate.network import background
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.allowed_hosts import AllowedHosts, parse_names
 from quorate.network.http_handler import Refused, RequestHandler
-from quorate.network.http_server import LimitedServer, in_background
+from quorate.network.http_server import LimitedServer, serve_in_background
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.handshake import Log
@@ -200,5 +200,5 @@ def watched_at(address: str, watched: Watched, log: Log, allowed_hosts: Sequence
     server.hosts = AllowedHosts.for_programs(host, server.server_name, named)
     at = f"http://{format_address(host, server.server_port)}"
     log(f"for monitoring: {at}/metrics and {at}/health")
-    with in_background(server):
+    with serve_in_background(server):
         yield at

@@ -16,9 +16,9 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_valida
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.protocol import SERVICE
-from quorate.network.channels import call_once, is_foreign
+from quorate.network.channels import call_once, is_certificate_mismatch
 from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
-from quorate.network.proxy import explained
+from quorate.network.proxy import explain_proxy_error
 
 METHOD = "Attend"
 WAIT = 15.0
@@ -187,10 +187,10 @@ def _explained(error: Any, identity: ClientIdentity) -> str:
     code, details = error.code(), str(error.details())
     if code == grpc.StatusCode.PERMISSION_DENIED:
         raise Rejected(f"the server rejects this client: {details}", "ask the federation's operator") from error
-    if is_foreign(details):
+    if is_certificate_mismatch(details):
         return f"its certificate is not valid for federation `{identity.federation}`"
     if code == grpc.StatusCode.UNIMPLEMENTED:
         return "it runs a single training now, and has no queue"
     if code == grpc.StatusCode.DEADLINE_EXCEEDED:
         return "no answer in time"
-    return explained(details)[:200] or str(code.name).lower()
+    return explain_proxy_error(details)[:200] or str(code.name).lower()

@@ -134,7 +134,7 @@ class Enroller:
         """Return the known volunteer whose earlier certificate and key the request presents; None for a newcomer."""
         for pem in (each.encode() for each in request.certificates):
             owner = self.register.owner(x509.fingerprint(pem))
-            if owner is not None and any(x509.is_of_same_key(each.encode(), pem) for each in request.requests):
+            if owner is not None and any(x509.has_same_key(each.encode(), pem) for each in request.requests):
                 return owner
         return None
 

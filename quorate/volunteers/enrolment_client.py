@@ -49,7 +49,7 @@ class EnrolmentClient:
         unknown = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         unknown.check_hostname, unknown.verify_mode = False, ssl.CERT_NONE
         try:
-            found = x509.single(self._request(unknown, "GET", "/ca.pem"), "the authority's certificate")
+            found = x509.first_certificate(self._request(unknown, "GET", "/ca.pem"), "the authority's certificate")
             genuine = x509.fingerprint(found).startswith(self.address.code)
         except QuorateError as error:
             if isinstance(error, _Unreachable):

@@ -11,7 +11,7 @@ from typing import ClassVar, NamedTuple
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.network.http_handler import Refused, RequestHandler
-from quorate.network.http_server import Limits, PublicServer, in_background
+from quorate.network.http_server import Limits, PublicServer, serve_in_background
 from quorate.volunteers.enrolment import TooMany
 from quorate.volunteers.limits import network_of
 from quorate.volunteers.messages import MAX_REQUEST, Refusal
@@ -104,5 +104,5 @@ def listening(host: str, port: int, certificate: Path, key: Path, routes: Routes
             server = PublicServer(("0.0.0.0", port), handler, tls, limits)  # a machine without IPv6
     except OSError as error:
         raise RunError(f"can't listen for volunteers at port {port}: {error.strerror}", "another --port") from error
-    with in_background(server):
+    with serve_in_background(server):
         yield server.server_port

@@ -55,7 +55,7 @@ def test_a_thread_that_dies_turns_health_red(server, monkeypatch, capsys):
 def test_a_repeated_step_is_logged_once_when_it_fails_and_once_when_it_recovers():
     log, seen = [], []
     for fails in (False, True, True, False, False):
-        with background.surviving("writing", log.append):
+        with background.suppress_and_report("writing", log.append):
             if fails:
                 raise OSError(errno.ENOSPC, "No space left on device", "a.json")
         seen.append(background.failures())

@@ -86,7 +86,7 @@ def test_a_channel_checks_the_name_and_the_authority_of_the_server(tmp_path, oth
             async with channels.open_channel(client, address, channel_options(settings), **other) as channel:
                 with pytest.raises(grpc.aio.AioRpcError) as error:
                     await channel.unary_unary("/a.Service/Answer")(b"ab", timeout=60)
-            assert channels.is_foreign(error.value.details())
+            assert channels.is_certificate_mismatch(error.value.details())
 
     run(main)
 

@@ -13,7 +13,7 @@ import pytest
 from markupsafe import Markup
 
 from quorate.network.http_handler import Refused, RequestHandler
-from quorate.network.http_server import LimitedServer, in_background
+from quorate.network.http_server import LimitedServer, serve_in_background
 from quorate.network.identity import provisioning
 from quorate.serving.endpoint import http_endpoint
 from quorate.sites import monitoring
@@ -143,7 +143,7 @@ def echo(tmp_path_factory):
     file = tmp_path_factory.mktemp("echo") / "file"
     file.write_bytes(b"0123456789")
     server = LimitedServer(("127.0.0.1", 0), Echo.bind(file=file), 8)
-    with in_background(server):
+    with serve_in_background(server):
         yield f"http://127.0.0.1:{server.server_port}"
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from quorate.network import http_server
 from quorate.network.http_handler import RequestHandler
-from quorate.network.http_server import LimitedServer, Limits, PublicServer, in_background
+from quorate.network.http_server import LimitedServer, Limits, PublicServer, serve_in_background
 from quorate.network.identity import provisioning
 
 
@@ -48,7 +48,7 @@ def test_a_download_is_ended_when_it_is_slower_than_the_limit(tmp_path, monkeypa
             self.send_file("application/octet-stream", tmp_path / "file")
 
     server = PublicServer(("127.0.0.1", 0), Download, tls, Limits(4, 4, str, seconds=60, slowest=1 << 20))
-    with in_background(server), closing(HTTPSConnection(*server.server_address, context=unverified)) as client:
+    with serve_in_background(server), closing(HTTPSConnection(*server.server_address, context=unverified)) as client:
         client.request("GET", "/")
         with client.getresponse() as response:
             clock[0] = elapsed

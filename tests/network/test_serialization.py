@@ -16,10 +16,10 @@ from quorate.network.serialization import (
     deserialize,
     load_tree,
     map_tensor,
-    mismatch,
+    describe_mismatch,
     save_blob,
     save_tree,
-    specs_of,
+    message_specs,
 )
 
 DTYPES = (torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.uint8, torch.bool)
@@ -39,7 +39,7 @@ def test_the_chunks_of_messages_are_deserialized_to_the_messages(sent, chunk):
     content = b"".join(piece for number in range(len(blob.chunks)) for piece in blob.chunk_at(number))
     assert len(content) == blob.bytes == byte_ranges(blob.specs)[1]
     assert hashlib.sha256(content).hexdigest() == blob.sha256
-    assert mismatch(blob.specs, sent) is None
+    assert describe_mismatch(blob.specs, sent) is None
     back = deserialize(blob.specs, torch.frombuffer(bytearray(content or b"0"), dtype=torch.uint8)[: len(content)])
     assert back.keys() == sent.keys()
     for name, message in sent.items():
@@ -77,7 +77,7 @@ ROWS = Ragged((torch.empty(5, dtype=torch.int64), torch.empty(5, 2)))
     ],
 )
 def test_declared_tensors_must_be_what_the_codec_sends(sent, problem):
-    difference = mismatch(specs_of(sent), {"u": ROWS})
+    difference = describe_mismatch(message_specs(sent), {"u": ROWS})
     assert difference is None if problem is None else problem in str(difference)
 
 

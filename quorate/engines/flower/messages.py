@@ -16,7 +16,7 @@ from pydantic import Field, ValidationError
 
 from quorate.core.messages import Message
 from quorate.network.frames import HEADER_BYTES, Count, Id, MalformedMessage, MessageHeader, Name, Numbers, Specs
-from quorate.network.serialization import byte_ranges, deserialize, mismatch
+from quorate.network.serialization import byte_ranges, deserialize, describe_mismatch
 
 PROTOCOL = 1
 _HEADER, _TENSORS, _BYTES = "quorate", "quorate.tensors", "bytes"
@@ -98,7 +98,7 @@ def require_fitting(specs: Specs, declared: int, content: bytes, limits: Mapping
     Raises:
         MalformedMessage: naming the difference.
     """
-    error = mismatch(specs, limits)
+    error = describe_mismatch(specs, limits)
     if error is not None:
         raise MalformedMessage(f"tensors that can't be used: {error}")
     size = byte_ranges(specs)[1]

@@ -21,11 +21,11 @@ from quorate.engines.grpc.protocol import SERVICE, End, Hello, Refusal, Welcome
 from quorate.engines.grpc.renewal import keep_valid
 from quorate.federated import InMemoryReply, Reply, Request
 from quorate.network.background import start_task
-from quorate.network.channels import back_off, channel_options, is_foreign, open_channel
+from quorate.network.channels import back_off, channel_options, is_certificate_mismatch, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, Spec, frame
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog
-from quorate.network.serialization import byte_ranges, deserialize, mismatch
+from quorate.network.serialization import byte_ranges, deserialize, describe_mismatch
 
 _LOST = (
     ServerUnreachable,
@@ -98,10 +98,10 @@ class AuditorClient:
                         reason = reason_of(error)
                         is_idle = reason.startswith(grpc.StatusCode.UNIMPLEMENTED.name)
                         reasons.append(f"{address}: {'no training with auditors runs now' if is_idle else reason}")
-                if not self._has_connected and all(map(is_foreign, reasons)):
+                if not self._has_connected and all(map(is_certificate_mismatch, reasons)):
                     raise not_valid(self._identity, reasons[-1])
                 attempt = 0 if self._last_contact > contact_before else attempt + 1
-                outages.failed(reasons[-1], self._last_contact, give_up)
+                outages.record_failure(reasons[-1], self._last_contact, give_up)
                 if give_up is not None and (seconds := time.monotonic() - self._last_contact) >= give_up:
                     raise RunError(
                         f"the server has been unreachable for {seconds:.0f} seconds ({reasons[-1]})",
@@ -156,7 +156,7 @@ async def _receive_tensors(
     call: Any, specs: Sequence[Spec], like: Mapping[str, Message], timeout: float
 ) -> dict[str, Message]:
     """Receive the tensors that a header has declared, if they have the shapes that the recipe gives them."""
-    if (problem := mismatch(specs, like)) is not None:
+    if (problem := describe_mismatch(specs, like)) is not None:
         raise MalformedMessage(f"tensors that don't fit this auditor's task: {problem}")
     content, received = torch.empty(byte_ranges(specs)[1], dtype=torch.uint8), 0
     while received < len(content):

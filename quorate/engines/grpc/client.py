@@ -52,11 +52,11 @@ from quorate.engines.grpc.protocol import (
 )
 from quorate.engines.grpc.renewal import keep_valid
 from quorate.network.background import start_task
-from quorate.network.channels import FIXED_WINDOW, back_off, channel_options, is_foreign, open_channel
+from quorate.network.channels import FIXED_WINDOW, back_off, channel_options, is_certificate_mismatch, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.network.outage_log import OutageLog, about_last_run
-from quorate.network.serialization import byte_ranges, map_bytes, mismatch
+from quorate.network.outage_log import OutageLog, last_run_hint
+from quorate.network.serialization import byte_ranges, map_bytes, describe_mismatch
 from quorate.privacy.secure_aggregation import Refused
 
 _CLOCK_SECONDS = 30.0  # between two clock reads; the clock may be adjusted, or pause while the machine sleeps
@@ -141,16 +141,16 @@ class FederationClient:
                         raise self._problem
                 if self._seconds_left() == 0:
                     continue
-                if not self._run and all(map(is_foreign, reasons)):
+                if not self._run and all(map(is_certificate_mismatch, reasons)):
                     raise not_valid(self._identity, reasons[-1])
                 reason = reasons[-1]
                 attempt = 0 if self._last_contact > contact_before else attempt + 1
                 unreachable = time.monotonic() - self._last_contact
-                outages.failed(reason, self._last_contact, give_up)
+                outages.record_failure(reason, self._last_contact, give_up)
                 if (
                     attempt == 1
                     and not self._run
-                    and (note := about_last_run(ClientStore.last_is_finished(self._folder))) is not None
+                    and (note := last_run_hint(ClientStore.last_is_finished(self._folder))) is not None
                 ):
                     self._log(note)
                 if give_up is not None and unreachable >= give_up:
@@ -291,7 +291,7 @@ class FederationClient:
         if header.id == self._request:
             return
         try:
-            problem = mismatch(header.tensors, self._runtime.select_limits(header.what, header.tensors))
+            problem = describe_mismatch(header.tensors, self._runtime.select_limits(header.what, header.tensors))
         except QuorateError as error:
             await self._send(Failed(id=header.id, why=error.problem[:2000]))
             return

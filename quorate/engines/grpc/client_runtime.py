@@ -16,7 +16,7 @@ from quorate.engines.grpc.data_comparison import Compare
 from quorate.engines.grpc.protocol import ReplyHeader, RequestHeader
 from quorate.federated import InMemoryReply, Request
 from quorate.network.frames import Spec
-from quorate.network.serialization import Blob, deserialize, mismatch
+from quorate.network.serialization import Blob, deserialize, describe_mismatch
 from quorate.proofs.commitments import accepted_reply
 
 
@@ -55,10 +55,10 @@ class ClientRuntime:
     def select_limits(self, kind: str, specs: Sequence[Spec]) -> Mapping[str, Message]:
         """Return the limits for a request that declares these tensors: `limits`, unless only `other_limits` fit."""
         limits = self.limits(kind)
-        if self.other_limits is None or mismatch(specs, limits) is None:
+        if self.other_limits is None or describe_mismatch(specs, limits) is None:
             return limits
         other = self.other_limits(kind)
-        if mismatch(specs, other) is not None:
+        if describe_mismatch(specs, other) is not None:
             return limits
         self.on_other_limits()
         return other

@@ -12,7 +12,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.network.channels import is_task_cancelled
 from quorate.network.frames import MalformedMessage, MessageHeader, unframe
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.network.proxy import explained
+from quorate.network.proxy import explain_proxy_error
 
 
 class ServerUnreachable(Exception):
@@ -47,7 +47,7 @@ async def read_message(
     if data is grpc.aio.EOF:
         code, details = await call.code(), await call.details()
         raise ServerUnreachable(
-            "the server has ended the stream" if code == grpc.StatusCode.OK else explained(f"{code.name}: {details}")
+            "the server has ended the stream" if code == grpc.StatusCode.OK else explain_proxy_error(f"{code.name}: {details}")
         )
     return unframe(data, expected)
 
@@ -72,5 +72,5 @@ def reason_of(error: BaseException) -> str:
     if isinstance(error, QuorateError):
         return error.problem
     if isinstance(error, grpc.aio.AioRpcError):
-        return explained(f"{error.code().name}: {error.details()}")[:300]
+        return explain_proxy_error(f"{error.code().name}: {error.details()}")[:300]
     return str(error) or type(error).__name__

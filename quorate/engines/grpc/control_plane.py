@@ -17,7 +17,7 @@ import grpc
 from pydantic import Field, TypeAdapter, ValidationError
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.network.channels import is_foreign, open_channel
+from quorate.network.channels import is_certificate_mismatch, open_channel
 from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 from quorate.network.secure_server import listening_async
 
@@ -220,7 +220,7 @@ def _call(operator: ClientIdentity, address: str | None, method: str) -> bytes:
 
 def _explained(code: Any, details: str) -> str:
     """Return the likely cause of a failed connection."""
-    if is_foreign(details):
+    if is_certificate_mismatch(details):
         return "its certificate does not belong to this federation"
     if "refused" in details:
         return "connection refused: no server listens there"

@@ -16,7 +16,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.connection import not_valid
 from quorate.engines.grpc.protocol import SERVICE, Compared
-from quorate.network.channels import call_once, is_foreign
+from quorate.network.channels import call_once, is_certificate_mismatch
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 
 METHOD = "Ask"
@@ -97,6 +97,6 @@ async def ask(identity: ClientIdentity, question: Question, settings: Federation
         except ValidationError as error:
             raise RunError("the server's answer is invalid", "install the server's version of quorate") from error
         except grpc.aio.AioRpcError as error:
-            if is_foreign(str(error.details())):
+            if is_certificate_mismatch(str(error.details())):
                 raise not_valid(identity, str(error.details())[:300]) from error
     return None

@@ -20,7 +20,7 @@ from quorate.engines.grpc.protocol import SERVICE
 from quorate.network.background import start_task
 from quorate.network.channels import call_once
 from quorate.network.identity import expiry, provisioning, x509
-from quorate.network.identity.credentials import ClientIdentity, ServerIdentity, by_hand
+from quorate.network.identity.credentials import ClientIdentity, ServerIdentity, manual_renewal_hint
 from quorate.network.identity.expiry import Reminders
 
 T = TypeVar("T")
@@ -82,18 +82,18 @@ async def keep_valid(identity: ClientIdentity, settings: FederationSettings, log
     reminders = Reminders()
     if identity.bundle is None:
         return
-    how = by_hand(identity.bundle, identity.name)
+    how = manual_renewal_hint(identity.bundle, identity.name)
     while True:
         expires, validity = x509.expires(identity.cert), x509.validity(identity.cert)
-        due, why = expiry.due(expires, validity), ""
+        due, why = expiry.due_reminder(expires, validity), ""
         if due:
             why = await _renew(identity, settings)
             if x509.expires(identity.cert) > expires:
-                renewed = expiry.described(x509.expires(identity.cert))
+                renewed = expiry.describe_expiry(x509.expires(identity.cert))
                 log(f"the certificate of `{identity.name}` is renewed: it {renewed}")
         if (why or due == 0) and reminders.is_new(identity.name, due):
             reason = f" and can't be renewed by the server: {why}" if why else ""
-            log(Problem(f"the certificate of `{identity.name}` {expiry.described(expires)}{reason}; {how}"))
+            log(Problem(f"the certificate of `{identity.name}` {expiry.describe_expiry(expires)}{reason}; {how}"))
         await asyncio.sleep(min(_INTERVAL, validity * 86_400 / _LOOKS))
 
 

@@ -42,7 +42,7 @@ from quorate.engines.grpc.stream import ClientStream, StreamClosed
 from quorate.network.background import describe, start_task
 from quorate.network.frames import MalformedMessage, unframe
 from quorate.network.identity.credentials import AccessDenied, ServerIdentity
-from quorate.network.serialization import byte_ranges, mismatch
+from quorate.network.serialization import byte_ranges, describe_mismatch
 
 _NOT_NEEDED = "the server does not need it any more"
 
@@ -256,7 +256,7 @@ class Servicer:
                 raise MalformedMessage("a reply that was not requested")
             stream.send(RequestState(id=header.id, state="dropped", why=_NOT_NEEDED))
         elif not request.replied:
-            problem = mismatch(header.tensors, self._rules.limits(request.kind), complete=request.kind == "train")
+            problem = describe_mismatch(header.tensors, self._rules.limits(request.kind), complete=request.kind == "train")
             if problem is None and (header.round, header.what) != (request.round, request.kind):
                 problem = f"it is for round {header.round + 1}, not {request.round + 1}"
             if problem is None and header.bytes != byte_ranges(header.tensors)[1]:

@@ -92,9 +92,9 @@ def read(path: Path) -> Bundle:
     Raises:
         DataError: if it is missing or damaged, can be read by others, or has no certificate yet.
     """
-    bundle, answer = _read(path), answer_path(path)
+    bundle, answer = _read_bundle_file(path), answer_path(path)
     if answer.exists() and bundle.quorate != "operator":
-        return _completed(path, bundle, answer)
+        return _apply_answer(path, bundle, answer)
     if isinstance(bundle, Unanswered):
         raise DataError(
             f"`{path}` has no certificate yet: the federation's operator has to answer the request",
@@ -114,10 +114,10 @@ def answer_path(bundle: Path) -> Path:
     return bundle.with_name(f"{bundle.stem}.answer.json")
 
 
-def certificate_of(answer: Path) -> bytes | None:
+def read_answer_certificate(answer: Path) -> bytes | None:
     """Return the certificate in an answer file; None if the file is missing or invalid."""
     try:
-        return _parsed(Answer.model_validate_json, read_public(answer), answer, "answer").certificate.encode()
+        return _parse_file(Answer.model_validate_json, read_public(answer), answer, "answer").certificate.encode()
     except DataError:
         return None
 
@@ -140,14 +140,14 @@ def request(path: Path, name: str) -> tuple[Path, str]:
     if sent.exists() and not path.exists():
         raise DataError(f"`{sent}` already exists", "remove it, or name another file with --out")
     if path.exists():
-        bundle = _read(path)
+        bundle = _read_bundle_file(path)
         if bundle.quorate == "operator" or bundle.name.casefold() != name.casefold():
             raise DataError(f"`{path}` is the bundle of `{bundle.name}`", "name another file with --out")
         asked = x509.request(bundle.key.encode())
     else:
         asked = x509.request()
         unanswered = Unanswered(name=require_name(name, "a client"), key=asked.key.decode())
-        write_atomically(path, _json(unanswered), private=True)
+        write_atomically(path, _serialize(unanswered), private=True)
     write_atomically(sent, asked.certificate)
     return sent, x509.key_fingerprint(asked.certificate)
 
@@ -163,7 +163,7 @@ def read_public(path: Path) -> bytes:
 
 def to_json(bundle: Bundle | Answer) -> bytes:
     """Serialize a bundle or an answer to the JSON content of its file."""
-    return _json(bundle)
+    return _serialize(bundle)
 
 
 def read_private(path: Path) -> bytes:
@@ -177,14 +177,14 @@ def read_private(path: Path) -> bytes:
     return content
 
 
-def _read(path: Path) -> Bundle | Unanswered:
+def _read_bundle_file(path: Path) -> Bundle | Unanswered:
     """Read and validate a bundle file, without applying an answer."""
-    return _parsed(_CONTENT.validate_json, read_private(path), path, "bundle")
+    return _parse_file(_CONTENT.validate_json, read_private(path), path, "bundle")
 
 
-def _completed(path: Path, bundle: Bundle | Unanswered, answer_path: Path) -> Bundle:
+def _apply_answer(path: Path, bundle: Bundle | Unanswered, answer_path: Path) -> Bundle:
     """Update a bundle with the answer's certificate, unless its own is at least as new; save it if possible."""
-    answer = _parsed(Answer.model_validate_json, read_public(answer_path), answer_path, "answer")
+    answer = _parse_file(Answer.model_validate_json, read_public(answer_path), answer_path, "answer")
     if isinstance(bundle, Bundle) and not _is_newer(answer.certificate, bundle.certificate):
         return bundle
     pair = KeyPair(bundle.key.encode(), answer.certificate.encode())
@@ -192,16 +192,16 @@ def _completed(path: Path, bundle: Bundle | Unanswered, answer_path: Path) -> Bu
     x509.require_matching(pair, signer.authority.encode(), (path, answer_path, known))
     complete = Bundle(quorate="client", key=bundle.key, **answer.model_dump(exclude={"quorate"}))
     with suppress(OSError):  # of a bundle on a read-only disk: the answer stays beside it
-        write_atomically(path, _json(complete), private=True)
+        write_atomically(path, _serialize(complete), private=True)
     return complete
 
 
 def _is_newer(certificate: str, other: str) -> bool:
     """Return whether the first PEM certificate became valid later than the other."""
-    return x509.begins(certificate.encode()) > x509.begins(other.encode())
+    return x509.valid_from(certificate.encode()) > x509.valid_from(other.encode())
 
 
-def _parsed(validate: Callable[[bytes], T], content: bytes, path: Path, kind: str) -> T:
+def _parse_file(validate: Callable[[bytes], T], content: bytes, path: Path, kind: str) -> T:
     """Validate a file's JSON content, and turn a validation error into a `DataError` that names the file."""
     try:
         return validate(content)
@@ -214,5 +214,5 @@ def _parsed(validate: Callable[[bytes], T], content: bytes, path: Path, kind: st
         ) from error
 
 
-def _json(content: _File) -> bytes:
+def _serialize(content: _File) -> bytes:
     return content.model_dump_json(indent=1).encode() + b"\n"

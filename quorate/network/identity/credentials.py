@@ -204,7 +204,7 @@ class ClientIdentity:
         self._version = version
         with suppress(QuorateError):  # it is damaged or expired
             stored = ClientIdentity.load(self.bundle)
-            if stored.key == self.key and x509.begins(stored._current) > x509.begins(self._current):
+            if stored.key == self.key and x509.valid_from(stored._current) > x509.valid_from(self._current):
                 self._current = stored._current
 
     @classmethod
@@ -224,7 +224,7 @@ class ClientIdentity:
         require_matching(pair, bundle.authority.encode(), (path, path, path))
         expiry = expires(pair.certificate)
         if expiry <= now():
-            how = "quorate federation renew FOLDER" if kind == "operator" else by_hand(path, bundle.name)
+            how = "quorate federation renew FOLDER" if kind == "operator" else manual_renewal_hint(path, bundle.name)
             raise DataError(f"the certificate in `{path}` expired on {expiry:%Y-%m-%d}", how)
         identity = cls(
             pair.key,
@@ -243,13 +243,13 @@ class ClientIdentity:
 
     def to_json(self, kind: Literal["client", "operator"] = "client") -> bytes:
         """Serialize the identity as a JSON bundle, including the private key, in the format that `load` reads."""
-        return bundles.to_json(bundles.Bundle(quorate=kind, key=self.key.decode(), **self._signed()))
+        return bundles.to_json(bundles.Bundle(quorate=kind, key=self.key.decode(), **self._public_fields()))
 
     def answer(self) -> bytes:
         """Serialize the identity without its private key, as the answer for a client that has made its own key."""
-        return bundles.to_json(bundles.Answer(**self._signed()))
+        return bundles.to_json(bundles.Answer(**self._public_fields()))
 
-    def _signed(self) -> dict[str, Any]:
+    def _public_fields(self) -> dict[str, Any]:
         """Return the fields that a bundle and an answer have in common: everything except the private key."""
         return {
             "federation": self.federation,
@@ -275,6 +275,6 @@ class _Renewable:
 ClientIdentity.cert = _Renewable()  # type: ignore[assignment]  # in place of a plain attribute
 
 
-def by_hand(bundle: Path, name: str) -> str:
+def manual_renewal_hint(bundle: Path, name: str) -> str:
     """Return the hint on how to renew a client's certificate manually, when the server can't do it."""
     return f"type `quorate federation request {name} --out {quote_path(bundle)}`, and send the request to the operator"

@@ -17,7 +17,7 @@ def days_left(expires: datetime.datetime) -> float:
     return (expires - x509.now()) / _DAY
 
 
-def described(expires: datetime.datetime) -> str:
+def describe_expiry(expires: datetime.datetime) -> str:
     """Return a phrase such as "expires on DATE, in 3 days" or "expired on DATE"."""
     left = days_left(expires)
     if left <= 0:
@@ -25,7 +25,7 @@ def described(expires: datetime.datetime) -> str:
     return f"expires on {expires:%Y-%m-%d}, in {left:.0f} day{'s' if round(left) != 1 else ''}"
 
 
-def due(expires: datetime.datetime, validity: float = _LONG) -> float | None:
+def due_reminder(expires: datetime.datetime, validity: float = _LONG) -> float | None:
     """Return the expiry reminder that is due, as its days before expiry (30, 7 or 0); None if none is due.
 
     Args:

@@ -56,7 +56,7 @@ def init(
         QuorateError: if the folder is not empty, or a name, host or port is not valid.
     """
     require_name(name, "a federation")
-    addresses = _addresses(hosts, port)
+    addresses = _normalise_addresses(hosts, port)
     if port == control_port:
         raise RecipeError(f"clients and operators need different ports; got {port} for both", f"--port {PORT}")
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
@@ -65,7 +65,7 @@ def init(
         folder.mkdir(parents=True, exist_ok=True)
         folder.chmod(0o700)
         for authority in ("ca", "control-ca"):
-            _write(folder, authority, x509.authority(f"{name} {authority}", max(days, _AUTHORITY_DAYS)))
+            _write_key_pair(folder, authority, x509.authority(f"{name} {authority}", max(days, _AUTHORITY_DAYS)))
         registry = Registry(federation=name, addresses=addresses, port=port, control_port=control_port)
         registry = _issue_server_certificates(folder, registry, days)
         client_registry.write(folder, registry)
@@ -126,14 +126,14 @@ def invite(
             )
         if bundle.exists() and not (renew and out is None):
             raise DataError(f"`{bundle}` already exists", "remove it, or name another file with --out")
-        signer = _authority(folder, "ca")
+        signer = _load_authority(folder, "ca")
         if request is None:
             pair = x509.issue(signer, name, "client", days)
         else:
             pair = KeyPair(b"", x509.issue_for(signer, request, name, days))
-        client = _registered(name, pair.certificate, predecessors)
+        client = _make_registry_entry(name, pair.certificate, predecessors)
         clients = (*registry.clients[:number], client, *registry.clients[number + 1 :])
-        identity = _identity(folder, "ca", registry, client, number, pair, registry.addresses)
+        identity = _build_identity(folder, "ca", registry, client, number, pair, registry.addresses)
         try:
             bundle.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(bundle, identity.to_json() if request is None else identity.answer(), private=True)
@@ -155,13 +155,13 @@ def enrol(folder: Path, requests: Mapping[int, tuple[str, bytes]], *, days: floa
     Raises:
         QuorateError: if a name is taken, or a request is not valid; nobody is registered then.
     """
-    signer = _authority(folder, "ca")
+    signer = _load_authority(folder, "ca")
     with client_registry.locked_registry(folder) as registry:
         clients, issued = list(registry.clients), dict[int, bytes]()
         for number, (name, request) in sorted(requests.items()):
             issued[number] = x509.issue_for(signer, request, require_name(name, "a client"), days)
             predecessors = clients[number].predecessors + 1 if number < len(clients) else 0
-            clients[number : number + 1] = [_registered(name, issued[number], predecessors)]
+            clients[number : number + 1] = [_make_registry_entry(name, issued[number], predecessors)]
         names = [client.name.casefold() for client in clients]
         if len(set(names)) < len(names):
             raise RecipeError("two clients can't have the same name", "choose another name")
@@ -184,22 +184,22 @@ def renew_client(folder: Path, presented: bytes, request: bytes) -> bytes:
     """
     if not (folder / "ca.key").exists():
         raise DataError("the certificate authority's key is not in the federation's folder")
-    signer = _authority(folder, "ca")
+    signer = _load_authority(folder, "ca")
     with client_registry.locked_registry(folder) as registry:
         number, client = authenticate(registry.clients, presented, "client", registry.federation)
         answer = bundles.answer_path(folder / "invitations" / f"{client.name}.json")
-        issued = bundles.certificate_of(answer) if client.former == x509.fingerprint(presented) else None
-        if issued and client.fingerprint == x509.fingerprint(issued) and x509.is_of_same_key(request, issued):
+        issued = bundles.read_answer_certificate(answer) if client.former == x509.fingerprint(presented) else None
+        if issued and client.fingerprint == x509.fingerprint(issued) and x509.has_same_key(request, issued):
             return issued
         end = x509.expires(signer.certificate)
         if end - x509.expires(presented) < _LEAST_LONGER:
             raise DataError(f"the federation's authority expires on {end:%Y-%m-%d}, too")
         certificate = x509.issue_for(signer, request, client.name, x509.validity(presented))
-        renewed = _registered(client.name, certificate, client.predecessors)
+        renewed = _make_registry_entry(client.name, certificate, client.predecessors)
         renewed = renewed.model_copy(update={"former": x509.fingerprint(presented)})
         clients = (*registry.clients[:number], renewed, *registry.clients[number + 1 :])
         pair = KeyPair(b"", certificate)
-        identity = _identity(folder, "ca", registry, renewed, number, pair, registry.addresses)
+        identity = _build_identity(folder, "ca", registry, renewed, number, pair, registry.addresses)
         answer.parent.mkdir(exist_ok=True)
         write_atomically(answer, identity.answer(), private=True)
         client_registry.write(folder, registry.model_copy(update={"clients": clients}))
@@ -231,13 +231,13 @@ def renew(folder: Path, hosts: Sequence[str] = (), days: float = _DAYS) -> Regis
     """
     with client_registry.locked_registry(folder) as registry:
         if hosts:
-            registry = registry.model_copy(update={"addresses": _addresses(hosts, registry.port)})
+            registry = registry.model_copy(update={"addresses": _normalise_addresses(hosts, registry.port)})
         renewed = _issue_server_certificates(folder, registry, days)
         client_registry.write(folder, renewed)
     return renewed
 
 
-def _addresses(hosts: Sequence[str], port: int) -> tuple[str, ...]:
+def _normalise_addresses(hosts: Sequence[str], port: int) -> tuple[str, ...]:
     """Return each host as HOST:PORT, filling in the default port; without hosts, this machine's loopback addresses."""
     return tuple(format_address(*parse_address(host, port)) for host in hosts or ("localhost", _LOCAL))
 
@@ -246,18 +246,18 @@ def _issue_server_certificates(folder: Path, registry: Registry, days: float) ->
     """Write the certificates of both ports, and the operator's bundle; return the registry with the new operator."""
     own_hosts = [parse_address(address)[0] for address in registry.addresses]
     hosts = list(dict.fromkeys([*own_hosts, "localhost", _LOCAL, "::1"]))
-    _write(folder, "server", x509.issue(_authority(folder, "ca"), registry.federation, "server", days, hosts))
-    control = _authority(folder, "control-ca")
-    _write(folder, "control", x509.issue(control, registry.federation, "server", days, hosts))
+    _write_key_pair(folder, "server", x509.issue(_load_authority(folder, "ca"), registry.federation, "server", days, hosts))
+    control = _load_authority(folder, "control-ca")
+    _write_key_pair(folder, "control", x509.issue(control, registry.federation, "server", days, hosts))
     pair = x509.issue(control, "operator", "client", days)
-    operator = _registered("operator", pair.certificate)
+    operator = _make_registry_entry("operator", pair.certificate)
     addresses = tuple(format_address(host, registry.control_port) for host in dict.fromkeys([*own_hosts, _LOCAL]))
-    identity = _identity(folder, "control-ca", registry, operator, 0, pair, addresses)
+    identity = _build_identity(folder, "control-ca", registry, operator, 0, pair, addresses)
     write_atomically(folder / "operator.json", identity.to_json("operator"), private=True)
     return registry.model_copy(update={"operators": (operator,)})
 
 
-def _identity(
+def _build_identity(
     folder: Path,
     authority: str,
     registry: Registry,
@@ -271,18 +271,18 @@ def _identity(
     return ClientIdentity(pair.key, pair.certificate, signer, client.name, number, addresses, registry.federation)
 
 
-def _registered(name: str, certificate: bytes, predecessors: int = 0) -> RegisteredClient:
+def _make_registry_entry(name: str, certificate: bytes, predecessors: int = 0) -> RegisteredClient:
     fingerprint, expires = x509.fingerprint(certificate), x509.expires(certificate)
     return RegisteredClient(name=name, fingerprint=fingerprint, expires=expires, predecessors=predecessors)
 
 
-def _authority(folder: Path, name: str) -> KeyPair:
+def _load_authority(folder: Path, name: str) -> KeyPair:
     """Load the key and certificate of the named certificate authority from the federation's folder."""
     credentials = ServerCredentials.load(folder, name, name)
     return KeyPair(credentials.key, credentials.cert)
 
 
-def _write(folder: Path, name: str, pair: KeyPair) -> None:
+def _write_key_pair(folder: Path, name: str, pair: KeyPair) -> None:
     """Write a key pair as NAME.key, readable only by its owner, and NAME.pem."""
     write_atomically(folder / f"{name}.key", pair.key, private=True)
     write_atomically(folder / f"{name}.pem", pair.certificate)

@@ -50,11 +50,11 @@ def authority(name: str, days: float) -> KeyPair:
     key = ec.generate_private_key(ec.SECP256R1())
     usage = x509.KeyUsage(*(bit in (5, 6) for bit in range(9)))  # key_cert_sign and crl_sign
     builder = (
-        _builder(name, name, key.public_key(), days)
+        _certificate_builder(name, name, key.public_key(), days)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
     )
-    return KeyPair(_pem(key), builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    return KeyPair(_private_key_to_pem(key), builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
 
 
 def issue(
@@ -70,7 +70,7 @@ def issue(
         hosts: names and addresses of a server.
     """
     key = ec.generate_private_key(ec.SECP256R1())
-    return KeyPair(_pem(key), _signed(signer, key.public_key(), name, purpose, days, hosts))
+    return KeyPair(_private_key_to_pem(key), _sign_certificate(signer, key.public_key(), name, purpose, days, hosts))
 
 
 def request(key: bytes | None = None) -> KeyPair:
@@ -81,9 +81,9 @@ def request(key: bytes | None = None) -> KeyPair:
     Args:
         key: an existing private key, as PEM, which proves that the same client asks; None: generate a new key.
     """
-    private = ec.generate_private_key(ec.SECP256R1()) if key is None else _private(key, "the key")
+    private = ec.generate_private_key(ec.SECP256R1()) if key is None else _load_private_key(key, "the key")
     signed = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(private, hashes.SHA256())
-    return KeyPair(_pem(private), signed.public_bytes(serialization.Encoding.PEM))
+    return KeyPair(_private_key_to_pem(private), signed.public_bytes(serialization.Encoding.PEM))
 
 
 def issue_for(signer: KeyPair, request: bytes, name: str, days: float) -> bytes:
@@ -95,16 +95,16 @@ def issue_for(signer: KeyPair, request: bytes, name: str, days: float) -> bytes:
     Raises:
         DataError: see `has_same_key`.
     """
-    return _signed(signer, _requested(request), name, "client", days)
+    return _sign_certificate(signer, _request_public_key(request), name, "client", days)
 
 
-def is_of_same_key(request: bytes, certificate: bytes) -> bool:
+def has_same_key(request: bytes, certificate: bytes) -> bool:
     """Return whether a signing request and a certificate have the same public key.
 
     Raises:
         DataError: if the request is not valid, or its key is not an ECDSA P-256 key.
     """
-    return _requested(request) == x509.load_pem_x509_certificate(certificate).public_key()
+    return _request_public_key(request) == x509.load_pem_x509_certificate(certificate).public_key()
 
 
 def key_fingerprint(request: bytes) -> str:
@@ -113,13 +113,13 @@ def key_fingerprint(request: bytes) -> str:
     Raises:
         DataError: see `has_same_key`.
     """
-    public = _requested(request).public_bytes(
+    public = _request_public_key(request).public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
     return hashlib.sha256(public).hexdigest()
 
 
-def _requested(request: bytes) -> ec.EllipticCurvePublicKey:
+def _request_public_key(request: bytes) -> ec.EllipticCurvePublicKey:
     """Verify a certificate signing request's self-signature and key type, and return its public key."""
     try:
         asked = x509.load_pem_x509_csr(request)
@@ -133,7 +133,7 @@ def _requested(request: bytes) -> ec.EllipticCurvePublicKey:
     return public
 
 
-def _signed(
+def _sign_certificate(
     signer: KeyPair,
     public: ec.EllipticCurvePublicKey,
     name: str,
@@ -143,10 +143,10 @@ def _signed(
 ) -> bytes:
     """Build a certificate for a public key and sign it with the authority's key; see `issue`."""
     issuer = certificate(signer.certificate, "the authority's certificate")
-    signing_key = _private(signer.key, "the authority's key")
+    signing_key = _load_private_key(signer.key, "the authority's key")
     left = (issuer.not_valid_after_utc - now()) / datetime.timedelta(days=1)
     builder = (
-        _builder(name, _common_name(issuer), public, min(days, left))
+        _certificate_builder(name, _common_name(issuer), public, min(days, left))
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.KeyUsage(True, *(False for _ in range(8))), critical=True)  # digital_signature
         .add_extension(x509.ExtendedKeyUsage([_USAGES[purpose]]), critical=True)
@@ -176,7 +176,7 @@ def certificate(pem: bytes, what: str) -> x509.Certificate:
         raise DataError(f"{what} is damaged: it contains no certificate in PEM format") from error
 
 
-def single(pem: bytes, what: str) -> bytes:
+def first_certificate(pem: bytes, what: str) -> bytes:
     """Return only the first certificate in PEM text, which may come from an untrusted source and hold more.
 
     Raises:
@@ -203,7 +203,7 @@ def expires(pem: bytes, what: str = "the certificate") -> datetime.datetime:
     return certificate(pem, what).not_valid_after_utc
 
 
-def begins(pem: bytes, what: str = "the certificate") -> datetime.datetime:
+def valid_from(pem: bytes, what: str = "the certificate") -> datetime.datetime:
     """Return the start of a certificate's validity; of two certificates, the one with the later start is newer.
 
     Raises:
@@ -218,7 +218,7 @@ def validity(pem: bytes, what: str = "the certificate") -> float:
     Raises:
         DataError: see `certificate`.
     """
-    return (expires(pem, what) - begins(pem, what) - _CLOCK_SKEW) / datetime.timedelta(days=1)
+    return (expires(pem, what) - valid_from(pem, what) - _CLOCK_SKEW) / datetime.timedelta(days=1)
 
 
 def require_matching(pair: KeyPair, authority: bytes, paths: tuple[Path, Path, Path]) -> None:
@@ -234,7 +234,7 @@ def require_matching(pair: KeyPair, authority: bytes, paths: tuple[Path, Path, P
     key_path, own_path, authority_path = (f"`{path}`" for path in paths)
     own = certificate(pair.certificate, f"the certificate in {own_path}")
     signer = certificate(authority, f"the authority's certificate in {authority_path}")
-    if _private(pair.key, f"the key in {key_path}").public_key() != own.public_key():
+    if _load_private_key(pair.key, f"the key in {key_path}").public_key() != own.public_key():
         raise DataError(f"the key in {key_path} does not match the certificate in {own_path}")
     try:
         own.verify_directly_issued_by(signer)
@@ -248,7 +248,7 @@ def sign(key: bytes, content: bytes) -> bytes:
     Raises:
         DataError: if the key can't be read.
     """
-    return _private(key, "the key").sign(content, ec.ECDSA(hashes.SHA256()))
+    return _load_private_key(key, "the key").sign(content, ec.ECDSA(hashes.SHA256()))
 
 
 def client_that_signed(own: bytes, authority: bytes, content: bytes, signature: bytes) -> str:
@@ -282,7 +282,7 @@ def client_that_signed(own: bytes, authority: bytes, content: bytes, signature: 
     return str(signer.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value)
 
 
-def _builder(name: str, issuer: str, public: ec.EllipticCurvePublicKey, days: float) -> x509.CertificateBuilder:
+def _certificate_builder(name: str, issuer: str, public: ec.EllipticCurvePublicKey, days: float) -> x509.CertificateBuilder:
     """Start a certificate with subject, issuer, public key, a random serial number and a validity of `days`."""
     issued = now()
     return (
@@ -309,7 +309,7 @@ def _common_name(issuer: x509.Certificate) -> str:
     return str(issuer.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value)
 
 
-def _private(pem: bytes, what: str) -> ec.EllipticCurvePrivateKey:
+def _load_private_key(pem: bytes, what: str) -> ec.EllipticCurvePrivateKey:
     """Parse an ECDSA private key from PEM; `what` describes it in error messages."""
     try:
         key = serialization.load_pem_private_key(pem, password=None)
@@ -320,7 +320,7 @@ def _private(pem: bytes, what: str) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _private_key_to_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )

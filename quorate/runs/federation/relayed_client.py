@@ -19,7 +19,7 @@ from quorate.engines.grpc.relay.node import RelayNode
 from quorate.engines.grpc.relay.protocol import Finished
 from quorate.engines.trace import Trace
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.network.outage_log import about_last_run
+from quorate.network.outage_log import last_run_hint
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs.devices import require_mps_support
@@ -130,7 +130,7 @@ async def run_rank(
         recipe.federation,
         log,
         missed=partial(_require_model, home),
-        note=about_last_run(_last_is_finished(home)),
+        note=last_run_hint(_last_is_finished(home)),
         compare=compare,
     )
     return await client.run(give_up)

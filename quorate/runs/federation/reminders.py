@@ -33,13 +33,13 @@ def _due(identity: ServerIdentity, reminders: Reminders, invited: bool) -> Itera
     where = "" if signs else "on the machine that has `ca.key`, "
     copied = "" if signs else ", and copy `federation.json` to this server"
     own = min((identity.cert, identity.control.cert), key=x509.expires)
-    if reminders.is_new(None, expiry.due(x509.expires(own), x509.validity(own))):
-        described = expiry.described(x509.expires(own))
+    if reminders.is_new(None, expiry.due_reminder(x509.expires(own), x509.validity(own))):
+        described = expiry.describe_expiry(x509.expires(own))
         yield f"this server's certificate {described}: {where}type `quorate federation renew {folder}`; then restart it"
     for number, client in enumerate(identity.registry.clients if invited else ()):
-        due = expiry.due(client.expires)
+        due = expiry.due_reminder(client.expires)
         if client.state == "revoked" or (signs and due):  # the client renews it when it connects
             continue
         if reminders.is_new(number, due):
             renewal = f"{where}type `quorate federation invite {folder} {client.name} --renew`{copied}"
-            yield f"the certificate of client `{client.name}` {expiry.described(client.expires)}: {renewal}"
+            yield f"the certificate of client `{client.name}` {expiry.describe_expiry(client.expires)}: {renewal}"

@@ -18,7 +18,7 @@ from quorate.network.addresses import format_address, parse_address
 from quorate.network.allowed_hosts import AllowedHosts, parse_names
 from quorate.network.http_handler import Refused as Refused
 from quorate.network.http_handler import RequestHandler
-from quorate.network.http_server import LimitedServer, in_background
+from quorate.network.http_server import LimitedServer, serve_in_background
 from quorate.serving.endpoint import request_body
 from quorate.serving.endpoint.access import OPEN, Access
 from quorate.serving.endpoint.service import Overdue, Prediction, Service
@@ -188,5 +188,5 @@ def listening(
         raise RunError(f"can't listen at {address}: {error.strerror}", "another --http, e.g. 127.0.0.1:8080") from error
     server.endpoint, server.hosts = endpoint, AllowedHosts.for_programs(host, server.server_name, named)
     server.access = access
-    with in_background(server):
+    with serve_in_background(server):
         yield f"http://{format_address(host, server.server_port)}"

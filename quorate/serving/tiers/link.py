@@ -21,7 +21,7 @@ from torch import Tensor
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import Message, size_in_bytes
 from quorate.network.background import start_thread
-from quorate.network.channels import is_foreign, open_channel
+from quorate.network.channels import is_certificate_mismatch, open_channel
 from quorate.network.frames import unframe
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.serving.tiers.answer import Answer
@@ -206,7 +206,7 @@ class Link:
                 reason = _reason(error)
                 if first and error.code() in _FINAL:
                     raise RunError(f"the next tier rejects `{self._identity.name}`: {reason}") from error
-                foreign = foreign and is_foreign(str(error.details()))
+                foreign = foreign and is_certificate_mismatch(str(error.details()))
                 reasons.append(f"{self._identity.addresses[self._current]}: {reason}")
                 self._current = (self._current + 1) % len(self._channels)
                 continue

@@ -16,7 +16,7 @@ from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
 from quorate.network import channels
 from quorate.network.frames import MAX_CHUNK, Digest, Id, MalformedMessage, MessageHeader, Name, Specs, frame
-from quorate.network.serialization import Blob, byte_ranges, deserialize, mismatch
+from quorate.network.serialization import Blob, byte_ranges, deserialize, describe_mismatch
 from quorate.training.activations import activation_bytes
 from quorate.training.inference_units import InferenceUnits
 
@@ -114,7 +114,7 @@ def unpack(specs: Specs, content: memoryview, limits: Mapping[str, Message]) -> 
     Raises:
         MalformedMessage: if they don't match `limits`.
     """
-    problem = mismatch(specs, limits)
+    problem = describe_mismatch(specs, limits)
     if problem is None and byte_ranges(specs)[1] != len(content):
         problem = f"{len(content)} bytes of tensors, not {byte_ranges(specs)[1]}"
     if problem is not None:

@@ -26,7 +26,7 @@ from quorate.core.log import Problem
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.allowed_hosts import AllowedHosts, is_loopback, parse_names
 from quorate.network.http_handler import Refused, RequestHandler
-from quorate.network.http_server import LimitedServer, in_background
+from quorate.network.http_server import LimitedServer, serve_in_background
 from quorate.runs.federation.handshake import Log
 from quorate.sites.pages import markup
 
@@ -194,7 +194,7 @@ def shown_at(address: str, page: Page, log: Log, allowed_hosts: Sequence[str] = 
                 f" http://{_LOCAL}:{port}, or `--page {port}` and `ssh -L {port}:localhost:{port}` to this machine"
             )
         )
-    with in_background(server):
+    with serve_in_background(server):
         yield url
 
 

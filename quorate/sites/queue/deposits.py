@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from quorate.core.files import write_atomically
-from quorate.network.background import surviving
+from quorate.network.background import suppress_and_report
 from quorate.sites.protocol import Notice, Report, digest_deposit
 
 FOLDER = "accounts"
@@ -22,7 +22,7 @@ def keep_deposits(answer: Answer, federation: Path, log: Callable[[str], None]) 
 
     async def answer_with_deposit(number: int, report: Report) -> Notice:
         path, stored = federation / FOLDER / str(number), None
-        with surviving("keeping the sites' privacy accounts", log):
+        with suppress_and_report("keeping the sites' privacy accounts", log):
             stored = path.read_bytes().decode("ascii", "replace") if path.exists() else ""
             if report.deposit and report.seen_deposit == digest_deposit(stored):
                 path.parent.mkdir(exist_ok=True)

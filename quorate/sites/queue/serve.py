@@ -136,7 +136,7 @@ class QueueServer:
 
     def _write_events(self) -> None:
         """Append the buffered events to the queue's event log, keeping those that can't be written yet."""
-        with self._writing, background.surviving("writing events", self._print):
+        with self._writing, background.suppress_and_report("writing events", self._print):
             while self._unwritten:
                 self.queue.note(*self._unwritten[0])
                 self._unwritten.popleft()
@@ -146,9 +146,9 @@ class QueueServer:
     async def _watch(self) -> None:
         """Poll the queue for changes, and store the state of the clients, until cancelled."""
         while True:
-            with background.surviving("reading the queue", self._note):
+            with background.suppress_and_report("reading the queue", self._note):
                 self._refresh()
-            with background.surviving("storing the state of the sites", self._note):
+            with background.suppress_and_report("storing the state of the sites", self._note):
                 self.board.note_departures(self._offers.running)
                 if (sites := self.board.sites()) != self.queue.sites(warn=False):
                     self.queue.save_sites(sites)
@@ -184,7 +184,7 @@ class QueueServer:
             self.board.changed.clear()
             if time.monotonic() >= self._paused_until:
                 background.clear(_DISK)
-                with background.surviving("choosing the next training", self._note):
+                with background.suppress_and_report("choosing the next training", self._note):
                     for training in list(self._offers.open.values()):
                         tally = self._tally(training)
                         if self._can_begin(training, tally) and self._begin(training, tally):
@@ -274,12 +274,12 @@ class QueueServer:
                 task.cancel()
             await asyncio.gather(serving, stopping, return_exceptions=True)
         while self._offers.running:
-            with background.surviving("storing the end of a training", self._note):
+            with background.suppress_and_report("storing the end of a training", self._note):
                 self._store(training, outcome)
                 self._offers.running = ""
             if self._offers.running:
                 await asyncio.sleep(_LOOK)
-        with background.surviving("reading the queue", self._note):
+        with background.suppress_and_report("reading the queue", self._note):
             self._refresh()
         self._offers.publish()
 
@@ -327,7 +327,7 @@ class QueueServer:
         """
         name, complete = training.entry.name, time.monotonic()
         while name in self._offers.open:
-            with background.surviving("following the sites of a training", self._note):
+            with background.suppress_and_report("following the sites of a training", self._note):
                 tally = self._tally(training)
                 present = len(tally.willing) + len(set(tally.undecided).intersection(members))
                 has_lost, is_short = bool(tally.refusing or tally.ended), present < training.needed

@@ -16,7 +16,7 @@ from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.core.version import VERSION
 from quorate.engines.grpc.renewal import while_renewing
-from quorate.network.background import surviving
+from quorate.network.background import suppress_and_report
 from quorate.network.channels import back_off
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog
@@ -90,7 +90,7 @@ class Attendant:
         self._processes = Processes(work.__name__, *_PRELOADED)
 
     def _log(self, text: str, training: Training | None = None) -> None:
-        with surviving("writing the site's log", self._print):
+        with suppress_and_report("writing the site's log", self._print):
             self.site.note(text, "" if training is None else training.id)
         self._print(text if training is None else type(text)(f"{training.name}: {text}"))
 
@@ -210,7 +210,7 @@ class Attendant:
         connection, outages = Connection(self._identity, FederationSettings()), OutageLog(self._print)
         seen, attempt, heard = -1, 0, asyncio.get_running_loop().time()
         while True:
-            with surviving("writing to the site's home", self._print):
+            with suppress_and_report("writing to the site's home", self._print):
                 self.site.show_life()
             self._changed.clear()
             asking = asyncio.create_task(connection.report(self._copies.attach(self._current(seen))))
@@ -223,7 +223,7 @@ class Attendant:
             except Rejected:
                 raise
             except RunError as error:
-                outages.failed(error.problem, heard, None)
+                outages.record_failure(error.problem, heard, None)
                 if self.connected:
                     with suppress(OSError):
                         self.site.note(Problem(error.problem))
@@ -239,7 +239,7 @@ class Attendant:
                 self._log(f"connected to federation `{self._identity.federation}` as `{self._identity.name}`")
                 self.connected = True
             heard, attempt, seen = asyncio.get_running_loop().time(), 0, notice.revision
-            with surviving("storing the server's offers", self._print):
+            with suppress_and_report("storing the server's offers", self._print):
                 self._copies.receive(notice)  # before anything is decided
                 self._hear(notice)
 
@@ -328,7 +328,7 @@ class Attendant:
                 said = decisions
                 self._changed.set()
             rules = self._read_rules()
-            with surviving("taking part in trainings", self._log):
+            with suppress_and_report("taking part in trainings", self._log):
                 if rules is not None and (training := self._next(rules)) is not None:
                     await (self._decide if self._needs_decision(training, rules) else self._train)(training, rules)
                     continue

@@ -85,7 +85,7 @@ async def test_a_certificate_that_ends_soon_is_renewed_over_the_connection(folde
         before = client.cert
         async with kept_valid(client, log):
             await until(lambda: log)
-        assert log == [f"the certificate of `north` is renewed: it {expiry.described(x509.expires(client.cert))}"]
+        assert log == [f"the certificate of `north` is renewed: it {expiry.describe_expiry(x509.expires(client.cert))}"]
         assert expiry.days_left(x509.expires(client.cert)) == pytest.approx(30, abs=0.1)
         assert ClientIdentity.load(client.bundle) == client
         server = ServerIdentity.load(folder)

@@ -94,4 +94,4 @@ def test_requests_that_are_damaged_or_signed_by_another_key_are_refused():
 
 
 def test_only_the_first_certificate_of_a_text_is_kept():
-    assert issuing.single(CA.certificate + OTHER.certificate, "it") == CA.certificate
+    assert issuing.first_certificate(CA.certificate + OTHER.certificate, "it") == CA.certificate

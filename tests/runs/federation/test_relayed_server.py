@@ -15,7 +15,7 @@ from quorate.engines.grpc.relay.router import Router
 from quorate.engines.grpc.server import Stopped
 from quorate.network.frames import frame
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
-from quorate.network.serialization import specs_of
+from quorate.network.serialization import message_specs
 from quorate.runs import final_model, run_folder
 from quorate.runs import run as runs
 from quorate.runs.federation.relayed_client import run_rank
@@ -154,7 +154,7 @@ def test_a_message_that_was_changed_on_its_way_to_rank_0_excludes_its_sender(tmp
         async with relay_lab(tmp_path, recipe, identities) as it:
             clients = [it.join(number) for number in range(3)]
             await it.done(3)
-            gradient = Envelope(src=1, dst=0, tag=2, tensors=specs_of({"message": (torch.zeros(40),)})[0])
+            gradient = Envelope(src=1, dst=0, tag=2, tensors=message_specs({"message": (torch.zeros(40),)})[0])
             forged = bytes(176)
             it.server.handle(it.server.members[1], gradient, memoryview(forged), frame(gradient, forged))
             assert (await it.running)["steps"] == 30

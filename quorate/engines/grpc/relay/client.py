@@ -54,7 +54,7 @@ from quorate.engines.grpc.relay.session import Session
 from quorate.engines.grpc.renewal import while_renewing
 from quorate.engines.grpc.stream import ClientStream
 from quorate.network.background import start_task
-from quorate.network.channels import back_off, channel_options, is_foreign, open_channel
+from quorate.network.channels import back_off, channel_options, is_certificate_mismatch, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog
@@ -156,11 +156,11 @@ class RelayClient:
                         gone = error if isinstance(error, RunError) else RunError("this client has ended")
                         self._participation.endpoint.fail(gone)
                     raise
-            if not self._server and all(map(is_foreign, reasons)):
+            if not self._server and all(map(is_certificate_mismatch, reasons)):
                 raise not_valid(self._identity, reasons[-1])
             attempt = 0 if self._last_contact > contact_before else attempt + 1
             patience = give_up if self._participation is None else self._participation.start.absence
-            self._outages.failed(reasons[-1], self._last_contact, patience)
+            self._outages.record_failure(reasons[-1], self._last_contact, patience)
             if attempt == 1 and not self._server and self._note is not None:
                 self._log(self._note)
             await self._pause(attempt, reasons[-1], give_up)

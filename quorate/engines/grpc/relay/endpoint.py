@@ -23,7 +23,7 @@ from quorate.core.node import Departed
 from quorate.engines.grpc.relay.encryption import PairCipher
 from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
 from quorate.network.frames import MalformedMessage, MessageHeader, Spec
-from quorate.network.serialization import Blob, byte_ranges, deserialize, mismatch, specs_of
+from quorate.network.serialization import Blob, byte_ranges, deserialize, describe_mismatch, message_specs
 
 _NAME = "message"
 _AHEAD = 1  # messages per sender and tag that are buffered ahead of a call, if shaped like the previous one
@@ -89,7 +89,7 @@ class _Call:
             shapes = [(len(each) or RAGGED_BYTES, *each.shape[1:]) for each in like]
             pairs = zip(shapes, like, strict=True)
             like = Ragged(torch.empty(shape, dtype=each.dtype, device="meta") for shape, each in pairs)
-        if mismatch([spec], {_NAME: like}) is None and (not spec.ragged or byte_ranges([spec])[1] <= RAGGED_BYTES):
+        if describe_mismatch([spec], {_NAME: like}) is None and (not spec.ragged or byte_ranges([spec])[1] <= RAGGED_BYTES):
             return
         sent = ", ".join(f"{dtype}{list(shape)}" for dtype, shape in spec.tensors)
         raise MalformedMessage(
@@ -305,7 +305,7 @@ class Endpoint:
         if call is None:
             self._received.append((src, tag, message))
             return
-        call.require(src, specs_of({_NAME: message})[0])
+        call.require(src, message_specs({_NAME: message})[0])
         self._waiting.remove(call)
         call.result.set_result((src, message))
 

@@ -11,7 +11,7 @@ from quorate.core.node import Departed
 from quorate.engines.grpc.relay.endpoint import Endpoint
 from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
 from quorate.network.frames import MalformedMessage
-from quorate.network.serialization import specs_of
+from quorate.network.serialization import message_specs
 from tests.engines.grpc.relay.ranks import CHUNK, endpoints
 from tests.tiny import randn
 
@@ -32,7 +32,7 @@ async def settled():
 
 
 def envelope(*tensors, tag=1):
-    spec = specs_of({"message": tensors})[0]
+    spec = message_specs({"message": tensors})[0]
     return Envelope(src=1, dst=0, tag=tag, tensors=spec)
 
 

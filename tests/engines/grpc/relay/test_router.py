@@ -8,10 +8,10 @@ from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, 
 from quorate.engines.grpc.relay.router import Router
 from quorate.engines.trace import Trace
 from quorate.network.frames import MalformedMessage, Spec, frame
-from quorate.network.serialization import specs_of
+from quorate.network.serialization import message_specs
 
 CHUNK = 1 << 12
-SPEC = specs_of({"message": (torch.zeros(3), torch.zeros(1, dtype=torch.int64))})[0]
+SPEC = message_specs({"message": (torch.zeros(3), torch.zeros(1, dtype=torch.int64))})[0]
 
 
 def routed(*messages):
