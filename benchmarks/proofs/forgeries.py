@@ -41,7 +41,7 @@ from quorate.core.prng import Rand
 from quorate.proofs.calibration import calibrate
 from quorate.proofs.jia_2021 import check, initial_weights_fit
 from quorate.proofs.loop import Loop
-from quorate.proofs.procedure import job_of
+from quorate.proofs.procedure import make_job
 from quorate.proofs.state import WEIGHTS, State
 from quorate.proofs.verification import Tolerance, verify
 from quorate.tasks import Data
@@ -92,7 +92,7 @@ class Forger:
 
     def __init__(self, data: Data, steps: int, every: int) -> None:
         self.data, self.steps, self.every = data, steps, every
-        self.rand = job_of(loop(data, steps), NONCE, every).rand
+        self.rand = make_job(loop(data, steps), NONCE, every).rand
         self.stolen = trained(loop(data, steps), Rand(1), self.every)[-1]
 
     def _done(self, procedure: Loop, rand: Rand, begin: State | None = None, nonce: str = NONCE) -> Forgery:
@@ -196,7 +196,7 @@ class Forger:
             "chosen start": self._chosen_start,
             "fewer steps": self._fewer,
             "perturbed": lambda: self._along(self._perturbed),
-            "old proof": lambda: self._done(loop(data, steps), job_of(agreed, "00", self.every).rand, nonce="00"),
+            "old proof": lambda: self._done(loop(data, steps), make_job(agreed, "00", self.every).rand, nonce="00"),
         }
 
 
@@ -233,7 +233,7 @@ def honest(data: Data, runs: int, steps: int, every: int) -> int:
     accepted = 0
     for number in range(runs):
         agreed, nonce = loop(data, steps), f"{number:04x}"
-        states = trained(loop(data, steps), job_of(agreed, nonce, every).rand, every)
+        states = trained(loop(data, steps), make_job(agreed, nonce, every).rand, every)
         made = Committed.to(states, agreed, every, nonce)
         parts = range(made.claim.job.checkpoints - 1)
         accepted += verify(made.claim, made, parts, agreed, nonce=nonce, worker=SIGNER.public).accepted
@@ -244,7 +244,7 @@ def between_threads(data: Data, every: int, steps: int) -> dict[str, Any]:
     """Check an honest training of one thread with two, within a tolerance that is measured before."""
     measured = calibrate(loop(data, steps), every)
     made = Committed.to(
-        trained(loop(data, steps), job_of(loop(data, steps), NONCE, every).rand, every), loop(data, steps), every
+        trained(loop(data, steps), make_job(loop(data, steps), NONCE, every).rand, every), loop(data, steps), every
     )
     tolerance = Tolerance(measured.weights, measured.rest)
     parts = range(made.claim.job.checkpoints - 1)

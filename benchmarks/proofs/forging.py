@@ -16,9 +16,9 @@ from quorate.proofs.determinism import current_determinism
 from quorate.proofs.keys import Signer
 from quorate.proofs.loop import Loop, Step
 from quorate.proofs.merkle import Merkle
-from quorate.proofs.procedure import job_of
+from quorate.proofs.procedure import make_job
 from quorate.proofs.recorder import signed_claim
-from quorate.proofs.state import State, digest_of_state, leaf_of
+from quorate.proofs.state import State, digest_of_state, checkpoint_leaf
 from quorate.tasks import Data
 from quorate.tasks.cifar10 import ResidualBlock, cifar10
 
@@ -81,10 +81,10 @@ class Committed:
     @classmethod
     def to(cls, states: list[State], agreed: Loop, every: int, nonce: str = NONCE) -> Committed:
         """Commit to states."""
-        job, leaves = job_of(agreed, nonce, every), []
+        job, leaves = make_job(agreed, nonce, every), []
         for number, state in enumerate(states):
-            first, last = job.step_of(number), job.step_of(number + 1)
-            leaves.append(leaf_of(first, digest_of_state(state), agreed.drawn(first, last, job.rand)))
+            first, last = job.checkpoint_step(number), job.checkpoint_step(number + 1)
+            leaves.append(checkpoint_leaf(first, digest_of_state(state), agreed.drawn(first, last, job.rand)))
         return cls(signed_claim(job, Platform(**vars(current_determinism())), leaves, SIGNER), states, Merkle(leaves))
 
     def opening(self, number: int) -> list[bytes]:

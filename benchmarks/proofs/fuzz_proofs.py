@@ -99,7 +99,7 @@ def readers(folder: Path) -> dict[str, tuple[bytes, Callable[[bytes], object]]]:
     tree = merkle.Merkle([bytes([each]) * 32 for each in range(7)])
     found["opening"] = (
         b"".join(tree.opening(3)),
-        lambda content: merkle.root_by(
+        lambda content: merkle.root_from_opening(
             bytes([3]) * 32, 3, 7, [content[first : first + 32] for first in range(0, len(content), 32)]
         ),
     )

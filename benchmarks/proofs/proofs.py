@@ -29,7 +29,7 @@ from quorate.core.prng import Rand
 from quorate.proofs.challenge import draw_challenge, required_segments
 from quorate.proofs.dispute import Prover, dispute
 from quorate.proofs.loop import Loop, record
-from quorate.proofs.procedure import job_of
+from quorate.proofs.procedure import make_job
 from quorate.proofs.state import digest_of_state
 from quorate.proofs.store import CheckpointStore
 from quorate.proofs.verification import verify
@@ -58,7 +58,7 @@ def small_loop(steps: int) -> Loop:
 def detection(draws: int, parts: int, shares: Sequence[float]) -> None:
     """Forge segments, check that all are detected, and count how often a challenge contains one of them."""
     agreed, every = small_loop(2 * parts), 2
-    rand = job_of(agreed, NONCE, every).rand
+    rand = make_job(agreed, NONCE, every).rand
     honest = trained(small_loop(2 * parts), rand, every)
     for share in shares:
         chosen = set(torch.randperm(parts, generator=Rand(3).generator())[: round(share * parts)].tolist())

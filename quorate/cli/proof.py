@@ -164,7 +164,7 @@ def show(
     if as_json:
         print(claim.model_dump_json())
         return
-    job, valid = claim.job, is_signed(bytes.fromhex(claim.worker), claim.unsigned(), bytes.fromhex(claim.signature))
+    job, valid = claim.job, is_signed(bytes.fromhex(claim.worker), claim.signing_payload(), bytes.fromhex(claim.signature))
     lines = {
         "root": claim.root,
         "worker": f"{claim.worker}, signature {'valid' if valid else 'INVALID'}",

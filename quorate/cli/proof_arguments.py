@@ -94,7 +94,7 @@ def public_key(text: str) -> bytes:
 
 def segment_line(job: Job, segment: SegmentResult) -> str:
     """Format the result of recomputing one segment as a line of text."""
-    steps = f"steps {job.step_of(segment.number) + 1} to {job.step_of(segment.number + 1)}"
+    steps = f"steps {job.checkpoint_step(segment.number) + 1} to {job.checkpoint_step(segment.number + 1)}"
     if segment.error is not None:
         return f"{steps}: {'INVALID' if segment.doubt is None else 'differs'}: {segment.error}"
     if segment.exact and not segment.distance:

@@ -15,7 +15,7 @@ from pydantic import Field
 from quorate.core.errors import DataError
 from quorate.proofs.claim import Document, Job
 from quorate.proofs.determinism import torch_threads
-from quorate.proofs.procedure import Procedure, bind_replay, group_weights, job_of
+from quorate.proofs.procedure import Procedure, bind_replay, group_weights, make_job
 from quorate.proofs.rounding import divide, run_probes
 from quorate.proofs.state import REST, WEIGHTS, distance, norm
 from quorate.proofs.verification import Tolerance, relative_distances
@@ -90,7 +90,7 @@ def calibrate(
         thread_counts: numbers of threads; the others are compared with the first.
         on_segment: called with each segment's number and the relative distance between its results.
     """
-    job = job_of(procedure, "", every)
+    job = make_job(procedure, "", every)
     segments = min(segments, job.checkpoints - 1)
     state = initial = procedure.begin(job.rand)
     max_weights, max_rest, length = 0.0, 0.0, 0.0
@@ -99,13 +99,13 @@ def calibrate(
         ends = []
         for count in thread_counts:
             with torch_threads(count):
-                ends.append(procedure.replay(state, job.step_of(number), job.step_of(number + 1), job.rand, every))
+                ends.append(procedure.replay(state, job.checkpoint_step(number), job.checkpoint_step(number + 1), job.rand, every))
         start, mine, *others = (group_weights(procedure, each) for each in (state, *ends))
         weights, rest = zip(*(relative_distances(start, mine, end) for end in others), strict=True)
         max_weights, max_rest = max(max_weights, *weights), max(max_rest, *rest)
         on_segment(number, max(weights))
         lengths = {WEIGHTS: distance(mine, start, WEIGHTS), REST: norm(mine, REST)}
-        replay, steps = bind_replay(procedure, job, number, state), job.step_of(number + 1) - job.step_of(number)
+        replay, steps = bind_replay(procedure, job, number, state), job.checkpoint_step(number + 1) - job.checkpoint_step(number)
         with torch_threads(thread_counts[0]):
             effects = next(run_probes(start, mine, replay, steps, job.rand.fold("rounding", number)), {})
         for group, whole in lengths.items():
@@ -115,7 +115,7 @@ def calibrate(
         length = distance(mine, group_weights(procedure, initial), WEIGHTS)
     other_seed = Job.model_validate(job.model_dump() | {"nonce": "00"}).rand
     with torch_threads(thread_counts[0]):
-        end = procedure.replay(procedure.begin(other_seed), 0, job.step_of(segments), other_seed, every)
+        end = procedure.replay(procedure.begin(other_seed), 0, job.checkpoint_step(segments), other_seed, every)
     return Calibration(
         weights=max(MIN_TOLERANCE, _MARGIN * max_weights, probed[WEIGHTS]),
         rest=max(MIN_TOLERANCE, _MARGIN * max_rest, probed[REST]),

@@ -98,7 +98,7 @@ class Job(Document):
         """The number of checkpoints: before the first step, after every `every` steps, and after the last step."""
         return -(-self.steps // self.every) + 1
 
-    def step_of(self, number: int) -> int:
+    def checkpoint_step(self, number: int) -> int:
         """Return the number of steps done at a checkpoint."""
         return min(number * self.every, self.steps)
 
@@ -124,7 +124,7 @@ class Claim(Document):
     signature: Signature
     quorate: Version = ""
 
-    def unsigned(self) -> bytes:
+    def signing_payload(self) -> bytes:
         """Return the bytes that the worker signs: the digest of all fields except the signature."""
         return digest_of_json(self.model_dump(mode="json", exclude={"signature"}))
 
@@ -186,11 +186,11 @@ def differing_settings(claimed: Mapping[str, Any], expected: Mapping[str, Any]) 
         elif name not in expected:
             messages.append(f"`{name}` is unknown")
         elif digest_of_json(claimed[name]) != digest_of_json(expected[name]):
-            messages.append(f"`{name}` is {_short(claimed[name])}, not {_short(expected[name])}")
+            messages.append(f"`{name}` is {_abbreviate_json(claimed[name])}, not {_abbreviate_json(expected[name])}")
     return messages
 
 
-def _short(value: Any) -> str:
+def _abbreviate_json(value: Any) -> str:
     """Format a value as JSON, truncated to 80 characters."""
     text = json.dumps(value)
     return text if len(text) <= 80 else f"{text[:77]}..."

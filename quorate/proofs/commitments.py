@@ -20,7 +20,7 @@ from quorate.core.errors import DataError, RunError
 from quorate.core.files import write_atomically
 from quorate.core.jsonl import append_line
 from quorate.federated import Reply
-from quorate.proofs.merkle import Merkle, leaf, root_by
+from quorate.proofs.merkle import Merkle, leaf, root_from_opening
 
 FILE, CLIENT_FILE = "commitments.jsonl", "said.jsonl"
 EMPTY_DIGEST = hashlib.sha256(b"").hexdigest()
@@ -134,7 +134,7 @@ class Opening(_Strict):
             weight: the correct weight of the reply.
         """
         siblings = [bytes.fromhex(each) for each in self.siblings]
-        root = root_by(self.reply.leaf, self.place, self.head.count, siblings)
+        root = root_from_opening(self.reply.leaf, self.place, self.head.count, siblings)
         if root is None or root.hex() != self.head.root:
             return "is not in the round's tree"
         if (self.reply.client, self.reply.round) != (accepted.client, accepted.round):
@@ -218,10 +218,10 @@ def read(path: Path, kind: type[Line]) -> list[Line]:
     Raises:
         DataError: naming the first invalid line.
     """
-    return list(_lines(path, kind))
+    return list(_iter_lines(path, kind))
 
 
-def _lines(path: Path, kind: type[Line]) -> Iterator[Line]:
+def _iter_lines(path: Path, kind: type[Line]) -> Iterator[Line]:
     """Yield the validated records of a JSON Lines file, ignoring a truncated last line."""
     try:
         with path.open("rb") as file:

@@ -46,7 +46,7 @@ def decode(delta: Mapping[str, Tensor], base: State) -> dict[str, Tensor]:
     for size, names in _names_by_size(base).items():
         planes = _byte_planes(base, names)
         for place, content in enumerate(planes):
-            content ^= _decompressed(delta.get(f"{size}/{place}"), len(content))
+            content ^= _decompress_plane(delta.get(f"{size}/{place}"), len(content))
         flat, first = torch.from_numpy(np.ascontiguousarray(planes.T).reshape(-1)), 0
         for name in names:
             like = base[name]
@@ -56,7 +56,7 @@ def decode(delta: Mapping[str, Tensor], base: State) -> dict[str, Tensor]:
     return state
 
 
-def _decompressed(stored: Tensor | None, length: int) -> np.ndarray[tuple[int], np.dtype[np.uint8]]:
+def _decompress_plane(stored: Tensor | None, length: int) -> np.ndarray[tuple[int], np.dtype[np.uint8]]:
     """Return a stored byte plane of exactly `length` bytes, decompressing it if needed; raise `DataError` if
     invalid.
     """

@@ -58,7 +58,7 @@ class Prover:
     def state(self, step: int) -> State:
         job = self.claim.job
         number = job.checkpoints - 1 if step == job.steps else step // job.every
-        first = job.step_of(number)
+        first = job.checkpoint_step(number)
         if self._cached is not None and first < self._cached[0] <= step:
             first, state = self._cached
         else:
@@ -106,14 +106,14 @@ def settle(one: Prover, other: Prover, procedure: Procedure) -> Outcome:
     number = equal.index(False)
     segments = [number - 1] if number else []
     correct = _is_correct(one, segments, procedure), _is_correct(other, segments, procedure)
-    step = job.step_of(number)
-    return Outcome(step, correct, number + 1, range(job.step_of(number - 1) + 1, step + 1) if number else range(0))
+    step = job.checkpoint_step(number)
+    return Outcome(step, correct, number + 1, range(job.checkpoint_step(number - 1) + 1, step + 1) if number else range(0))
 
 
 def _require_comparable(prover: Prover, procedure: Procedure) -> None:
     """Raise if a proof does not match its signed claim, or comes from another determinism class than this machine's."""
     claim = prover.claim
-    is_valid = is_signed(bytes.fromhex(claim.worker), claim.unsigned(), bytes.fromhex(claim.signature))
+    is_valid = is_signed(bytes.fromhex(claim.worker), claim.signing_payload(), bytes.fromhex(claim.signature))
     if not is_valid or prover.proof.root.hex() != claim.root:
         raise DataError(f"`{prover.folder}` is not the proof that its worker has signed", "quorate proof verify")
     with torch_threads(claim.platform.threads):

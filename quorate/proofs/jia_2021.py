@@ -49,7 +49,7 @@ def distances(one: Tensor, other: Tensor) -> Distances:
     return Distances(l1, l2, linf, float(1 - cosine))
 
 
-def weights_of(state: State) -> Tensor:
+def flatten_weights(state: State) -> Tensor:
     """Return a state's weights as one tensor (d,), in float64."""
     return torch.cat([each.double().reshape(-1) for name, each in sorted(state.items()) if name.startswith(WEIGHTS)])
 
@@ -70,13 +70,13 @@ def check(
         q: number of updates per epoch.
         thresholds: the largest accepted distances.
     """
-    weights = [weights_of(state) for state in states]
+    weights = [flatten_weights(state) for state in states]
     lengths = [float((after - before).norm(1)) for before, after in pairwise(weights)]
     results = []
     for first in range(0, len(lengths), epoch):
         largest = sorted(range(first, min(first + epoch, len(lengths))), key=lambda number: -lengths[number])[:q]
         for number in sorted(largest):
-            found = distances(weights_of(replay(states[number], number)), weights[number + 1])
+            found = distances(flatten_weights(replay(states[number], number)), weights[number + 1])
             accepted = all(each <= threshold for each, threshold in zip(found, thresholds, strict=True))
             results.append(CheckedUpdate(number, found, accepted))
     return results

@@ -30,7 +30,7 @@ from quorate.core.prng import Rand
 from quorate.proofs.claim import Job
 from quorate.proofs.determinism import current_determinism
 from quorate.proofs.keys import Signer
-from quorate.proofs.procedure import job_of
+from quorate.proofs.procedure import make_job
 from quorate.proofs.recorder import Recording, sign_proof
 from quorate.proofs.state import REST, WEIGHTS, State
 from quorate.tasks import Data
@@ -161,7 +161,7 @@ class Loop:
             prefix = f"{REST}{number}/"
             saved = {name[len(prefix) :]: each for name, each in state.items() if name.startswith(prefix)}
             if saved:
-                self.optimizer.state[parameter] = {key: _restored(key, each, parameter) for key, each in saved.items()}
+                self.optimizer.state[parameter] = {key: _copy_optimizer_tensor(key, each, parameter) for key, each in saved.items()}
 
     def replay(self, state: State, first: int, last: int, rand: Rand, every: int) -> State:
         self.load(state)
@@ -208,7 +208,7 @@ class LoopRecording:
         checkpoint = recording.last()
         if checkpoint is None:
             self.step = 0
-            recording.add(loop.begin(rand), self._drawn())
+            recording.add(loop.begin(rand), self._next_segment_digest())
         else:
             self.step, state = checkpoint
             loop.load(state)
@@ -218,7 +218,7 @@ class LoopRecording:
         """The job of the proof."""
         return self._recording.job
 
-    def _drawn(self) -> bytes:
+    def _next_segment_digest(self) -> bytes:
         """Return the digest of the random choices from the current step to the next checkpoint."""
         return self._loop.drawn(self.step, min(self.step + self.job.every, self.job.steps), self._rand)
 
@@ -228,7 +228,7 @@ class LoopRecording:
             yield batch
             self.step += 1
             if self.step % self.job.every == 0 or self.step == self.job.steps:
-                self._recording.add(self._loop.state(), self._drawn())
+                self._recording.add(self._loop.state(), self._next_segment_digest())
 
 
 @contextmanager
@@ -277,7 +277,7 @@ def record(
         initialize=initialize,
         settings=settings,
     )
-    recording = Recording(Path(out), job_of(loop, nonce, every), current_determinism(loop.device), disk_limit, compress)
+    recording = Recording(Path(out), make_job(loop, nonce, every), current_determinism(loop.device), disk_limit, compress)
     with preserve_rng_state(loop.device):
         try:
             loop_recording = LoopRecording(loop, recording, recording.job.rand)
@@ -305,7 +305,7 @@ def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[Tensor]:
         yield from group["params"]
 
 
-def _restored(key: str, value: Tensor, parameter: Tensor) -> Tensor:
+def _copy_optimizer_tensor(key: str, value: Tensor, parameter: Tensor) -> Tensor:
     """Copy a saved optimizer state tensor to the parameter's device; step counters stay on the CPU."""
     if key == "step":
         return value.clone()

@@ -22,7 +22,7 @@ def leaf(*parts: bytes) -> bytes:
     return hashlib.sha256(b"\0" + b"".join(parts)).digest()
 
 
-def _node(left: bytes, right: bytes) -> bytes:
+def _hash_children(left: bytes, right: bytes) -> bytes:
     return hashlib.sha256(b"\1" + left + right).digest()
 
 
@@ -36,7 +36,7 @@ class Merkle:
     def __init__(self, leaves: Sequence[bytes]) -> None:
         self._levels = [list(leaves)]
         while len(below := self._levels[-1]) > 1:
-            pairs = [_node(below[i], below[i + 1]) for i in range(0, len(below) - 1, 2)]
+            pairs = [_hash_children(below[i], below[i + 1]) for i in range(0, len(below) - 1, 2)]
             self._levels.append(pairs + below[len(pairs) * 2 :])
 
     @property
@@ -56,7 +56,7 @@ class Merkle:
         return siblings
 
 
-def root_by(leaf: bytes, index: int, count: int, opening: Sequence[bytes]) -> bytes | None:
+def root_from_opening(leaf: bytes, index: int, count: int, opening: Sequence[bytes]) -> bytes | None:
     """Compute the root of a tree of `count` leaves from one leaf, its index and its opening; None if malformed.
 
     The caller compares the result with the root that was committed to.
@@ -70,6 +70,6 @@ def root_by(leaf: bytes, index: int, count: int, opening: Sequence[bytes]) -> by
             if not siblings:
                 return None
             sibling = siblings.pop()
-            node = _node(sibling, node) if index % 2 else _node(node, sibling)
+            node = _hash_children(sibling, node) if index % 2 else _hash_children(node, sibling)
         index, last = index // 2, last // 2
     return None if siblings else node

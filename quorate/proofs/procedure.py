@@ -58,7 +58,7 @@ class Procedure(Protocol):
 class HasUntrained(Protocol):
     """A procedure whose model has parts that training does not change."""
 
-    def untrained(self, rand: Rand) -> Set[str]:
+    def untrained_state(self, rand: Rand) -> Set[str]:
         """Return the names of the untrained tensors in `model_at`, which a delivered model may omit."""
 
 
@@ -109,7 +109,7 @@ def bind_replay(procedure: Procedure, job: Job, number: int, names: Iterable[str
         number: The number of the segment.
         names: The procedure's own names of the tensors at the start of the segment, in their order.
     """
-    own, first, last = list(names), job.step_of(number), job.step_of(number + 1)
+    own, first, last = list(names), job.checkpoint_step(number), job.checkpoint_step(number + 1)
 
     def replay(state: State) -> State:
         start = dict(zip(own, state.values(), strict=True))
@@ -123,7 +123,7 @@ def explain_version(procedure: Procedure, claim: Claim) -> str | None:
     return procedure.explain_version(claim) if isinstance(procedure, DependsOnVersion) else None
 
 
-def job_of(procedure: Procedure, nonce: str, every: int) -> Job:
+def make_job(procedure: Procedure, nonce: str, every: int) -> Job:
     """Build the `Job` (settings, data root, steps, nonce) that a worker commits to, and that a verifier expects.
 
     Args:
@@ -161,7 +161,7 @@ def require_same_training(procedure: Procedure, job: Job) -> None:
     Raises:
         DataError: with the differences.
     """
-    expected = job_of(procedure, job.nonce, job.every)
+    expected = make_job(procedure, job.nonce, job.every)
     if expected != job:
         mine, theirs = ({**each.declared, "steps": each.steps, "data": each.data} for each in (expected, job))
         raise DataError(f"the proof is of another training: {'; '.join(differing_settings(theirs, mine))}")

@@ -21,7 +21,7 @@ from quorate.proofs import claim
 from quorate.proofs.claim import Claim, Document, Job, Platform, Version, read_document, write_document
 from quorate.proofs.determinism import Determinism
 from quorate.proofs.merkle import Merkle
-from quorate.proofs.state import State, digest_of_state, leaf_of
+from quorate.proofs.state import State, digest_of_state, checkpoint_leaf
 from quorate.proofs.store import CheckpointStore
 
 if TYPE_CHECKING:
@@ -82,12 +82,12 @@ class Recording:
         self.store.forget_from(self.done)
         self._queue: queue.Queue[tuple[int, State, bytes] | None] = queue.Queue(_QUEUE_SIZE)
         self._error: BaseException | None = None
-        self._thread = threading.Thread(target=self._write, name="proof", daemon=True)
+        self._thread = threading.Thread(target=self._write_queued_checkpoints, name="proof", daemon=True)
         self._thread.start()
 
     def last(self) -> tuple[int, dict[str, Tensor]] | None:
         """Return (steps done, state) of the last checkpoint, from which to resume; None if there is none."""
-        return (self.job.step_of(self.done - 1), self.store.read(self.done - 1)) if self.done else None
+        return (self.job.checkpoint_step(self.done - 1), self.store.read(self.done - 1)) if self.done else None
 
     def add(self, state: State, drawn: bytes) -> None:
         """Add the next checkpoint; blocks only if the queue of unwritten ones is full.
@@ -117,14 +117,14 @@ class Recording:
         if self._error is not None:
             raise DataError(f"a checkpoint could not be written into `{self.folder}`: {self._error}") from self._error
 
-    def _write(self) -> None:
+    def _write_queued_checkpoints(self) -> None:
         """Hash and store queued checkpoints until the recording is closed; runs in the background thread."""
         while (added := self._queue.get()) is not None:
             number, state, drawn = added
             try:
                 if self._error is not None:
                     continue
-                leaf = leaf_of(self.job.step_of(number), digest_of_state(state), drawn)
+                leaf = checkpoint_leaf(self.job.checkpoint_step(number), digest_of_state(state), drawn)
                 self.store.write(number, state, last=number + 1 == self.job.checkpoints)
                 with (self.folder / LEAVES).open("ab") as file:
                     file.write(leaf)
@@ -155,7 +155,7 @@ def signed_claim(job: Job, platform: Platform, leaves: list[bytes], signer: Sign
     """Build and sign the claim for a training run with these leaves, recorded by Quorate `version`."""
     root, worker = Merkle(leaves).root.hex(), signer.public.hex()
     unsigned = Claim(job=job, platform=platform, root=root, worker=worker, signature="0" * 128, quorate=version)
-    return unsigned.model_copy(update={"signature": signer.sign(unsigned.unsigned()).hex()})
+    return unsigned.model_copy(update={"signature": signer.sign(unsigned.signing_payload()).hex()})
 
 
 def read_leaves(path: Path, count: int) -> list[bytes]:

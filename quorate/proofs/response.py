@@ -71,14 +71,14 @@ class Proof:
 
     def state(self, number: int, initial: State | None = None) -> State:
         """Return the state at a checkpoint; a deleted one is recomputed."""
-        stored, job = self._store.before(number), self.claim.job
+        stored, job = self._store.latest_up_to(number), self.claim.job
         state: State = self._store.read(stored, initial)
         if initial is not None:
             require_fitting(state, initial, f"checkpoint {stored}")
         if stored == number:
             return state
         with torch_threads(self.claim.platform.threads):
-            return self.procedure.replay(state, job.step_of(stored), job.step_of(number), job.rand, job.every)
+            return self.procedure.replay(state, job.checkpoint_step(stored), job.checkpoint_step(number), job.rand, job.every)
 
 
 class Response(Document):
@@ -113,7 +113,7 @@ def respond(proof: Proof, challenge: Challenge, out: Path) -> None:
         content = save(dict(proof.state(number)))
         if challenge.seal is not None:
             content = seal(content, bytes.fromhex(challenge.seal), _label(challenge.claim, number))
-        write_atomically(out / _name(number, challenge.seal is not None), content)
+        write_atomically(out / _checkpoint_file_name(number, challenge.seal is not None), content)
     numbers = sorted({0, job.checkpoints - 1, *challenge.parts, *(segment + 1 for segment in challenge.parts)})
     openings = {str(number): [each.hex() for each in proof.opening(number)] for number in numbers}
     write_document(out / FILE, Response(claim=challenge.claim, openings=openings))
@@ -153,7 +153,7 @@ class ReceivedResponse:
 
     def state(self, number: int, initial: State) -> State:
         sealed = self._challenge.seal is not None
-        path = self._folder / _name(number, sealed)
+        path = self._folder / _checkpoint_file_name(number, sealed)
         if (
             not path.exists()
             and not self._challenge.ends
@@ -161,7 +161,7 @@ class ReceivedResponse:
             and self._is_end(number)
         ):
             raise NotRequested(f"checkpoint {number} was not requested")
-        state = self._decrypted(path, number, initial) if sealed else read_tensors(path, initial)
+        state = self._read_encrypted(path, number, initial) if sealed else read_tensors(path, initial)
         require_fitting(state, initial, f"`{path}`")
         return state
 
@@ -169,7 +169,7 @@ class ReceivedResponse:
         """Return whether a challenge with `ends` would request a checkpoint."""
         return number == 0 or number - 1 in self._challenge.parts
 
-    def _decrypted(self, path: Path, number: int, initial: State) -> dict[str, Tensor]:
+    def _read_encrypted(self, path: Path, number: int, initial: State) -> dict[str, Tensor]:
         """Read, decrypt and parse an encrypted checkpoint file."""
         assert self._unsealer is not None
         content = read_bounded(path, max_bytes(initial) + SEALED_BYTES, "checkpoint of this training")
@@ -191,7 +191,7 @@ def require_fitting(state: State, initial: State, name: str) -> None:
         raise DataError(f"{name} does not fit this training: {problem}")
 
 
-def _name(number: int, sealed: bool) -> str:
+def _checkpoint_file_name(number: int, sealed: bool) -> str:
     return f"{number:010d}.{'sealed' if sealed else 'safetensors'}"
 
 

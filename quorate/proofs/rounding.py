@@ -60,7 +60,7 @@ def measure_excess(
         rand: The random stream of the perturbations.
     """
     distances = {name: _distance(each, after[name]) for name, each in mine.items()}
-    floors = {name: _floor(each, before.get(name), steps) for name, each in mine.items()}
+    floors = {name: _rounding_floor(each, before.get(name), steps) for name, each in mine.items()}
     effects, probes = dict.fromkeys(floors, 0.0), run_probes(before, mine, replay, steps, rand)
     while True:
         excess = max(divide(distances[name], floors[name] + _MARGIN * effects[name]) for name in floors)
@@ -108,7 +108,7 @@ def _perturb(tensor: Tensor, sign: int, steps: int, rand: Rand) -> Tensor:
     return (tensor.double() * (1 + sign * size * noise)).to(tensor.dtype)
 
 
-def _floor(end: Tensor, start: Tensor | None, steps: int) -> float:
+def _rounding_floor(end: Tensor, start: Tensor | None, steps: int) -> float:
     """Return the distance that is accepted without a probe: the error of rounding a tensor and its update each step."""
     if not end.is_floating_point():
         return 0.0

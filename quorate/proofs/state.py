@@ -30,7 +30,7 @@ def digest_of_state(state: State) -> bytes:
     return hashed.digest()
 
 
-def leaf_of(step: int, state: bytes, drawn: bytes) -> bytes:
+def checkpoint_leaf(step: int, state: bytes, drawn: bytes) -> bytes:
     """Return the leaf of a checkpoint in the tree that a worker commits to.
 
     Args:
@@ -52,7 +52,7 @@ def norm(state: State, group: str) -> float:
     return math.hypot(*(float(each.double().norm()) for name, each in state.items() if name.startswith(group)))
 
 
-def size_of(state: State) -> int:
+def state_bytes(state: State) -> int:
     """Return the total size of a state's tensors in bytes."""
     return sum(each.numel() * each.element_size() for each in state.values())
 
@@ -67,14 +67,14 @@ def mismatch(state: State, initial: State) -> str | None:
             return f"`{name}` is missing"
         if (state[name].dtype, state[name].shape) != (like.dtype, like.shape):
             return f"`{name}` is {describe_message((state[name],))}, not {describe_message((like,))}"
-    if size_of(state) > max_bytes(initial):
-        return f"it has {size_of(state)} bytes, far more than this training needs"
+    if state_bytes(state) > max_bytes(initial):
+        return f"it has {state_bytes(state)} bytes, far more than this training needs"
     return None
 
 
 def max_bytes(initial: State) -> int:
     """Return the largest accepted size of a state's file, for the training with this initial state."""
-    return _MAX_GROWTH * size_of(initial) + _HEADER
+    return _MAX_GROWTH * state_bytes(initial) + _HEADER
 
 
 def dtypes_and_shapes(state: State) -> dict[str, tuple[torch.dtype, torch.Size]]:

@@ -118,7 +118,7 @@ class CheckpointStore:
         except DataError as error:
             raise DataError(f"`{path}` can't be read: {error.problem}") from error
 
-    def before(self, number: int) -> int:
+    def latest_up_to(self, number: int) -> int:
         """Return the number of the latest stored checkpoint that is at most `number`.
 
         Raises:

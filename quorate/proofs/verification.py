@@ -20,7 +20,7 @@ from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.proofs.claim import Claim, Job, differing_settings
 from quorate.proofs.determinism import current_determinism, torch_threads
 from quorate.proofs.keys import is_signed
-from quorate.proofs.merkle import root_by
+from quorate.proofs.merkle import root_from_opening
 from quorate.proofs.procedure import (
     HasUntrained,
     MayCompareBits,
@@ -29,11 +29,11 @@ from quorate.proofs.procedure import (
     bind_replay,
     explain_version,
     group_weights,
-    job_of,
+    make_job,
 )
 from quorate.proofs.response import CheckpointSource, NotRequested, Proof
 from quorate.proofs.rounding import divide, is_rounded_copy, measure_excess
-from quorate.proofs.state import REST, WEIGHTS, State, digest_of_state, distance, dtypes_and_shapes, leaf_of, norm
+from quorate.proofs.state import REST, WEIGHTS, State, digest_of_state, distance, dtypes_and_shapes, checkpoint_leaf, norm
 from quorate.proofs.store import read_tensors
 
 _ONE_OUTLIER_IN = 50  # segments may be farther than rounding explains, since probes can miss a rare event
@@ -119,11 +119,11 @@ def claim_errors(claim: Claim, procedure: Procedure, nonce: str, worker: bytes |
         worker: the expected worker's public key; None: accept any.
     """
     errors, job = [], claim.job
-    if not is_signed(bytes.fromhex(claim.worker), claim.unsigned(), bytes.fromhex(claim.signature)):
+    if not is_signed(bytes.fromhex(claim.worker), claim.signing_payload(), bytes.fromhex(claim.signature)):
         errors.append("the signature is invalid")
     if worker is not None and claim.worker != worker.hex():
         errors.append(f"it is signed by {claim.worker[:16]}..., not by {worker.hex()[:16]}...")
-    expected = job_of(procedure, nonce, job.every)
+    expected = make_job(procedure, nonce, job.every)
     if job.nonce != expected.nonce:
         errors.append("it has another nonce: it may be a replayed proof, or that of another worker")
     if (job.data, job.samples) != (expected.data, expected.samples):
@@ -197,8 +197,8 @@ def verify(
             results.append(verifier.recompute(number))
             on_segment(results[-1])
     job = claim.job
-    steps = sum(job.step_of(number + 1) - job.step_of(number) for number in segments)
-    standstill, beyond_rounding = _standstill(results, job), _check_outliers(results, job)
+    steps = sum(job.checkpoint_step(number + 1) - job.checkpoint_step(number) for number in segments)
+    standstill, beyond_rounding = _check_unchanged_segments(results, job), _check_outliers(results, job)
     doubts = [each.doubt for each in results if each.error is not None] + [doubt] * len(beyond_rounding)
     doubts += ["training that has converged also changes nothing; verify it with `--all`"] * len(standstill)
     return replace(
@@ -215,7 +215,7 @@ def _explain_other_job(claim: Claim, procedure: Procedure, nonce: str, errors: S
     job = claim.job
     if len(errors) == 1 and job.nonce and not nonce:
         return "no nonce was given; pass the one that you have drawn for this worker as --nonce"
-    expected = job_of(procedure, nonce, job.every)
+    expected = make_job(procedure, nonce, job.every)
     if len(errors) > 1 or (job.data, job.samples) == (expected.data, expected.samples):
         return None
     here = current_determinism(procedure.device)
@@ -245,12 +245,12 @@ def _check_outliers(results: Sequence[SegmentResult], job: Job) -> tuple[str, ..
     worst = max(outliers, key=lambda each: each.excess)
     return (
         f"{len(outliers)} of {len(results)} segments are within the tolerance, but farther from the recomputed ones"
-        f" than rounding explains: steps {job.step_of(worst.number) + 1} to {job.step_of(worst.number + 1)} are"
+        f" than rounding explains: steps {job.checkpoint_step(worst.number) + 1} to {job.checkpoint_step(worst.number + 1)} are"
         f" {worst.excess:.3g} times as far",
     )
 
 
-def _standstill(results: Sequence[SegmentResult], job: Job) -> tuple[str, ...]:
+def _check_unchanged_segments(results: Sequence[SegmentResult], job: Job) -> tuple[str, ...]:
     """Return an error if the state does not change in some segments, unless all segments were recomputed.
 
     A single forged segment is enough to insert a model, and an optimizer state that never changes it again. All later
@@ -261,7 +261,7 @@ def _standstill(results: Sequence[SegmentResult], job: Job) -> tuple[str, ...]:
         return ()
     return (
         f"nothing changes in {len(unchanged)} of {len(results)} segments, first in steps"
-        f" {job.step_of(unchanged[0]) + 1} to {job.step_of(unchanged[0] + 1)}: the training has converged there, or one"
+        f" {job.checkpoint_step(unchanged[0]) + 1} to {job.checkpoint_step(unchanged[0] + 1)}: the training has converged there, or one"
         " forged segment has stopped it; `--all` finds out",
     )
 
@@ -291,10 +291,10 @@ class _Verifier:
 
     def _is_committed(self, number: int, state: State) -> bool:
         """Return whether a state is the one that the worker has committed to."""
-        job, step = self._job, self._job.step_of(number)
-        drawn = self._procedure.drawn(step, job.step_of(number + 1), self._rand)
-        leaf = leaf_of(step, digest_of_state(state), drawn)
-        root = root_by(leaf, number, job.checkpoints, self._checkpoints.opening(number))
+        job, step = self._job, self._job.checkpoint_step(number)
+        drawn = self._procedure.drawn(step, job.checkpoint_step(number + 1), self._rand)
+        leaf = checkpoint_leaf(step, digest_of_state(state), drawn)
+        root = root_from_opening(leaf, number, job.checkpoints, self._checkpoints.opening(number))
         return root is not None and root.hex() == self._claim.root
 
     def check_start(self) -> _Failure | None:
@@ -323,7 +323,7 @@ class _Verifier:
 
     def _reject_uncommitted(self, number: int, checkpoint: int) -> SegmentResult:
         """Return the result of a segment with a checkpoint that is not the committed one."""
-        step, doubt = self._job.step_of(checkpoint), None
+        step, doubt = self._job.checkpoint_step(checkpoint), None
         if isinstance(self._checkpoints, Proof) and not self._checkpoints.is_stored(checkpoint):
             doubt = self._doubt
             if doubt is None and self._tolerance is not None:
@@ -347,7 +347,7 @@ class _Verifier:
                 proven = dict(self._procedure.model_at(state, self._rand))
                 delivered = read_tensors(model, {**self._initial, **{f"model/{name}": proven[name] for name in proven}})
                 if isinstance(self._procedure, HasUntrained):
-                    for name in self._procedure.untrained(self._rand) - delivered.keys():
+                    for name in self._procedure.untrained_state(self._rand) - delivered.keys():
                         del proven[name]
                 if not self._is_proven_model(delivered, proven):
                     procedure = self._procedure
@@ -368,14 +368,14 @@ class _Verifier:
     def recompute(self, number: int) -> SegmentResult:
         """Recompute a segment from its committed checkpoint, and compare the result with the worker's."""
         job, checkpoints = self._job, self._checkpoints
-        first, last = job.step_of(number), job.step_of(number + 1)
+        first, last = job.checkpoint_step(number), job.checkpoint_step(number + 1)
         try:
             before = checkpoints.state(number, self._initial)
             if not self._is_committed(number, before):
                 return self._reject_uncommitted(number, number)
             mine = self._procedure.replay(before, first, last, self._rand, job.every)
             if self._is_committed(number + 1, mine):
-                return SegmentResult(number, None, unchanged=_unchanged(before, mine))
+                return SegmentResult(number, None, unchanged=_is_unchanged(before, mine))
             if self._tolerance is None:
                 return SegmentResult(number, f"steps {first + 1} to {last} give different bits", inf, doubt=self._doubt)
             after = checkpoints.state(number + 1, self._initial)
@@ -394,12 +394,12 @@ class _Verifier:
         if dtypes_and_shapes(after) != dtypes_and_shapes(mine):
             return SegmentResult(number, "the state at its end has different tensors", inf, doubt=self._doubt)
         job, procedure = self._job, self._procedure
-        first, last = job.step_of(number), job.step_of(number + 1)
+        first, last = job.checkpoint_step(number), job.checkpoint_step(number + 1)
         start, *ends = (group_weights(procedure, each) for each in (before, mine, after))
         replay = bind_replay(procedure, job, number, before)
         weights, rest = relative_distances(start, *ends)
         excess = measure_excess(start, ends[0], ends[1], replay, last - first, self._rand.fold("rounding", number))
-        result = SegmentResult(number, None, weights, _unchanged(before, mine), rest, False, excess)
+        result = SegmentResult(number, None, weights, _is_unchanged(before, mine), rest, False, excess)
         if not weights <= tolerance.weights:
             error = f"its weights have the relative distance {weights:.3g}, above {tolerance.weights:.3g}"
         elif not rest <= tolerance.rest:
@@ -413,7 +413,7 @@ class _Verifier:
         return replace(result, error=error, unchanged=False, doubt=chaotic if excess <= 1 else self._doubt)
 
 
-def _unchanged(before: State, after: State) -> bool:
+def _is_unchanged(before: State, after: State) -> bool:
     """Return whether nothing but counters has changed; NaN never changes.
 
     Weights alone are not enough: in some programs, the common parameters change only after many steps.

@@ -33,7 +33,7 @@ def test_a_document_is_read_as_it_was_written(kind, tmp_path):
 
 
 def test_checkpoints_are_at_the_start_at_equal_intervals_and_at_the_end():
-    assert [JOB.step_of(number) for number in range(JOB.checkpoints)] == [0, 4, 8, 10]
+    assert [JOB.checkpoint_step(number) for number in range(JOB.checkpoints)] == [0, 4, 8, 10]
 
 
 def test_the_seed_depends_on_all_that_was_agreed():

@@ -9,7 +9,7 @@ from quorate.cli.proof_arguments import describe_outcome
 from quorate.core.errors import DataError
 from quorate.proofs.determinism import current_determinism
 from quorate.proofs.dispute import Prover, dispute, settle
-from quorate.proofs.procedure import job_of
+from quorate.proofs.procedure import make_job
 from quorate.proofs.state import digest_of_state
 from tests.proofs.loops import EVERY, NONCE, loop, step, train
 
@@ -58,7 +58,7 @@ def test_equal_results_need_no_bisection(tmp_path):
     train(tmp_path / "one")
     train(tmp_path / "two")
     outcome = dispute(
-        *(Prover(tmp_path / name, loop()) for name in ("one", "two")), loop(), job_of(loop(), NONCE, EVERY)
+        *(Prover(tmp_path / name, loop()) for name in ("one", "two")), loop(), make_job(loop(), NONCE, EVERY)
     )
     assert (outcome.step, outcome.correct) == (None, (True, True))
 
@@ -77,7 +77,7 @@ class Party:
 
 
 def states_of(body=step):
-    procedure, rand = loop(body=body), job_of(loop(), NONCE, EVERY).rand
+    procedure, rand = loop(body=body), make_job(loop(), NONCE, EVERY).rand
     states = [procedure.begin(rand)]
     for at in range(procedure.steps):
         states.append(procedure.replay(states[-1], at, at + 1, rand, EVERY))
@@ -85,7 +85,7 @@ def states_of(body=step):
 
 
 def test_both_can_be_wrong_and_the_initial_weights_can_be_disputed():
-    job = job_of(loop(), NONCE, EVERY)
+    job = make_job(loop(), NONCE, EVERY)
     one, two = (Party(states_of(forged_from(first))) for first in (6, 9))
     outcome = dispute(one, two, loop(), job)
     assert (outcome.step, outcome.correct) == (6, (False, True))
@@ -98,7 +98,7 @@ def test_a_party_must_provide_the_state_of_its_digest():
     made_up = {at: bytes([at]) * 32 for at in range(1, 22)}
     others = [Party(states_of(forged_from(22)), made_up), Party(states_of(), made_up)]
     with pytest.raises(DataError, match="neither worker provides the state after step 21"):
-        dispute(*others, loop(), job_of(loop(), NONCE, EVERY))
+        dispute(*others, loop(), make_job(loop(), NONCE, EVERY))
 
 
 @pytest.mark.integration

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from quorate.core.prng import Rand
-from quorate.proofs.jia_2021 import THRESHOLDS, Distances, check, distances, initial_weights_fit, weights_of
+from quorate.proofs.jia_2021 import THRESHOLDS, Distances, check, distances, initial_weights_fit, flatten_weights
 
 
 def state(*numbers: float) -> dict[str, torch.Tensor]:
@@ -15,7 +15,7 @@ def test_the_four_distances():
     one, other = torch.tensor([3.0, 0.0]), torch.tensor([0.0, 4.0])
     assert distances(one, other) == pytest.approx(Distances(7, 5, 4, 1))
     assert distances(one, one) == (0, 0, 0, 0)
-    assert len(weights_of(state(1, 2))) == 2
+    assert len(flatten_weights(state(1, 2))) == 2
 
 
 def test_checks_only_the_largest_updates_of_each_epoch():

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.proofs.merkle import EMPTY, Merkle, leaf, root_by
+from quorate.proofs.merkle import EMPTY, Merkle, leaf, root_from_opening
 
 
 def slow_root(leaves: list[bytes]) -> bytes:
@@ -35,16 +35,16 @@ def test_an_opening_proves_a_leaf_at_its_index_and_nothing_else(count, data):
     leaves = leaves_of(count)
     tree, index = Merkle(leaves), data.draw(st.integers(0, count - 1))
     opening = tree.opening(index)
-    assert root_by(leaves[index], index, count, opening) == tree.root
-    assert root_by(leaf(b"other"), index, count, opening) != tree.root
+    assert root_from_opening(leaves[index], index, count, opening) == tree.root
+    assert root_from_opening(leaf(b"other"), index, count, opening) != tree.root
     elsewhere = data.draw(st.integers(-1, count))
     if elsewhere != index:
-        assert root_by(leaves[index], elsewhere, count, opening) != tree.root
+        assert root_from_opening(leaves[index], elsewhere, count, opening) != tree.root
 
 
 @given(count=st.integers(1, 40), index=st.integers(-3, 50), opening=st.lists(st.binary(max_size=40), max_size=10))
 def test_a_random_opening_proves_nothing(count, index, opening):
-    assert root_by(leaf(b"unknown"), index, count, opening) != Merkle(leaves_of(count)).root
+    assert root_from_opening(leaf(b"unknown"), index, count, opening) != Merkle(leaves_of(count)).root
 
 
 def test_an_inner_node_is_no_leaf():

@@ -7,7 +7,7 @@ import torch
 
 from quorate.core.errors import DataError
 from quorate.proofs.claim import Job, parse_document
-from quorate.proofs.procedure import data_root, job_of
+from quorate.proofs.procedure import data_root, make_job
 from quorate.tasks import Data
 from tests.proofs.loops import data, loop
 
@@ -29,11 +29,11 @@ def test_the_data_root_depends_on_every_bit_and_the_order():
 )
 def test_invalid_nonces_and_intervals_are_refused(nonce, every, says):
     with pytest.raises(DataError, match=says):
-        job_of(loop(), nonce, every)
+        make_job(loop(), nonce, every)
 
 
 def test_declared_settings_are_read_as_they_were_written():
-    job = job_of(loop(settings={"limit": inf, "betas": (0.9, 0.99)}), "", 4)
+    job = make_job(loop(settings={"limit": inf, "betas": (0.9, 0.99)}), "", 4)
     assert parse_document(job.to_json(), Job, "it") == job
     with pytest.raises(DataError, match="must be JSON values"):
-        job_of(loop(settings={"loss": torch.nn.MSELoss()}), "", 4)
+        make_job(loop(settings={"loss": torch.nn.MSELoss()}), "", 4)

@@ -5,7 +5,7 @@ import torch
 
 from quorate.core.errors import DataError
 from quorate.proofs.determinism import current_determinism
-from quorate.proofs.procedure import job_of
+from quorate.proofs.procedure import make_job
 from quorate.proofs.recorder import Recording, read_leaves, sign_proof
 from tests.proofs.loops import EVERY, NONCE, SIGNER, loop
 
@@ -14,7 +14,7 @@ STATE = {"weights/x": torch.ones(3)}
 
 @pytest.fixture
 def job():
-    return job_of(loop(), NONCE, EVERY)
+    return make_job(loop(), NONCE, EVERY)
 
 
 def test_a_write_error_is_raised_at_the_next_checkpoint_and_prevents_the_signature(job, tmp_path, monkeypatch):

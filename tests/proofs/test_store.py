@@ -46,7 +46,7 @@ def test_stays_within_the_disk_limit_and_keeps_both_ends(compress, tmp_path):
     assert {0, 19} < set(store.numbers)
     for number in store.numbers:
         assert int(store.read(number)["rest/n"]) == number
-    assert store.before(18) in store.numbers
+    assert store.latest_up_to(18) in store.numbers
 
 
 def test_missing_and_damaged_files_are_named(tmp_path):
@@ -63,7 +63,7 @@ def test_missing_and_damaged_files_are_named(tmp_path):
     with pytest.raises(DataError, match="is a difference from checkpoint 0, which is missing"):
         store.read(1)
     with pytest.raises(DataError, match="has no checkpoint up to 0"):
-        store.before(0)
+        store.latest_up_to(0)
 
 
 def test_links_pipes_and_long_files_are_not_read(tmp_path):

@@ -17,9 +17,9 @@ from quorate.proofs.claim import Claim, Platform
 from quorate.proofs.determinism import current_determinism
 from quorate.proofs.keys import Signer
 from quorate.proofs.loop import Loop, reset_weights
-from quorate.proofs.procedure import job_of
+from quorate.proofs.procedure import make_job
 from quorate.proofs.response import Proof, ReceivedResponse, respond
-from quorate.proofs.state import State, digest_of_state, leaf_of
+from quorate.proofs.state import State, digest_of_state, checkpoint_leaf
 from quorate.proofs.verification import Tolerance, Verdict, relative_distances, verify
 from quorate.tasks import Data
 from tests.proofs.loops import BATCH, EVERY, NONCE, SIGNER, STEPS, data, loop, sgd, step, train
@@ -36,12 +36,12 @@ class Forged:
     @classmethod
     def of(cls, states: list[State], agreed: Loop, nonce: str = NONCE, signer: Signer = SIGNER) -> Forged:
         """Commit to states as if they were from the agreed training."""
-        job = job_of(agreed, nonce, EVERY)
+        job = make_job(agreed, nonce, EVERY)
         leaves = [
-            leaf_of(
-                job.step_of(number),
+            checkpoint_leaf(
+                job.checkpoint_step(number),
                 digest_of_state(state),
-                agreed.drawn(job.step_of(number), job.step_of(number + 1), job.rand),
+                agreed.drawn(job.checkpoint_step(number), job.checkpoint_step(number + 1), job.rand),
             )
             for number, state in enumerate(states)
         ]
@@ -69,7 +69,7 @@ def checked(forged: Forged, agreed: Loop | None = None, **more) -> Verdict:
 
 
 def seed(agreed: Loop | None = None) -> Rand:
-    return job_of(agreed or loop(), NONCE, EVERY).rand
+    return make_job(agreed or loop(), NONCE, EVERY).rand
 
 
 def test_the_agreed_training_is_accepted():

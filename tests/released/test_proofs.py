@@ -56,7 +56,7 @@ def write_proof(name, rules, shift=0.0):
     states[-1] = {key: each + shift if key.endswith(".parameters") else each for key, each in states[-1].items()}
     recording = Recording(Path("made"), job, claim.determinism)
     for number, state in enumerate(states):
-        recording.add(state, new.drawn(job.step_of(number), job.step_of(number + 1), job.rand))
+        recording.add(state, new.drawn(job.checkpoint_step(number), job.checkpoint_step(number + 1), job.rand))
     recording.close()
     return sign_proof(Path("made"), keys.create(Path("worker.key")))
 
@@ -130,7 +130,7 @@ def test_a_proof_with_the_fltrust_of_0_3_is_accepted_by_that_rule(proof):
     job = claim.job.model_copy(update={"declared": json.loads(json.dumps(new.declared))})
     recording, state = Recording(Path("made"), job, claim.determinism), counted.begin(job.rand)
     for number in range(3):
-        recording.add(state, new.drawn(job.step_of(number), job.step_of(number + 1), job.rand))
+        recording.add(state, new.drawn(job.checkpoint_step(number), job.checkpoint_step(number + 1), job.rand))
         state = counted.replay(state, 2 * number, 2 * number + 2, job.rand, job.every) if number < 2 else state
     recording.close()
     sign_proof(Path("made"), keys.create(Path("worker.key")))

@@ -22,7 +22,7 @@ from quorate.engines import Recorder
 from quorate.proofs import determinism
 from quorate.proofs.claim import Claim, Job
 from quorate.proofs.determinism import current_determinism
-from quorate.proofs.procedure import job_of
+from quorate.proofs.procedure import make_job
 from quorate.proofs.recorder import CHECKPOINTS, Recording, sign_proof
 from quorate.proofs.store import CheckpointStore
 from quorate.runs import run_folder
@@ -51,7 +51,7 @@ def settings(
         QuorateError: if the recipe's training is not reproducible.
     """
     procedure = RecipeProcedure(recipe, size, data)
-    job = job_of(procedure, nonce, every)
+    job = make_job(procedure, nonce, every)
     procedure.require_recordable(job.rand)
     entry: dict[str, Any] = {"job": job.model_dump(mode="json"), "room": disk_limit, "differences": compress}
     entry |= {"omitted": list(procedure.secret_state)} if procedure.secret_state else {}
@@ -166,7 +166,7 @@ def _add(recording: Recording, number: int, state: dict[str, Tensor]) -> None:
         )
     if number == recording.done:
         job = recording.job
-        recording.add(state, drawn(job.step_of(number), job.step_of(number + 1), job.rand))
+        recording.add(state, drawn(job.checkpoint_step(number), job.checkpoint_step(number + 1), job.rand))
 
 
 class ProofRecorder:

@@ -12,7 +12,7 @@ from quorate.core import registry
 from quorate.proofs import keys
 from quorate.proofs.claim import write_document
 from quorate.proofs.determinism import current_determinism
-from quorate.proofs.procedure import job_of
+from quorate.proofs.procedure import make_job
 from quorate.proofs.recorder import Recording, sign_proof, signed_claim
 from quorate.proofs.response import Proof
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
@@ -195,7 +195,7 @@ def test_other_results_are_held_against_a_worker_unless_its_version_explains_the
 ):
     write("synchronous_sgd", {"task": {"name": task}})
     procedure = RecipeProcedure(load(Path("recipe.toml")), 2, None)
-    job = job_of(procedure, "", 5)
+    job = make_job(procedure, "", 5)
     start = procedure.begin(job.rand)
     recording = Recording(Path("run/proof"), job, current_determinism())
     recording.add(start, procedure.drawn(0, 5, job.rand))

@@ -9,7 +9,7 @@ from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
 from quorate.federated.evaluation import ClientTestData, split_samples, split_validation_samples
 from quorate.federated.statistics.records import find_test_rows
-from quorate.proofs.procedure import job_of
+from quorate.proofs.procedure import make_job
 from quorate.runs.federation.ranks import shard_of
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.tasks.data.held_out import divided
@@ -31,7 +31,7 @@ def test_a_proof_has_the_same_rows_whatever_seed_follows_from_them(tmp_path):
     draw_patients().write_csv(tmp_path / "t.csv")
     recipe = build_recipe(tmp_path, {"seed": 3})
     procedure, earlier = (RecipeProcedure(each, 1, tmp_path) for each in (recipe, replace(recipe, old_splits=True)))
-    job = job_of(earlier, "0" * 32, 1)
+    job = make_job(earlier, "0" * 32, 1)
     assert torch.equal(procedure.training(job.rand).task.train.x, procedure.data.x)
     assert torch.equal(procedure.choose_splits(job).data.x, earlier.data.x)
 
