@@ -113,7 +113,7 @@ class Curve(NullRecorder):
         if self._rank not in (None, rank):
             return
         if CHOICE in shared:
-            self.way = str(Way.of(branch(shared, CHOICE)))
+            self.way = str(Way.from_state(branch(shared, CHOICE)))
         if step % EVERY == 0:
             parameters = parameters_of(shared, own)
             assert parameters is not None

@@ -83,7 +83,7 @@ class Snapshots(NullRecorder):
         self.snapshots, self.ways = list[Snapshot](), dict[int, str]()
 
     def commit(self, rank: int, step: int, now: float, loss: float, shared: Any, own: Any, metrics: Any = None) -> None:
-        way, seconds = Way.of(branch(shared, CHOICE)), time.perf_counter() - self._began
+        way, seconds = Way.from_state(branch(shared, CHOICE)), time.perf_counter() - self._began
         if [str(way)] != list(self.ways.values())[-1:]:
             self.ways[step] = str(way)
         if step >= self._first_step and step % EVERY == 0 and rank == way.members(2)[0]:

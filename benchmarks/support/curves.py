@@ -41,8 +41,8 @@ class Curve(NullRecorder):
 
     def commit(self, rank: int, step: int, now: float, loss: float, shared: Any, own: Any, metrics: Any = None) -> None:
         if rank == 0 and CHOICE in shared:
-            before, self._way = self._way, Way.of(branch(shared, CHOICE))
-            if before is None or self._way.is_news_after(before):
+            before, self._way = self._way, Way.from_state(branch(shared, CHOICE))
+            if before is None or self._way.should_report_after(before):
                 self.ways.append((step, str(self._way)))
         if not self.evaluates(step):
             return

@@ -108,7 +108,7 @@ class Plan:
         return bool(self.may_leave)
 
 
-def planned(plan: Callable[..., Plan]) -> Callable[[P], P]:
+def with_plan(plan: Callable[..., Plan]) -> Callable[[P], P]:
     """Return a decorator that attaches a function `(size, *, ...) -> Plan` to a program.
 
     The function receives the program's own settings. It raises `RecipeError` if the program can't run on that many
@@ -122,7 +122,7 @@ def planned(plan: Callable[..., Plan]) -> Callable[[P], P]:
     return declare
 
 
-def ending(model: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[[P], P]:
+def with_ending(model: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[[P], P]:
     """Return a decorator that attaches a coroutine which builds a program's model from the state committed at a step.
 
     The result is the model that the program would return if it ended after that step; learning curves show it. The
@@ -137,9 +137,9 @@ def ending(model: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[[P], P]:
     return declare
 
 
-def ending_of(program: Any) -> Callable[..., Coroutine[Any, Any, Any]] | None:
+def find_ending(program: Any) -> Callable[..., Coroutine[Any, Any, Any]] | None:
     """Return the coroutine function attached to a program by `with_ending`, with its settings bound; None if absent."""
-    function, settings = _with_settings(program)
+    function, settings = _unwrap_settings(program)
     found = getattr(function, "ending", None)
     if found is None:
         return None
@@ -148,7 +148,7 @@ def ending_of(program: Any) -> Callable[..., Coroutine[Any, Any, Any]] | None:
     return partial(found, **{name: settings[name] for name in taken})
 
 
-def for_models(check: Callable[..., object]) -> Callable[[P], P]:
+def with_model_check(check: Callable[..., object]) -> Callable[[P], P]:
     """Return a decorator that attaches a function `(training, *, ...)` which validates the model for a program.
 
     The function receives the program's own settings, and raises `RecipeError` if the program can't train the model.
@@ -171,13 +171,13 @@ def require_trainable(program: Any, training: Any) -> None:
     Raises:
         RecipeError: the same error that the run would raise.
     """
-    function, settings = _with_settings(program)
+    function, settings = _unwrap_settings(program)
     check = getattr(function, "check_model", None)
     if check is not None:
         check(training, **{**(function.__kwdefaults__ or {}), **settings})
 
 
-def _with_settings(program: Any) -> tuple[Any, dict[str, Any]]:
+def _unwrap_settings(program: Any) -> tuple[Any, dict[str, Any]]:
     """Unwrap a program's nested `partial`s into the plain function and the settings bound to it."""
     settings: dict[str, Any] = {}
     while isinstance(program, partial):
@@ -186,7 +186,7 @@ def _with_settings(program: Any) -> tuple[Any, dict[str, Any]]:
     return program, settings
 
 
-def plan_of(program: Any, size: int, **more: Any) -> Plan:
+def make_plan(program: Any, size: int, **more: Any) -> Plan:
     """Return the `Plan` of a program with bound settings for `size` ranks; by default all ranks train.
 
     Args:
@@ -195,6 +195,6 @@ def plan_of(program: Any, size: int, **more: Any) -> Plan:
     Raises:
         RecipeError: if the program can't run on so many ranks.
     """
-    program, settings = _with_settings(program)
+    program, settings = _unwrap_settings(program)
     plan = getattr(program, "plan", None)
     return Plan(trainers=size) if plan is None else plan(size, **settings, **more)

@@ -16,7 +16,7 @@ from quorate.core.prng import Rand, StepContext
 from quorate.exchange.codecs import State
 from quorate.exchange.exchange import Exchange
 from quorate.programs._barrier import HOST, serve_barriers
-from quorate.programs.parameter_servers.shard import clock_of, with_clock
+from quorate.programs.parameter_servers.shard import read_clock, with_clock
 
 PUSH, PULL, FINAL = 1, 2, 3  # tags
 
@@ -51,7 +51,7 @@ class CenterVariable:
         while any(clock < self._steps for clock in self._clocks.values()):
             try:
                 src, (*message, clock_message) = await self._node.recv(None, like, PUSH)
-                clock = clock_of(clock_message, src)
+                clock = read_clock(clock_message, src)
                 if src in replies:
                     await replies.pop(src)
                 context = StepContext(clock - 1, src, self._node.size, self._rand)
@@ -64,14 +64,14 @@ class CenterVariable:
                 self._clocks[src] = clock
             except Departed as departure:
                 self._clocks.pop(departure.rank, None)
-        await _all_sent(list(replies.values()))
+        await _await_sends(list(replies.values()))
         await barriers
 
     async def broadcast(self) -> Tensor:
         """Return the final center on every rank; all remaining workers call this at their end."""
         if self._node.rank != HOST:
             return (await self._node.recv(HOST, (self.value,), FINAL))[1][0]
-        await _all_sent([self._node.send(rank, (self.value,), FINAL) for rank in range(1, self._node.size)])
+        await _await_sends([self._node.send(rank, (self.value,), FINAL) for rank in range(1, self._node.size)])
         return self.value
 
 
@@ -86,7 +86,7 @@ async def exchange_with_center(
     return (await reply)[1][0], codec_state
 
 
-async def _all_sent(messages: list[Any]) -> None:
+async def _await_sends(messages: list[Any]) -> None:
     """Wait for pending sends to complete, ignoring receivers that have departed."""
     for message in messages:
         try:

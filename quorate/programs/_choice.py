@@ -16,13 +16,13 @@ from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.exchange import Exchange
 from quorate.programs._drift import Drift, Limits, longest_period, needed_boost
 from quorate.programs._handover import HandoverNode
-from quorate.programs._load_balancing import LOAD, divided
+from quorate.programs._load_balancing import LOAD, split_by_speed
 from quorate.programs._timings import (
     Forecaster,
     Timings,
     find_slow_links,
     find_slow_machines,
-    gather,
+    gather_scalar,
     measure_links,
     measure_speeds,
 )
@@ -60,7 +60,7 @@ class Choice:
         return {**self.way.state(), **timings, "limits": self.limits.state(), "due": torch.tensor(self.speeds_due)}
 
     @classmethod
-    def of(cls, state: Tree, done: int, size: int, mixed: bool) -> Self:
+    def from_state(cls, state: Tree, done: int, size: int, mixed: bool) -> Self:
         """Restore the choice from committed state, or return the initial choice if there is none that applies.
 
         Args:
@@ -71,9 +71,9 @@ class Choice:
         first = Limits(period=PERIODS[1] if mixed else 1)
         if not done:
             return cls(Way(), first)
-        way, timings = Way.of(state), Timings.of(state) if "timings" in state else None
+        way, timings = Way.from_state(state), Timings.from_state(state) if "timings" in state else None
         if timings is not None and len(timings.rates) == size:
-            return cls(way, Limits.of(leaf(state, "limits")), timings, int(leaf(state, "due")))
+            return cls(way, Limits.from_state(leaf(state, "limits")), timings, int(leaf(state, "due")))
         # The checkpoint is of other workers, or of a version that did not measure drift: start anew soon.
         if not way.uses_all:
             return cls(Way(), first)  # each worker has the whole state
@@ -121,7 +121,7 @@ class Chooser:
         if timings is not None:
             if way.alone < 0:
                 drift, taken = await node.monitor.measure(node.worker, node.weight, node.step_seconds())
-            limits = limits.after(drift, way, done, self.training.any_data)
+            limits = limits.adapt_to_drift(drift, way, done, self.training.any_data)
             if self.steps - done < _LAST_SHARE * self.steps:
                 limits = limits.at_most(before.limits)
         is_due = timings is None or done >= before.speeds_due
@@ -129,10 +129,10 @@ class Chooser:
         began, measures = node.worker.now(), timings is None or (is_due and not as_forecast)
         if timings is None or measures:
             timings = await self._measure(timings, limits)
-        way, timings = await self._choose(timings, limits)
+        way, timings = await self._pick_strategy(timings, limits)
         if limits.compression < before.limits.compression and before.way.codec in LOW_RANK:
             way = replace(way, reason=COMPRESSION_ERROR, evidence=limits.lag)
-        changes = not done or not way.acts_as(before.way)
+        changes = not done or not way.is_equivalent_to(before.way)
         if changes:
             await node.change_to(way)
         elif before.timings is not None and way.alone < 0:  # what the forecast omits is no reason to measure again
@@ -141,7 +141,7 @@ class Chooser:
             node.shared.pop(LOAD, None)
         speeds_due = before.speeds_due
         if is_due or changes:
-            spent = 0.0 if way.uses_all else (await gather(node.worker, self.training, node.worker.now() - began))[0]
+            spent = 0.0 if way.uses_all else (await gather_scalar(node.worker, self.training, node.worker.now() - began))[0]
             seconds = min(max(_SECONDS, spent / _SHARE), _LONGEST)
             speeds_due = done + max(_FEWEST, ceil(seconds / way.seconds)) if way.seconds else self.steps
             node.reset_timer()
@@ -169,7 +169,7 @@ class Chooser:
         """Whether workers may be left out of training: all workers can read all data, and are trusted."""
         return self.training.any_data and self.exchange.aggregator is mean and self.exchange.adversary is None
 
-    def _longest(self, timings: Timings) -> int:
+    def _longest_period(self, timings: Timings) -> int:
         """Return the longest synchronisation period that suits the run's length; a user's own loop may end at any
         time.
         """
@@ -180,16 +180,16 @@ class Chooser:
     def _forecaster(self, timings: Timings) -> Forecaster:
         return Forecaster(self.training, self.exchange, self.total, timings, self.overlaps)
 
-    def _hoped_cost(self, timings: Timings, limits: Limits) -> float:
+    def _best_future_cost(self, timings: Timings, limits: Limits) -> float:
         """Return the forecast cost of the best strategy that later checks may allow once limits are relaxed."""
         forecaster = self._forecaster(timings)
-        return forecaster.options.cost(forecaster.best(*limits.hoped_for(self._longest(timings))))
+        return forecaster.options.cost(forecaster.best(*limits.optimistic_bounds(self._longest_period(timings))))
 
     async def _measure(self, known: Timings | None, limits: Limits) -> Timings:
         """Measure machines and links, and leave out the workers without whom the others are clearly faster."""
         node, training, total = self.node.worker, self.training, self.total
         if training.in_loop:
-            return await measure_links(node, training, await self._speeds_of_loop())
+            return await measure_links(node, training, await self._measure_loop_speeds())
         rates = () if known is None else known.rates
         timings = await measure_speeds(node, training, self.node.parameters, self.node.done, total, rates)
         if not self._may_leave_out:
@@ -199,34 +199,34 @@ class Chooser:
         if timings.alone < _MARGIN * total / sum(timings.rates):
             return replace(timings, latency=timings.alone * PERIODS[-1])  # no link could help: don't measure it
         timings = await measure_links(node, training, timings)
-        cost, slow = self._hoped_cost(timings, limits), find_slow_machines(timings, total, training.smallest_batch)
+        cost, slow = self._best_future_cost(timings, limits), find_slow_machines(timings, total, training.smallest_batch)
         links_matter = cost > _DIFFERS * timings.step_seconds(total, training.smallest_batch)
         if links_matter and node.size > 2 and node.supports_point_to_point:
             slow |= await find_slow_links(node, training, timings)
         if not slow or node.size - len(slow) < 2:
             return timings
         fewer = await measure_links(node, training, replace(timings, left_out=tuple(sorted(slow))))
-        return fewer if _MARGIN * self._hoped_cost(fewer, limits) < cost else timings
+        return fewer if _MARGIN * self._best_future_cost(fewer, limits) < cost else timings
 
-    async def _speeds_of_loop(self) -> Timings:
+    async def _measure_loop_speeds(self) -> Timings:
         """Gather the workers' speeds, in samples per second, from the latest steps of a user's own loop."""
         node = self.node
         load, own = branch(node.shared, LOAD), branch(node.own, LOAD)
-        sizes = divided(self.total, leaf(load, "rates").tolist() if load else [1.0] * node.size)
+        sizes = split_by_speed(self.total, leaf(load, "rates").tolist() if load else [1.0] * node.size)
         times: list[float] = leaf(own, "seconds").tolist() if own else []
-        seconds = await gather(node.worker, self.training, median(times) if times else node.step_seconds())
+        seconds = await gather_scalar(node.worker, self.training, median(times) if times else node.step_seconds())
         rates = tuple(size / each for size, each in zip(sizes, seconds, strict=True))
         return Timings(rates, self.total / max(rates))
 
-    async def _choose(self, timings: Timings, limits: Limits) -> tuple[Way, Timings]:
+    async def _pick_strategy(self, timings: Timings, limits: Limits) -> tuple[Way, Timings]:
         """Return the best strategy within the limits, noting why no faster one is allowed, and the updated timings."""
-        forecaster, longest, done = self._forecaster(timings), self._longest(timings), self.node.done
+        forecaster, longest, done = self._forecaster(timings), self._longest_period(timings), self.node.done
         allowed, options = (min(longest, limits.period), limits.compression), forecaster.options
         left = _LOOP_STEPS if self.training.in_loop else self.steps - done
         await forecaster.time_exchanges(self.node.worker, *allowed, done, left)
         way, timings = forecaster.best(*allowed), forecaster.timings
         cost = options.cost(way)
-        if self._may_leave_out and 0 < timings.alone < _MARGIN * self._hoped_cost(timings, limits):
+        if self._may_leave_out and 0 < timings.alone < _MARGIN * self._best_future_cost(timings, limits):
             way, cost = Way(alone=timings.fastest, seconds=timings.alone, gain=1.0), timings.alone
         faster = forecaster.best(longest, len(LOW_RANK))
         if _MARGIN * options.cost(faster) < cost:

@@ -20,7 +20,7 @@ from quorate.exchange.exchange import Exchange, Weights
 from quorate.training.training import Training
 
 
-def require_steps(overlap: int) -> None:
+def require_valid_overlap(overlap: int) -> None:
     """Validate that `overlap` is not negative.
 
     Raises:
@@ -30,7 +30,7 @@ def require_steps(overlap: int) -> None:
         raise RecipeError(f"`overlap` is a number of steps, at least 0; got {overlap}", "overlap = 5")
 
 
-def state_of(initial: Tensor, overlap: int) -> Mapping[str, Tensor | Tree]:
+def initial_average_state(initial: Tensor, overlap: int) -> Mapping[str, Tensor | Tree]:
     """Return the initial shared state of a `DelayedAverage`, which is equal on all workers."""
     return {"average": initial, "coming": {}} if overlap else {"average": initial}
 
@@ -64,7 +64,7 @@ class DelayedAverage:
         self._sent, self._started = parameters.clone() if self._overlap else None, done
         self._result = self._node.spawn(self._exchange(self._node, change, self._codec_state, context, weights))
 
-    async def parameters_after(self, parameters: Tensor, done: int, now: bool) -> Tensor:
+    async def apply_if_due(self, parameters: Tensor, done: int, now: bool) -> Tensor:
         """Return this worker's parameters (d,) after a step, with the pending average applied if it is due.
 
         Args:
@@ -72,17 +72,17 @@ class DelayedAverage:
         """
         travels = self._result is not None or self._change is not None
         due = travels and (now or done >= self._started + self._overlap)
-        return await self._applied(parameters, done) if due else parameters
+        return await self._apply_average(parameters, done) if due else parameters
 
-    async def received(self) -> None:
+    async def wait_for_average(self) -> None:
         """Wait for a pending average to arrive, so that no collective is in progress afterwards."""
         if self._result is not None:
             self._change, self._codec_state = await self._result
             self._result = None
 
-    async def _applied(self, parameters: Tensor, done: int) -> Tensor:
+    async def _apply_average(self, parameters: Tensor, done: int) -> Tensor:
         """Wait for the pending average, and return it plus the worker's local progress since it was started."""
-        await self.received()
+        await self.wait_for_average()
         assert self._change is not None
         self._average = await self._node.compute(Tensor.add_, self._average, self._change, donate=True)
         self._change = None

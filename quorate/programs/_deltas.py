@@ -79,7 +79,7 @@ class DeltaCodec:
         self.codec.add(total, head, side, share, at)
 
 
-def lossless(codec: Codec, d: int = _LARGE) -> bool:
+def is_lossless(codec: Codec, d: int = _LARGE) -> bool:
     """Return whether the codec has no compression error."""
     return codec.bound(d) == 0
 

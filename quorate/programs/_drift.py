@@ -147,13 +147,13 @@ class DriftMonitor:
             The drift, and the weighted mean of the seconds, both equal on all workers.
         """
         sums = self._sums[:-1]
-        scalars = torch.cat([_products(sums), self._norms[1:], sums.new_tensor([seconds, min(self._periods, _KEPT)])])
+        scalars = torch.cat([_squares_and_successive_products(sums), self._norms[1:], sums.new_tensor([seconds, min(self._periods, _KEPT)])])
         mine = torch.cat([weight * sums.flatten(), self._held_back, weight * scalars])
         total = (await node.all_reduce(mine)).cpu().double()
         self._sums, self._norms = torch.zeros_like(self._sums), torch.zeros_like(self._norms)
         self._periods = self._steps = 0
         means, held_back, rest = total.split([sums.numel(), _WIDTH, len(scalars)])
-        of_mean = _products(means.view(_KEPT, _WIDTH))
+        of_mean = _squares_and_successive_products(means.view(_KEPT, _WIDTH))
         squares, products = (rest[:2] - of_mean).tolist()
         before, after, seconds, periods = rest[2:].tolist()
         periods, systematic = round(periods), None
@@ -164,7 +164,7 @@ class DriftMonitor:
         return Drift(systematic, before / after if after > 0 else 1.0, lag), seconds
 
 
-def _products(sums: Tensor) -> Tensor:
+def _squares_and_successive_products(sums: Tensor) -> Tensor:
     """Return the sum of the rows' squared norms and that of the inner products of successive rows, as (2,)."""
     return torch.stack([sums.square().sum(), (sums[1:] * sums[:-1]).sum()])
 
@@ -199,7 +199,7 @@ class Limits:
         return torch.tensor(astuple(self), dtype=torch.float64)
 
     @classmethod
-    def of(cls, state: Tensor) -> Self:
+    def from_state(cls, state: Tensor) -> Self:
         """Restore the limits from the tensor that `state` returned."""
         period, compression, boost, reason, evidence, lag, growth, *holds = state.tolist()
         return cls(int(period), int(compression), boost, int(reason), evidence, lag, growth, *map(int, holds))
@@ -210,7 +210,7 @@ class Limits:
             return self.period_reason, self.period_evidence
         return (COMPRESSION_ERROR, self.lag) if self.lag else (CAUTION, 0.0)
 
-    def hoped_for(self, longest: int) -> tuple[int, int]:
+    def optimistic_bounds(self, longest: int) -> tuple[int, int]:
         """Return the longest period and strongest compression that later checks may allow, given the evidence so
         far.
         """
@@ -222,7 +222,7 @@ class Limits:
         period, compression = min(self.period, other.period), min(self.compression, other.compression)
         return replace(self, period=period, compression=compression, boost=min(self.boost, other.boost))
 
-    def after(self, drift: Drift, way: Way, done: int, mixed: bool) -> Limits:
+    def adapt_to_drift(self, drift: Drift, way: Way, done: int, mixed: bool) -> Limits:
         """Return new limits, tightened or relaxed according to the drift measured under a strategy.
 
         Args:
@@ -232,22 +232,22 @@ class Limits:
         limits = replace(self, growth=drift.growth)
         if way.overlap:  # a single batch is noisy evidence, so the check before it counts as much
             drift = replace(drift, growth=sqrt(drift.growth * max(1.0, self.growth)))
-        return limits._with_period(drift, way, done, mixed)._with_compression(drift, way, done)
+        return limits._adapt_period(drift, way, done, mixed)._adapt_compression(drift, way, done)
 
-    def _with_period(self, drift: Drift, way: Way, done: int, mixed: bool) -> Limits:
+    def _adapt_period(self, drift: Drift, way: Way, done: int, mixed: bool) -> Limits:
         """Return limits whose period and boost are adapted to the measured gradient growth and systematic drift."""
         share = 0.0 if mixed else drift.systematic
         if way.period > 1 and drift.is_unstable and (share is None or share <= _MAX_SYSTEMATIC * (1 - share)):
-            shorter, boost = _longest(way.period / 2), max(1.0, self.boost / _BOOST)
+            shorter, boost = _round_down_to_period(way.period / 2), max(1.0, self.boost / _BOOST)
             # The growth in the longer period is no evidence against the shorter one.
             limits = replace(self, period=shorter, boost=boost, growth=1.0, period_hold=3 * done)
             return replace(limits, period_reason=UNSTABLE_STEPS, period_evidence=drift.growth)
         if share is None:
             return self
         # Systematic drift over drift by noise is share / (1 - share), and grows in proportion to the period.
-        by_data = _longest(way.period * _MAX_SYSTEMATIC * (1 - share) / max(share, 1e-9))
+        by_data = _round_down_to_period(way.period * _MAX_SYSTEMATIC * (1 - share) / max(share, 1e-9))
         may_grow = drift.is_calm and done >= self.period_hold
-        longest = max(self.period, _longest(max(PERIODS[1], 2 * way.period))) if may_grow else self.period
+        longest = max(self.period, _round_down_to_period(max(PERIODS[1], 2 * way.period))) if may_grow else self.period
         limits = replace(self, period=min(by_data, longest))
         if by_data < way.period:
             limits = replace(limits, period_hold=3 * done)
@@ -260,7 +260,7 @@ class Limits:
         boost = min(self.boost * _BOOST, _MAX_BOOST) if way.period > 1 else self.boost
         return replace(limits, boost=boost, period_reason=CAUTION, period_evidence=0.0)
 
-    def _with_compression(self, drift: Drift, way: Way, done: int) -> Limits:
+    def _adapt_compression(self, drift: Drift, way: Way, done: int) -> Limits:
         """Return limits whose compression level is adapted to the measured compression lag."""
         used = LOW_RANK.index(way.codec) + 1 if way.codec in LOW_RANK else 0
         if used and drift.lag > _MAX_LAG:
@@ -272,7 +272,7 @@ class Limits:
         return replace(self, compression=min(max(_FIRST_COMPRESSION, used + 1, self.compression), len(LOW_RANK)))
 
 
-def _longest(most: float) -> int:
+def _round_down_to_period(most: float) -> int:
     """Return the longest period in `PERIODS` that does not exceed `most` steps; at least 1."""
     return max(each for each in PERIODS if each <= max(1.0, most))
 
@@ -283,7 +283,7 @@ def longest_period(steps: int, workers: int) -> int:
     It is of the order of sqrt(steps / workers): Stich, "Local SGD converges fast and communicates little", ICLR 2019,
     corollary 2.3.
     """
-    return _longest(max(sqrt(steps / workers), min(steps, PERIODS[1])))
+    return _round_down_to_period(max(sqrt(steps / workers), min(steps, PERIODS[1])))
 
 
 def needed_boost(weights: Sequence[float]) -> float:

@@ -23,7 +23,7 @@ async def mean_of_replicas(
     return training.with_frozen(await node.all_reduce(leaf(own, "parameters") / node.size), step - 1)
 
 
-async def ended(
+async def model_after_step(
     ending: Callable[..., Coroutine[Any, Any, Any]],
     node: Node,
     training: PreparedTask,

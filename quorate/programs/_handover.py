@@ -166,7 +166,7 @@ class HandoverNode:
             self._ticks.append(self.worker.send(0, (torch.tensor([step]),), _TICK))
         if self._needs_comparison() or self._needs_sharing():
             raise _Interrupted
-        self._record()
+        self._commit_to_worker()
 
     def _needs_comparison(self) -> bool:
         """Return whether the monitor needs a gradient at the average, for the check after this step."""
@@ -176,7 +176,7 @@ class HandoverNode:
         """Return whether waiting workers need the model, so that any of them can continue from a checkpoint."""
         return not self._way.uses_all and self.worker.should_checkpoint(self.done)
 
-    def _record(self) -> None:
+    def _commit_to_worker(self) -> None:
         """Commit the current step to the underlying node, adding the choice, timing and drift state of `auto`."""
         timed = torch.tensor([self._steps, self._before + self.worker.now() - self._began], dtype=torch.float64)
         own: Tree = {**self.own, CHOICE: {"timed": timed, "drift": self.monitor.state()}}
@@ -202,7 +202,7 @@ class HandoverNode:
         self._last_batch = None
         is_member = self.worker.rank in self._way.members(self.worker.size)
         try:
-            await (program() if is_member else self._wait(until))
+            await (program() if is_member else self._follow_steps(until))
         except _Interrupted:
             await self._finish_step()
         await self._finish_ticks()
@@ -222,14 +222,14 @@ class HandoverNode:
             if self.worker.rank in self._way.members(self.worker.size):
                 self.own = before
             self._began += self.worker.now() - began
-        self._record()
+        self._commit_to_worker()
 
     async def _finish_ticks(self) -> None:
         """Wait until all step notifications to rank 0 have been sent."""
         while self._ticks:
             await self._ticks.pop()
 
-    async def _wait(self, until: int) -> None:
+    async def _follow_steps(self, until: int) -> None:
         """Commit each step up to `until` without training, while other workers compute it."""
         sender = self._tick_sender()
         for step in range(self.done + 1, until + 1):

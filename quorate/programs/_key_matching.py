@@ -31,27 +31,27 @@ async def matched_rows(node: Node, keys: Sequence[str]) -> Tensor:
     rank, size = node.rank, node.size
     if size == 1:
         return torch.tensor(sorted(range(len(keys)), key=keys.__getitem__), dtype=torch.int64)
-    encryption = _encryption()
+    encryption = _make_key_encryption()
     from quorate.privacy.set_intersection import common_points, common_mask, sorted_points
 
     own, order = await node.compute(encryption.encrypt, keys)
     points, following, previous = own, (rank + 1) % size, (rank - 1) % size
     for _ in range(size - 1):
-        sending = _send(node, following, points, POINTS)
-        received = await _receive(node, previous, POINTS)
-        await _all(sending)
+        sending = _send_points(node, following, points, POINTS)
+        received = await _receive_points(node, previous, POINTS)
+        await _await_all(sending)
         points = await node.compute(encryption.encrypt_again, received)
     # These are the keys of the following rank, in the order that it knows, encrypted by all.
     if rank:
-        await _all(_send(node, 0, await node.compute(sorted_points, points), SORTED))
-        common = await _receive(node, 0, COMMON)
+        await _await_all(_send_points(node, 0, await node.compute(sorted_points, points), SORTED))
+        common = await _receive_points(node, 0, COMMON)
     else:
-        lists = [points, *[await _receive(node, other, SORTED) for other in range(1, size)]]
+        lists = [points, *[await _receive_points(node, other, SORTED) for other in range(1, size)]]
         common = await node.compute(common_points, lists)
-        await _all([each for other in range(1, size) for each in _send(node, other, common, COMMON)])
+        await _await_all([each for other in range(1, size) for each in _send_points(node, other, common, COMMON)])
     sending = [node.send(following, (await node.compute(common_mask, points, common),), PLACES)]
     _, (found,) = await node.recv(previous, (torch.empty(len(own), dtype=torch.bool),), PLACES)
-    await _all(sending)
+    await _await_all(sending)
     if int(found.sum()) != len(common):
         raise RunError(
             f"rank {previous} has returned {int(found.sum())} common keys, but rank 0 has found {len(common)}"
@@ -59,7 +59,7 @@ async def matched_rows(node: Node, keys: Sequence[str]) -> Tensor:
     return torch.tensor(sorted(order[found].tolist(), key=keys.__getitem__), dtype=torch.int64)
 
 
-def _encryption() -> KeyEncryption:
+def _make_key_encryption() -> KeyEncryption:
     """Create this party's `KeyEncryption`; raise `RecipeError` if `cryptography` is not installed."""
     try:
         from quorate.privacy.set_intersection import KeyEncryption
@@ -71,18 +71,18 @@ def _encryption() -> KeyEncryption:
     return KeyEncryption()
 
 
-def _send(node: Node, dst: int, points: Tensor, tag: int) -> list[Awaitable[None]]:
+def _send_points(node: Node, dst: int, points: Tensor, tag: int) -> list[Awaitable[None]]:
     """Start sending a list of encrypted keys, preceded by its length; return the pending sends."""
     count = node.send(dst, (torch.tensor([len(points)]),), COUNT)
     return [count, node.send(dst, (points,), tag)] if len(points) else [count]
 
 
-async def _all(sending: Sequence[Awaitable[None]]) -> None:
+async def _await_all(sending: Sequence[Awaitable[None]]) -> None:
     for each in sending:
         await each
 
 
-async def _receive(node: Node, src: int, tag: int) -> Tensor:
+async def _receive_points(node: Node, src: int, tag: int) -> Tensor:
     """Receive a list of encrypted keys, after validating its announced length."""
     from quorate.privacy.set_intersection import MAX_KEYS, POINT_BYTES
 

@@ -57,11 +57,11 @@ class LoadBalancer:
         self._since, self._waits, self._interval = when
         self._seconds: list[float] = leaf(times, "seconds").tolist() if times else []
         self._total = training.samples if batch == "full" else batch * node.size
-        self._sizes = self._divided()
+        self._sizes = self._compute_batch_sizes()
 
-    def _divided(self) -> list[int]:
+    def _compute_batch_sizes(self) -> list[int]:
         """Return each worker's batch size for the current speeds."""
-        return divided(self._total, self._rates, self._training.smallest_batch)
+        return split_by_speed(self._total, self._rates, self._training.smallest_batch)
 
     def batch(self, step: int) -> Batch:
         """Return this worker's batch of a step, counted from 0."""
@@ -110,21 +110,21 @@ class LoadBalancer:
                     before + (done - self._since) * size for before, size in zip(self._drawn, self._sizes, strict=True)
                 ]
                 self._since, self._rates, self._interval = done, rates, 1
-                self._sizes = self._divided()
+                self._sizes = self._compute_batch_sizes()
         self._waits = self._interval
 
     def shared_state(self) -> Mapping[str, Tree]:
         """Return the state that is equal on all workers, to be committed."""
         if not self._active:
             return {}
-        return {LOAD: _state(self._rates, self._drawn, [self._since, self._waits, self._interval])}
+        return {LOAD: _pack_state(self._rates, self._drawn, [self._since, self._waits, self._interval])}
 
     def own_state(self) -> Mapping[str, Tree]:
         """Return this worker's state, to be committed."""
         return {LOAD: {"seconds": torch.tensor(self._seconds, dtype=torch.float64)}} if self._active else {}
 
 
-def _state(rates: Sequence[float], drawn: Sequence[int], when: Sequence[int]) -> Tree:
+def _pack_state(rates: Sequence[float], drawn: Sequence[int], when: Sequence[int]) -> Tree:
     """Pack the workers' speeds, counts of drawn samples, and the rebalancing schedule into a tree of tensors."""
     return {
         "rates": torch.tensor(rates, dtype=torch.float64),
@@ -133,17 +133,17 @@ def _state(rates: Sequence[float], drawn: Sequence[int], when: Sequence[int]) ->
     }
 
 
-def load_state(rates: Sequence[float], done: int, total: int) -> Tree:
+def initial_load_state(rates: Sequence[float], done: int, total: int) -> Tree:
     """Return the state for a load balancer that starts after `done` steps with known worker speeds.
 
     Args:
         rates: samples per second of the workers.
         total: samples of a step, of all workers together.
     """
-    return _state(rates, divided(done * total, [1.0] * len(rates)), [done, 1, 1])
+    return _pack_state(rates, split_by_speed(done * total, [1.0] * len(rates)), [done, 1, 1])
 
 
-def divided(total: int, rates: Sequence[float], smallest: int = 1) -> list[int]:
+def split_by_speed(total: int, rates: Sequence[float], smallest: int = 1) -> list[int]:
     """Split `total` samples among the workers in proportion to their speeds, and return the batch sizes.
 
     Args:
@@ -171,4 +171,4 @@ def weights_at(training: Training, shared: Tree, batch: int | Literal["full"], s
         return training.weights
     rates: Tensor = leaf(state, "rates")
     total = training.samples if batch == "full" else batch * size
-    return training.divided_weights(divided(total, rates.tolist(), training.smallest_batch))
+    return training.divided_weights(split_by_speed(total, rates.tolist(), training.smallest_batch))

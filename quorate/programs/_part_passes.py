@@ -38,22 +38,22 @@ class PartPasses:
         self.action = Action(Kind.FORWARD, 0, 0)
         """The schedule's action that the next pass belongs to, for the trace."""
 
-    def _noted(self, function: Callable[..., T]) -> PipelinePass[T]:
+    def _label_for_trace(self, function: Callable[..., T]) -> PipelinePass[T]:
         """Wrap a function with the current action's kind, part and micro-batch, so that the trace shows them."""
         kind, part, micro_batch = self.action
         return PipelinePass(function, kind.value, part, micro_batch)
 
     def forward(self, *args: Any, **cost: Any) -> Awaitable[Any]:
-        return self.node.compute(self._noted(self.stage.forward), *args, **cost)
+        return self.node.compute(self._label_for_trace(self.stage.forward), *args, **cost)
 
     def backward(self, *args: Any, **cost: Any) -> Awaitable[Any]:
-        return self.node.compute(self._noted(self.stage.backward), *args, **cost)
+        return self.node.compute(self._label_for_trace(self.stage.backward), *args, **cost)
 
     def input_gradient(self, *args: Any, **cost: Any) -> Awaitable[Any]:
-        return self.node.compute(self._noted(self.stage.input_gradient), *args, **cost)
+        return self.node.compute(self._label_for_trace(self.stage.input_gradient), *args, **cost)
 
     def weight_gradient(self, *args: Any, **cost: Any) -> Awaitable[None]:
-        return self.node.compute(self._noted(self.stage.weight_gradient), *args, **cost)
+        return self.node.compute(self._label_for_trace(self.stage.weight_gradient), *args, **cost)
 
     def outputs(self, *args: Any, **cost: Any) -> Awaitable[Any]:
         return self.node.compute(self.stage.outputs, *args, **cost)
@@ -66,7 +66,7 @@ class PartPasses:
         """Return the update unchanged; `GroupPasses` overrides this to keep replicated parameters equal."""
         return update
 
-    async def squares(self, gradient: Tensor) -> Tensor:
+    async def squared_norm(self, gradient: Tensor) -> Tensor:
         """Return the squared norm (1,) of this whole stage's gradient, which excludes buffers."""
         return gradient.double().square().sum().reshape(1)
 
@@ -98,9 +98,9 @@ class GroupPasses(PartPasses):
             self._of_part[segment.part].append(number)
         of_part = [max(sum(layers.training.costs[unit] for unit in units), 1e-9) for units in layers.parts]
         self._work = [layers.work(segment, share) / of_part[segment.part] for segment in layers.segments]
-        self._common = self._held_by_all()
+        self._common = self._find_replicated_entries()
 
-    def _held_by_all(self) -> list[tuple[slice, bool]]:
+    def _find_replicated_entries(self) -> list[tuple[slice, bool]]:
         """Return the slices that all workers of the group hold, and for each whether its gradient must be summed."""
         layers, found = self.layers, list[tuple[slice, bool]]()
         buffers = self.stage.layout.numel - self.stage.layout.buffers
@@ -117,7 +117,7 @@ class GroupPasses(PartPasses):
         """Return the numbers and segments of a pipeline part, in order."""
         return [(number, self.layers.segments[number]) for number in self._of_part[part]]
 
-    def _of(self, segment: int, names: Mapping[str, Any] | Sequence[str]) -> list[str]:
+    def _names_in_segment(self, segment: int, names: Mapping[str, Any] | Sequence[str]) -> list[str]:
         """Return the parameter names that belong to a segment."""
         units = self.layers.segments[segment].units
         return [name for name in names if self.layers.training.unit_of[name] in units]
@@ -137,12 +137,12 @@ class GroupPasses(PartPasses):
     ) -> GroupForward:
         passes = list[tuple[int, ForwardPass]]()
         for number, segment in self._segments(part):
-            uses, cost = self._of(number, shared), samples * self._work[number]
+            uses, cost = self._names_in_segment(number, shared), samples * self._work[number]
             done = await self.node.compute(
                 self.stage.forward, number, parameters, x, y, share, batch, divided, uses, samples=cost
             )
             passes.append((number, done))
-            x = await self.group.all_reduce(_single(done.output).clone()) if segment.is_divided else done.output
+            x = await self.group.all_reduce(_require_tensor(done.output).clone()) if segment.is_divided else done.output
         return GroupForward(x, passes)
 
     async def backward(
@@ -156,19 +156,19 @@ class GroupPasses(PartPasses):
     ) -> Any:
         while done.passes:
             number, one = done.passes.pop()
-            later, cost = {name: of_later[name] for name in self._of(number, of_later)}, samples * self._work[number]
+            later, cost = {name: of_later[name] for name in self._names_in_segment(number, of_later)}, samples * self._work[number]
             derivative = await self.node.compute(self.stage.backward, one, derivative, total, later, samples=cost)
-            derivative = await self._summed(number, one, derivative)
+            derivative = await self._sum_input_gradient(number, one, derivative)
         return derivative
 
     async def input_gradient(self, done: GroupForward, derivative: Any, *, samples: float) -> Any:
         for number, one in reversed(done.passes):
             cost = samples * self._work[number]
             derivative = await self.node.compute(self.stage.input_gradient, one, derivative, samples=cost)
-            derivative = await self._summed(number, one, derivative)
+            derivative = await self._sum_input_gradient(number, one, derivative)
         return derivative
 
-    async def _summed(self, segment: int, done: ForwardPass, derivative: Any) -> Any:
+    async def _sum_input_gradient(self, segment: int, done: ForwardPass, derivative: Any) -> Any:
         """All-reduce the gradient with respect to a divided segment's input; return others unchanged."""
         x = done.x
         if not self.layers.segments[segment].is_divided or not isinstance(x, Tensor) or not x.is_floating_point():
@@ -180,7 +180,7 @@ class GroupPasses(PartPasses):
     ) -> None:
         while done.passes:
             number, one = done.passes.pop()
-            later, cost = {name: of_later[name] for name in self._of(number, of_later)}, samples * self._work[number]
+            later, cost = {name: of_later[name] for name in self._names_in_segment(number, of_later)}, samples * self._work[number]
             await self.node.compute(self.stage.weight_gradient, one, total, later, samples=cost)
 
     async def outputs(self, part: int, parameters: Tensor, x: Any, *, samples: float) -> Tensor:
@@ -196,14 +196,14 @@ class GroupPasses(PartPasses):
 
         Where all workers compute the same gradient, the first worker's is used, since others may round differently.
         """
-        return await self._shared(gradient, [entries for entries, is_sum in self._common if is_sum])
+        return await self._sync_replicated(gradient, [entries for entries, is_sum in self._common if is_sum])
 
     async def agree(self, update: Tensor, exchange: Exchange) -> Tensor:
         """Give all workers the first worker's update of replicated parameters, if the exchange may have changed it."""
         plain = isinstance(exchange.codec, Identity) and exchange.aggregator is mean
-        return update if plain or not self._common else await self._shared(update.clone(), [])
+        return update if plain or not self._common else await self._sync_replicated(update.clone(), [])
 
-    async def _shared(self, update: Tensor, summed: Sequence[slice]) -> Tensor:
+    async def _sync_replicated(self, update: Tensor, summed: Sequence[slice]) -> Tensor:
         """Replace replicated entries in place: those in `summed` by their sum over the group, the rest by rank 0's."""
         if not self._common:
             return update
@@ -216,8 +216,8 @@ class GroupPasses(PartPasses):
             update[entries] = part
         return update
 
-    async def squares(self, gradient: Tensor) -> Tensor:
-        squares = await super().squares(gradient)
+    async def squared_norm(self, gradient: Tensor) -> Tensor:
+        squares = await super().squared_norm(gradient)
         if self.group.rank:  # the first worker counts what all hold
             for entries, _ in self._common:
                 squares -= gradient[entries].double().square().sum()  # those of buffers are empty
@@ -232,7 +232,7 @@ class GroupPasses(PartPasses):
         return found
 
 
-def _single(output: Activations) -> Tensor:
+def _require_tensor(output: Activations) -> Tensor:
     """Return the output of a divided layer, which is one tensor."""
     assert isinstance(output, Tensor)
     return output

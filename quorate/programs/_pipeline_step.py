@@ -88,12 +88,12 @@ class StageWorker:
             The loss, which is NaN except on the worker with the model's last part, and the gradient.
         """
         stage, passes, last, played = self.stage, self.passes, len(self.units) - 1, frozenset(actions)
-        pieces = _divided(batch, micro_batches)
+        pieces = _split_into_micro_batches(batch, micro_batches)
         total, under_way, loss = free or GradientSum(stage.layout, parameters), dict[tuple[int, int], Any](), nan
         if free is not None:
             mark(free.flat)
         stage.adopt(parameters)
-        await self._send_weights(step)
+        await self._sync_tied_weights(step)
         shared = {part: [name for _, name, _, early in self._ties if early == part] for part in range(last + 1)}
         for kind, part, number in actions:
             piece, key, of = pieces[number], (part, number), step * micro_batches + number
@@ -112,25 +112,25 @@ class StageWorker:
                 del x, y, done
                 continue
             if kind == Kind.WEIGHT_GRADIENT:
-                later = await self._of_later(part, number == micro_batches - 1)
+                later = await self._receive_tied_gradients(part, number == micro_batches - 1)
                 await passes.weight_gradient(under_way.pop(key), total, later, samples=cost)
                 continue
             derivative = None
             if part != last:
-                like = differentiable(self._like(part, piece.size))
+                like = differentiable(self._empty_output(part, piece.size))
                 derivative = await self._receive(part + 1, part, like, of, _DERIVATIVES)
             if kind == Kind.BACKWARD:
-                later = await self._of_later(part, number == micro_batches - 1)
+                later = await self._receive_tied_gradients(part, number == micro_batches - 1)
                 back = await passes.backward(under_way.pop(key), derivative, total, later, samples=cost)
             else:
                 back = await passes.input_gradient(under_way[key], derivative, samples=cost)
             if part:
-                zeros = map_activations(torch.zeros_like, self._like(part - 1, piece.size)) if back is None else back
+                zeros = map_activations(torch.zeros_like, self._empty_output(part - 1, piece.size)) if back is None else back
                 self._send(part - 1, zeros, of, _DERIVATIVES)
-            await self._send_tied(part, number == micro_batches - 1)  # after the derivative, which is received first
+            await self._send_tied_gradients(part, number == micro_batches - 1)  # after the derivative, which is received first
         stage.buffer_changes(parameters, total)
         stage.end_sum()
-        await self._sent()
+        await self._wait_for_sends()
         return loss, total
 
     async def _inputs(self, part: int, piece: Batch, of: int) -> tuple[Any, Any]:
@@ -139,10 +139,10 @@ class StageWorker:
         if part in (0, len(self.units) - 1):
             x, y = self.training.train.take(piece.indices, piece.rand, piece.stream)
         if part:
-            x = await self._receive(part - 1, part, self._like(part - 1, piece.size), of, _ACTIVATIONS)
+            x = await self._receive(part - 1, part, self._empty_output(part - 1, piece.size), of, _ACTIVATIONS)
         return x, y
 
-    def _like(self, part: int, samples: int) -> Activations:
+    def _empty_output(self, part: int, samples: int) -> Activations:
         """Return uninitialised tensors with the shapes and dtypes of a part's output for this number of samples."""
         output = self.training.outputs_like(samples)[self._ends[part]]
         contiguous = torch.contiguous_format
@@ -171,14 +171,14 @@ class StageWorker:
                 found.append((await self.line.recv(self.holders[src], (each,), tag))[1][0])
         return tuple(found) if isinstance(like, tuple) else found[0]
 
-    async def _sent(self) -> None:
+    async def _wait_for_sends(self) -> None:
         sending, self._sending = self._sending, []
         for each in sending:
             await each
 
     # Parameters that two parts use: the earlier part trains them, the later one has a copy.
 
-    async def _send_weights(self, step: int) -> None:
+    async def _sync_tied_weights(self, step: int) -> None:
         """Copy tied weights from the earlier part that trains them to the later part that has a copy."""
         for number, (alias, name, late, early) in enumerate(self._ties):
             source, target, own = self.holders[early], self.holders[late], self.line.rank
@@ -193,7 +193,7 @@ class StageWorker:
                 _, (weights,) = await self.line.recv(source, (copy.data,), _WEIGHTS + number)
                 copy.data = weights
 
-    async def _send_tied(self, part: int, is_last: bool) -> None:
+    async def _send_tied_gradients(self, part: int, is_last: bool) -> None:
         """Send the gradients of a part's copies of tied weights to the parts that own the originals."""
         for number, (alias, _, late, early) in enumerate(self._ties):
             if part == late and (self.exact_ties or is_last):
@@ -203,7 +203,7 @@ class StageWorker:
                 else:
                     self._sending.append(self.line.send(self.holders[early], (gradient,), _TIED + number))
 
-    async def _of_later(self, part: int, is_last: bool) -> dict[str, Tensor]:
+    async def _receive_tied_gradients(self, part: int, is_last: bool) -> dict[str, Tensor]:
         """Receive and sum the gradients of this part's tied weights from the later parts that use them."""
         found = dict[str, Tensor]()
         for number, (_, name, late, early) in enumerate(self._ties):
@@ -224,14 +224,14 @@ class StageWorker:
         if not len(test):
             return {}
         self.stage.adopt(parameters)
-        await self._send_weights(step)
+        await self._sync_tied_weights(step)
         outputs, targets = list[Tensor](), list[Any]()
         for x, y in test.batches(_TEST_BATCH):
             for part in range(last + 1):
                 if self.holders[part] != node.rank:
                     continue
                 given = (
-                    x if not part else await self._receive(part - 1, part, self._like(part - 1, len(y)), step, _TEST)
+                    x if not part else await self._receive(part - 1, part, self._empty_output(part - 1, len(y)), step, _TEST)
                 )
                 cost = _COSTS[Kind.FORWARD] * self.shares[part] * len(y)
                 output = await self.passes.outputs(part, parameters, given, samples=cost)
@@ -244,14 +244,14 @@ class StageWorker:
             if not node.rank:
                 if self.holders[last]:
                     outputs.append(
-                        (await node.recv(self.holders[last], activation_tensors(self._like(last, len(y))), _OUTPUTS))[1][0]
+                        (await node.recv(self.holders[last], activation_tensors(self._empty_output(last, len(y))), _OUTPUTS))[1][0]
                     )
                 targets.append(y)
-            await self._sent()
+            await self._wait_for_sends()
         return self.training.measure_outputs(torch.cat(outputs), torch.cat(targets))[0] if outputs else {}
 
 
-def _divided(batch: Batch, micro_batches: int) -> list[Batch]:
+def _split_into_micro_batches(batch: Batch, micro_batches: int) -> list[Batch]:
     """Split a batch into micro-batches, with the same samples and random streams as gradient accumulation."""
     if micro_batches == 1:
         return [batch]

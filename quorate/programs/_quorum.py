@@ -21,7 +21,7 @@ UPDATE, MERGED, DEADLINE = 1, 2, 3  # tags
 _LOOKS = 10  # at which a grace period may end early
 
 
-def numbers(message: Message, synchronisation: int, about: int) -> Message:
+def append_header(message: Message, synchronisation: int, about: int) -> Message:
     """Append a tensor with the synchronisation number and one more integer to a message, ragged or not.
 
     Args:
@@ -92,7 +92,7 @@ class Synchroniser:
     async def serve(self) -> None:
         """Receive the workers' updates and send back combined ones, until all synchronisations are done."""
         node, like = self._node, self._training.initial()
-        expected = numbers(self._exchange.emits(like), 0, 0)
+        expected = append_header(self._exchange.emits(like), 0, 0)
         end = self._first + len(self._ends)
         while any(self._received[rank] < end - 1 for rank in self._alive):
             try:
@@ -100,7 +100,7 @@ class Synchroniser:
             except Departed as departure:
                 self._alive.discard(departure.rank)
             else:
-                await self._all_sent(src)
+                await self._wait_for_sends(src)
                 self._received[src] = int(about[0])
                 if self._received[src] == self._first + self._done:
                     context = StepContext(self._ends[self._done] - 1, src, node.size, self._training.rand)
@@ -109,7 +109,7 @@ class Synchroniser:
         for rank in sorted(self._alive):
             self._send(rank, (torch.tensor([end]),), DEADLINE)
         for rank in list(self._sent):
-            await self._all_sent(rank)
+            await self._wait_for_sends(rank)
         for timer in self._timers:
             await timer
 
@@ -124,9 +124,9 @@ class Synchroniser:
             self._has_quorum = True
             for rank in sorted(missing):
                 self._send(rank, (torch.tensor([self._first + self._done]),), DEADLINE)
-            self._timers.append(self._node.background(self._end_of_grace(self._done)))
+            self._timers.append(self._node.background(self._combine_after_grace(self._done)))
 
-    async def _end_of_grace(self, number: int) -> None:
+    async def _combine_after_grace(self, number: int) -> None:
         """Wait for the grace period, then combine the updates unless that has already happened."""
         until = self._node.now() + self._grace
         while self._done == number and (left := until - self._node.now()) > 0:
@@ -144,7 +144,7 @@ class Synchroniser:
         mean = self._exchange.combine([self._updates[rank][0] for rank in ranks], weights, context, ranks)
         message, self.codec_state = self._server.encode(mean, self.codec_state, context)
         for rank in sorted(self._alive):
-            self._send(rank, numbers(message, self._first + self._done, int(rank in self._updates)), MERGED)
+            self._send(rank, append_header(message, self._first + self._done, int(rank in self._updates)), MERGED)
         self._updates, self._has_quorum = {}, False
         self._done += 1
 
@@ -152,7 +152,7 @@ class Synchroniser:
         """Start sending a message to a rank, and remember the pending send."""
         self._sent.setdefault(rank, []).append(self._node.send(rank, message, tag))
 
-    async def _all_sent(self, rank: int) -> None:
+    async def _wait_for_sends(self, rank: int) -> None:
         """Wait for all pending sends to a worker; mark it as gone if it has departed."""
         for sending in self._sent.pop(rank, ()):
             try:

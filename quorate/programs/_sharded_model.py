@@ -19,7 +19,7 @@ from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.exchange.collectives._halves import all_gather, gather
 from quorate.exchange.exchange import Exchange
-from quorate.programs._shared_gradients import averaged
+from quorate.programs._shared_gradients import average_gradient_shard
 from quorate.training.divided_training import DividedTraining
 from quorate.training.gathered_part import GatheredPart
 from quorate.training.gradient import Batch
@@ -41,7 +41,7 @@ class ShardedModel:
         self, node: Node, training: DividedTraining, divide: Callable[[Layout, int], list[int]], *, keep: bool
     ) -> None:
         self._node, self._training, self._keep = node, training, keep
-        names = _with_parameters(training)
+        names = _group_units_into_parts(training)
         self.parts, self.sizes, self.initial = list[GatheredPart](), list[list[int]](), list[Tensor]()
         start = 0
         for number, module in enumerate(training.build_each(names)):
@@ -65,15 +65,15 @@ class ShardedModel:
         sizes, rank = self.sizes[number], self._node.rank
         return self.parts[number].layout.between(sum(sizes[:rank]), sum(sizes[: rank + 1]))
 
-    def _expect(self, shares: Sequence[Tensor], number: int) -> None:
+    def _prefetch(self, shares: Sequence[Tensor], number: int) -> None:
         """Start gathering the parameters that a part needs."""
         for each in sorted(self._needs[number]):
             if each not in self._whole and each not in self._coming:
                 self._coming[each] = all_gather(self._node, shares[each], self.sizes[each])
 
-    async def _gathered(self, shares: Sequence[Tensor], number: int) -> tuple[Tensor, dict[str, Tensor]]:
+    async def _gather_part(self, shares: Sequence[Tensor], number: int) -> tuple[Tensor, dict[str, Tensor]]:
         """Gather and return a part's full parameters, and the tied parameters of earlier parts by their names in it."""
-        self._expect(shares, number)
+        self._prefetch(shares, number)
         for each in sorted(self._needs[number]):
             if each in self._coming:
                 self._whole[each] = await self._coming.pop(each)
@@ -107,9 +107,9 @@ class ShardedModel:
         of_later: dict[int, dict[str, Tensor]] = {number: {} for number in range(last + 1)}
         averaging: tuple[int, Awaitable[Tensor]] | None = None
         for place, number in enumerate(order):
-            part, (parameters, tied) = self.parts[number], await self._gathered(shares, number)
+            part, (parameters, tied) = self.parts[number], await self._gather_part(shares, number)
             if place < len(order) - 1:
-                self._expect(shares, order[place + 1])
+                self._prefetch(shares, order[place + 1])
             if place <= last:
                 cost = _FORWARD * self._work[number] * batch.size
                 done[number] = await node.compute(part.forward, parameters, tied, x, y, batch, samples=cost)
@@ -133,7 +133,7 @@ class ShardedModel:
             if averaging is not None:
                 await use(averaging[0], await averaging[1])
             within = at._replace(rand=at.rand.fold("part", number))
-            averaging = number, averaged(node, exchange, gradient, self.sizes[number], within, training.weights)
+            averaging = number, average_gradient_shard(node, exchange, gradient, self.sizes[number], within, training.weights)
             del gradient, of_tied
         assert averaging is not None
         await use(averaging[0], await averaging[1])
@@ -153,7 +153,7 @@ class ShardedModel:
             targets += [y for _, y in taken]
             x = taken[node.rank][0] if node.rank < len(taken) else None
             for number in range(last + 1):
-                parameters, tied = await self._gathered(shares, number)
+                parameters, tied = await self._gather_part(shares, number)
                 if x is not None:
                     cost = _FORWARD * self._work[number] * len(taken[node.rank][1])
                     x = await node.compute(self.parts[number].outputs, parameters, tied, x, samples=cost)
@@ -175,7 +175,7 @@ class ShardedModel:
         outputs = torch.cat([found[each] for each in sorted(found)])
         return self._training.measure_outputs(outputs, torch.cat(targets))[0]
 
-    async def divided_by_part(self, shares: Sequence[Tensor]) -> PartOfModel:
+    async def gather_whole_parts(self, shares: Sequence[Tensor]) -> PartOfModel:
         """Gather each part of the model in full on one worker, balancing memory, and return this worker's parts."""
         node, training, held, owners = self._node, self._training, [0] * self._node.size, list[int]()
         for part in self.parts:
@@ -193,7 +193,7 @@ class ShardedModel:
         return PartOfModel(layout, parameters, untrained)
 
 
-def _with_parameters(training: DividedTraining) -> list[list[str]]:
+def _group_units_into_parts(training: DividedTraining) -> list[list[str]]:
     """Group the model's unit names into parts, each with one unit that has parameters of its own."""
     parts = list[list[str]]()
     for name in training.units:

@@ -45,7 +45,7 @@ def require_shareable(program: str, exchange: Exchange) -> None:
         )
 
 
-def averaged(
+def average_gradient_shard(
     node: Node,
     exchange: Exchange,
     gradient: Tensor,
@@ -71,10 +71,10 @@ def averaged(
         for piece, context in pieces
     ]
     like = gradient.new_empty(sizes[node.rank])
-    return _decoded(all_to_all(node, messages), exchange, like, contexts[node.rank], shares)
+    return _decode_and_sum(all_to_all(node, messages), exchange, like, contexts[node.rank], shares)
 
 
-async def _decoded(
+async def _decode_and_sum(
     coming: Awaitable[list[Message]], exchange: Exchange, like: Tensor, at: StepContext, shares: Sequence[float]
 ) -> Tensor:
     """Await the workers' encoded shards, decode them, and return their weighted sum."""

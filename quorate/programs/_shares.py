@@ -8,7 +8,7 @@ from itertools import accumulate, pairwise
 from quorate.core.layout import Layout
 
 
-def cumulative(weights: Sequence[float], size: int) -> list[float]:
+def shard_boundaries(weights: Sequence[float], size: int) -> list[float]:
     """Return the boundaries of the workers' shards as fractions of the whole, from 0 to 1.
 
     Args:
@@ -18,12 +18,12 @@ def cumulative(weights: Sequence[float], size: int) -> list[float]:
     return [each / sums[-1] for each in sums]
 
 
-def entries(layout: Layout, ends: Sequence[float]) -> list[int]:
+def shard_sizes(layout: Layout, ends: Sequence[float]) -> list[int]:
     """Return how many elements of a flat tensor each worker holds, given the shard boundaries."""
     return [stop - start for start, stop in pairwise(round(layout.numel * end) for end in ends)]
 
 
-def whole_parameters(layout: Layout, ends: Sequence[float], start: int, total: int) -> list[int]:
+def whole_parameter_shard_sizes(layout: Layout, ends: Sequence[float], start: int, total: int) -> list[int]:
     """Return how many elements of a model part each worker holds, if no parameter tensor may be split.
 
     Args:

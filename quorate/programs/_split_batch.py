@@ -62,7 +62,7 @@ class SplitBatch:
         sending, loss, rest = [channel.send(server, activations, step, ACTIVATIONS)], nan, list[Tensor]()
         if ends:
             outputs = await channel.receive(server, self.parts[1].output_like(batch.size), step, OUTPUTS)
-            loss, gradient, derivative = await self._of_loss(ends[0], own[1], outputs, y, batch)
+            loss, gradient, derivative = await self._loss_and_gradients(ends[0], own[1], outputs, y, batch)
             sending.append(channel.send(server, derivative, step, OUTPUT_DERIVATIVES))
             rest = [gradient]
         else:
@@ -99,11 +99,11 @@ class SplitBatch:
         else:
             like = self._label.new_empty(batch.size, *self._label.shape[1:])
             _, (y,) = await node.recv(client, (like,), LABELS)
-            loss, gradient, derivative = await self._of_loss(middle, parameters, activations, y, batch)
+            loss, gradient, derivative = await self._loss_and_gradients(middle, parameters, activations, y, batch)
         await channel.send(client, derivative, step, DERIVATIVES)
         return loss, gradient
 
-    async def _of_loss(
+    async def _loss_and_gradients(
         self, part: ModelPart, parameters: Tensor, x: Tensor, y: Tensor, batch: Batch
     ) -> tuple[float, Tensor, Tensor]:
         """Compute the loss of the last part, with its gradients by the part's parameters and by its input."""

@@ -35,7 +35,7 @@ class LocalStepTimer:
     computing: float = 0.0
 
     @classmethod
-    def of(cls, state: Tree) -> LocalStepTimer:
+    def from_state(cls, state: Tree) -> LocalStepTimer:
         """Restore a timer from a checkpoint; {} gives a new one."""
         if not state:
             return cls()
@@ -52,7 +52,7 @@ class LocalStepTimer:
         self.steps, self.seconds, self.computing = self.steps + 1, self.seconds + seconds, self.computing + seconds
 
 
-async def measure(
+async def measure_sync_statistics(
     node: Node,
     training: Training,
     needs: Collection[str],

@@ -21,8 +21,8 @@ from quorate.core.trees import Tree, leaf
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
-from quorate.programs._load_balancing import divided
-from quorate.programs._ways import Options, Way, exchanges
+from quorate.programs._load_balancing import split_by_speed
+from quorate.programs._ways import Options, Way, candidate_exchanges
 from quorate.training.training import Training
 
 _SLOW = 2.0  # seconds from which on an exchange is not timed
@@ -80,7 +80,7 @@ class Timings:
         return {"timings": torch.tensor(numbers, dtype=torch.float64)}
 
     @classmethod
-    def of(cls, state: Tree) -> Self:
+    def from_state(cls, state: Tree) -> Self:
         """Restore the timings from committed state."""
         alone, latency, per_byte, size, absent, *rest = leaf(state, "timings").tolist()
         rates, left_out, timed = rest[: int(size)], rest[int(size) : int(size + absent)], rest[int(size + absent) :]
@@ -99,7 +99,7 @@ class Forecaster:
 
     def __init__(self, training: Training, exchange: Exchange, total: int, timings: Timings, overlaps: bool) -> None:
         size, like = len(timings.members), training.initial()
-        ways = [replace(way, left_out=timings.left_out) for way in exchanges(exchange, training.layout, size)]
+        ways = [replace(way, left_out=timings.left_out) for way in candidate_exchanges(exchange, training.layout, size)]
         silent = replace(exchange, on_update=None, on_scores=None)
         self._training, self._exchanges = training, [way.exchange(silent, training.layout) for way in ways]
         self.timings = timings if len(timings.timed) == len(ways) else replace(timings, timed=(-1.0,) * len(ways))
@@ -118,13 +118,13 @@ class Forecaster:
         computing = timings.step_seconds(total, training.smallest_batch)
         self.options = Options(ways, computing, timings.alone, travelling if overlaps else (), training.any_data)
 
-    def _seconds(self, untimed: Sequence[float]) -> list[float]:
+    def _exchange_seconds(self, untimed: Sequence[float]) -> list[float]:
         """Return each exchange's measured time, or the given estimate if it has not been timed."""
         return [timed if timed >= 0 else other for timed, other in zip(self.timings.timed, untimed, strict=True)]
 
     def best(self, longest: int, compression: int) -> Way:
         """Return the best strategy within the limits, without further measurements; see `Options.best`."""
-        return self.options.best(self._seconds(self._estimates), longest, compression)
+        return self.options.best(self._exchange_seconds(self._estimates), longest, compression)
 
     async def time_exchanges(self, node: Node, longest: int, compression: int, done: int, steps: int) -> None:
         """Time the most promising exchanges within the limits, until the best is timed or trials no longer pay off.
@@ -136,12 +136,12 @@ class Forecaster:
         """
         options, hopes, members = self.options, list(self._hopes), self.timings.members
         while True:
-            way = options.best(self._seconds(hopes), longest, compression)
-            number = next(number for number, other in enumerate(options.ways) if other.exchanges_as(way))
+            way = options.best(self._exchange_seconds(hopes), longest, compression)
+            number = next(number for number, other in enumerate(options.ways) if other.has_same_exchange(way))
             if self.timings.timed[number] >= 0 or hopes[number] == inf:
                 return
             # Without a trial, only the first exchange is known, since it resembles the all-reduce that was measured.
-            known = self._seconds([self._estimates[0], *[inf] * (len(hopes) - 1)])
+            known = self._exchange_seconds([self._estimates[0], *[inf] * (len(hopes) - 1)])
             least = options.cost(options.best(known, longest, compression))
             if options.mixed and options.alone:
                 least = min(least, options.alone)
@@ -153,7 +153,7 @@ class Forecaster:
             if node.rank in members:
                 taken = await self._time_exchange(node.among(members), self._exchanges[number], done)
             if self.timings.left_out:
-                taken = max(await gather(node, self._training, taken))
+                taken = max(await gather_scalar(node, self._training, taken))
             timed = (*self.timings.timed[:number], taken, *self.timings.timed[number + 1 :])
             self.timings = replace(self.timings, timed=timed)
 
@@ -167,10 +167,10 @@ class Forecaster:
             began = node.now()
             _, state = await exchange(node, update.clone(), state, context)
             taken.append(node.now() - began)
-        return max(await gather(node, training, min(taken[1:] or taken)))
+        return max(await gather_scalar(node, training, min(taken[1:] or taken)))
 
 
-async def gather(node: Node, training: Training, number: float) -> list[float]:
+async def gather_scalar(node: Node, training: Training, number: float) -> list[float]:
     """All-gather one number from each worker, and return them by rank."""
     return [row[0] for row in await _gather_rows(node, training, [number])]
 
@@ -192,7 +192,7 @@ async def measure_speeds(
         known: the rates that were measured before, by which slow machines get fewer samples.
     """
     shares = known if known and min(known) > 0 else [1.0] * node.size
-    sizes = [max(each, training.smallest_batch) for each in divided(total, shares, training.smallest_batch)]
+    sizes = [max(each, training.smallest_batch) for each in split_by_speed(total, shares, training.smallest_batch)]
 
     async def time_gradient(sizes: list[int]) -> float:
         samples, began = training.divided_batch(node.rank, done, sizes, [0] * node.size), node.now()
@@ -204,7 +204,7 @@ async def measure_speeds(
         taken = await time_gradient(sizes)
     if taken < _QUICK:
         taken = min(taken, await time_gradient(sizes))
-    seconds = await gather(node, training, taken)
+    seconds = await gather_scalar(node, training, taken)
     if min(seconds) <= 0:
         return Timings((0.0,) * node.size, 0.0)
     timings = Timings(tuple(size / each for size, each in zip(sizes, seconds, strict=True)), 0.0)
@@ -214,7 +214,7 @@ async def measure_speeds(
     if node.rank == timings.fastest:
         alone = await time_gradient([total if rank == node.rank else 0 for rank in range(node.size)])
     # A larger batch does not take longer per sample, except in its first use, which would flatter all other ways.
-    return replace(timings, alone=min(max(await gather(node, training, alone)), total / max(timings.rates)))
+    return replace(timings, alone=min(max(await gather_scalar(node, training, alone)), total / max(timings.rates)))
 
 
 async def measure_links(node: Node, training: Training, timings: Timings) -> Timings:

@@ -43,7 +43,7 @@ _REASONS = (
 NO_REASON, CAUTION, DIFFERENT_DATA, UNSTABLE_STEPS, COMPRESSION_ERROR = range(len(_REASONS))
 
 
-def more_steps(codec: str = DENSE, period: int = 1, mixed: bool = False) -> float:
+def step_overhead(codec: str = DENSE, period: int = 1, mixed: bool = False) -> float:
     """Return the expected factor of extra steps with this codec and period, compared with exact synchronous SGD.
 
     This is a guess, which `quorate advise` replaces by training runs.
@@ -99,18 +99,18 @@ class Way:
         collective = registry.find("collective", self.collective) if self.collective else given.collective
         return replace(given, codec=codec, collective=collective).laid_out(layout)
 
-    def acts_as(self, other: Way) -> bool:
+    def is_equivalent_to(self, other: Way) -> bool:
         """Return whether two strategies differ only in their forecasts and reasons."""
         names = ("alone", "period", "codec", "collective", "overlap", "left_out")
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
-    def is_news_after(self, other: Way) -> bool:
+    def should_report_after(self, other: Way) -> bool:
         """Return whether to tell the user about this strategy: it differs from the previous one, or has a new
         reason.
         """
-        return not self.acts_as(other) or self.reason not in (other.reason, NO_REASON, CAUTION)
+        return not self.is_equivalent_to(other) or self.reason not in (other.reason, NO_REASON, CAUTION)
 
-    def exchanges_as(self, other: Way) -> bool:
+    def has_same_exchange(self, other: Way) -> bool:
         """Return whether two strategies have the same codec and collective."""
         return (self.codec, self.collective) == (other.codec, other.collective)
 
@@ -123,7 +123,7 @@ class Way:
         }
 
     @classmethod
-    def of(cls, state: Tree) -> Self:
+    def from_state(cls, state: Tree) -> Self:
         """Restore a strategy from committed state, with defaults for values that earlier versions did not store."""
         alone, period, codec, collective, until, *rest = leaf(state, "way").tolist()
         seconds, gain, reason, evidence = [*leaf(state, "forecast").tolist(), NO_REASON, 0.0][:4]
@@ -146,7 +146,7 @@ class Way:
         return ", ".join(each for each in (program, overlap, codec, collective, without) if each) + gain + reason
 
 
-def exchanges(given: Exchange, layout: Layout, size: int) -> list[Way]:
+def candidate_exchanges(given: Exchange, layout: Layout, size: int) -> list[Way]:
     """Return a strategy for each usable codec and collective, least lossy first; the recipe's own choices are kept.
 
     Args:
@@ -185,7 +185,7 @@ class Options:
 
     def cost(self, way: Way) -> float:
         """Return the forecast seconds that a strategy needs to make the progress of one synchronous step."""
-        return way.seconds * more_steps(way.codec, way.period + way.overlap, self.mixed)
+        return way.seconds * step_overhead(way.codec, way.period + way.overlap, self.mixed)
 
     def best(self, exchanging: Sequence[float], longest: int, compression: int) -> Way:
         """Return the multi-worker strategy that needs the least time for the same progress.
@@ -196,12 +196,12 @@ class Options:
             compression: how many of the codecs of `LOW_RANK` are allowed.
         """
         chosen, least = replace(self.ways[0], seconds=inf), inf
-        for way in self._allowed(exchanging, longest, compression):
+        for way in self._allowed_strategies(exchanging, longest, compression):
             if (cost := self.cost(way)) < _CLEARLY * least:
                 chosen, least = replace(way, gain=self.alone / cost if cost else 0.0), cost
         return chosen
 
-    def _allowed(self, exchanging: Sequence[float], longest: int, compression: int) -> Iterator[Way]:
+    def _allowed_strategies(self, exchanging: Sequence[float], longest: int, compression: int) -> Iterator[Way]:
         """Yield each allowed combination of exchange, period and overlap, with its forecast step time."""
         for number, (way, exchange) in enumerate(zip(self.ways, exchanging, strict=True)):
             if way.codec in LOW_RANK[compression:]:

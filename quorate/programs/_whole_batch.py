@@ -24,7 +24,7 @@ from quorate.training.training import Training
 _FORWARD = 1 / 3  # of the time of a gradient
 
 
-def averages(exchange: Exchange) -> bool:
+def takes_mean(exchange: Exchange) -> bool:
     """Return whether an exchange averages updates, rather than using a robust aggregator, which needs them unscaled."""
     return required_visibility(exchange.aggregator) == Visibility.AGGREGATE_ONLY
 
@@ -51,7 +51,7 @@ class WholeBatch:
     ) -> None:
         self._node, self._training, self._size, self._gathers = node, training, size, gathers
         self._active = active and not training.in_loop and training.joins_batches
-        self._weighs = self._active and averages(exchange)
+        self._weighs = self._active and takes_mean(exchange)
 
     async def join(
         self, parameters: Tensor, own: Batch, weights: Sequence[float] | None, sizes: Sequence[int] | None = None

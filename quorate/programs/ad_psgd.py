@@ -21,7 +21,7 @@ from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Topology
-from quorate.programs import Plan, ending, planned
+from quorate.programs import Plan, with_ending, with_plan
 from quorate.programs._barrier import Barrier, is_barrier, serve_barriers, wait_for_all
 from quorate.programs._endings import mean_of_replicas
 from quorate.training.lr_schedules import LearningRate
@@ -79,8 +79,8 @@ def _plan(size: int, *, topology: Topology, barrier: int = 100, exchange: Exchan
     )
 
 
-@planned(_plan)
-@ending(mean_of_replicas)
+@with_plan(_plan)
+@with_ending(mean_of_replicas)
 async def ad_psgd(
     node: Node,
     training: Training,

@@ -29,11 +29,11 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, ending, planned
+from quorate.programs import Plan, with_ending, with_plan
 from quorate.programs.redundancy.reactive_exchange import (
     PRIMARY,
     Probability,
-    assignment_of,
+    assign_batches,
     check_stream,
     checked_round,
     no_faults,
@@ -74,8 +74,8 @@ async def _average(
     return average + await node.all_reduce(leaf(own, "local") - average, share)
 
 
-@planned(_plan)
-@ending(_average)
+@with_plan(_plan)
+@with_ending(_average)
 async def audited_local_sgd(
     node: Node,
     training: Training,
@@ -118,21 +118,21 @@ async def audited_local_sgd(
         if step % tau == 0:
             local, state = average.clone(), {}
         at, loss, metrics = StepContext(step, node.rank, size, training.rand), nan, None
-        periods = assignment_of(size, fault_counts, s).batches(node.rank, PRIMARY, range(size))
+        periods = assign_batches(size, fault_counts, s).batches(node.rank, PRIMARY, range(size))
         if periods:  # the first of the workers whose periods this one does; an excluded worker does none
-            samples = _batch(training, exchange, at, periods[0], step, batch)
+            samples = _period_batch(training, exchange, at, periods[0], step, batch)
             loss, gradient = await node.compute(training.gradient, local, samples, samples=samples.size)
             factor = learning_rate(step, size)
             local, state = await node.compute(update.at(step), local, gradient, state, factor, donate=True)
         if (step + 1) % tau == 0 or step + 1 == steps:
             period = range(step - step % tau, step + 1)
-            recompute = partial(_change, training, update, average, period, learning_rate, batch)
+            recompute = partial(_run_period, training, update, average, period, learning_rate, batch)
             known = {periods[0]: local - average} if periods else {}
-            samples_of = partial(_samples, training, period, batch)
-            compute = partial(_changes, node, recompute, samples_of, exchange, at, known)
+            samples_of = partial(_count_period_samples, training, period, batch)
+            compute = partial(_changes_to_send, node, recompute, samples_of, exchange, at, known)
             checked = await checked_round(node, exchange, at, fault_counts, s, check, stream, compute, initial)
             fault_counts, metrics = checked.fault_counts, checked.metrics(size)
-            average = await node.compute(_averaged, average, checked.agreed.gradients, weights)
+            average = await node.compute(_apply_changes, average, checked.agreed.gradients, weights)
         saved: Tree = {"local": local, "optimizer": state}
         node.commit(step + 1, loss, {"parameters": average, "convictions": fault_counts}, saved, metrics)
     return average
@@ -142,7 +142,7 @@ def _is_byzantine(adversary: Adversary | None, at: StepContext) -> bool:
     return adversary is not None and at.rank in adversary.byzantine(at.step, at.size)
 
 
-def _batch(
+def _period_batch(
     training: Training, exchange: Exchange, at: StepContext, worker: int, step: int, size: int | Literal["full"]
 ) -> Batch:
     """Return `worker`'s batch for a step; it may be poisoned only if that is this worker and it is Byzantine."""
@@ -150,7 +150,7 @@ def _batch(
     return (training.batch if own else training.original_batch)(worker, step, size)
 
 
-async def _changes(
+async def _changes_to_send(
     node: Node,
     recompute: Callable[[int], Tensor],
     samples_of: Callable[[int], int],
@@ -173,22 +173,22 @@ async def _changes(
     changes, adversary = [known[worker] for worker in workers], exchange.adversary
     if not changes or adversary is None or not _is_byzantine(adversary, at) or not adversary.forges:
         return changes
-    forged = [await node.compute(_forged, adversary, change, at) for change in changes]
+    forged = [await node.compute(_forge_change, adversary, change, at) for change in changes]
     return None if any(each is None for each in forged) else [each for each in forged if each is not None]
 
 
-def _forged(adversary: Adversary, change: Tensor, at: StepContext) -> Tensor | None:
+def _forge_change(adversary: Adversary, change: Tensor, at: StepContext) -> Tensor | None:
     """Forge a parameter change with the adversary's attack; None if the attack sends nothing."""
     view = AdversaryView(change, change.unsqueeze(0), adversary.byzantine(at.step, at.size), at)
     forged: Tensor | None = adversary.attack.forge(view)
     return forged
 
 
-def _samples(training: Training, period: range, batch: int | Literal["full"], worker: int) -> int:
+def _count_period_samples(training: Training, period: range, batch: int | Literal["full"], worker: int) -> int:
     return sum(training.original_batch(worker, step, batch).size for step in period)
 
 
-def _change(
+def _run_period(
     training: Training,
     update: Update,
     average: Tensor,
@@ -206,7 +206,7 @@ def _change(
     return local - average
 
 
-def _averaged(average: Tensor, changes: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+def _apply_changes(average: Tensor, changes: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
     """Return the previous average plus the weighted sum of the workers' parameter changes."""
     total = average.clone()
     for change, weight in zip(changes, weights, strict=True):

@@ -29,10 +29,10 @@ from torch import Tensor
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, ending, ending_of, planned
+from quorate.programs import Plan, with_ending, find_ending, with_plan
 from quorate.programs._choice import Choice, Chooser
 from quorate.programs._handover import GroupTraining, HandoverNode, OwnDataTraining
-from quorate.programs._load_balancing import LOAD, load_state
+from quorate.programs._load_balancing import LOAD, initial_load_state
 from quorate.programs._timings import Timings
 from quorate.programs._ways import CHOICE as CHOICE
 from quorate.programs._ways import Way
@@ -56,22 +56,22 @@ async def _model(
     batch: int | Literal["full"],
 ) -> Tensor:
     """Return the parameters (d,) after a step: the average of the workers that train."""
-    way, parameters = Way.of(branch(shared, CHOICE)), leaf(own, "parameters")
+    way, parameters = Way.from_state(branch(shared, CHOICE)), leaf(own, "parameters")
     members = way.members(node.size)
     if way.period == 1:
         return await node.all_reduce(parameters.clone(), float(node.rank == members[0]))
     if way.left_out:
-        rates = Timings.of(branch(shared, CHOICE)).rates
+        rates = Timings.from_state(branch(shared, CHOICE)).rates
         weight = rates[node.rank] / sum(rates[rank] for rank in members) if node.rank in members else 0.0
         return await node.all_reduce(parameters.clone(), weight)
-    average = ending_of(partial(local_sgd, batch=batch))
+    average = find_ending(partial(local_sgd, batch=batch))
     assert average is not None
     averaged: Tensor = await average(node, training, way.exchange(exchange, training.layout), step, shared, own)
     return averaged
 
 
-@planned(lambda size, **_: Plan(size, workload="chosen"))
-@ending(_model)
+@with_plan(lambda size, **_: Plan(size, workload="chosen"))
+@with_ending(_model)
 async def auto(
     node: Node,
     training: Training,
@@ -102,14 +102,14 @@ async def auto(
     # Momentum already delays the effect of a gradient. If averages arrive late, too, the training tends to oscillate.
     overlaps = not training.in_loop and not optimizer.has_momentum(training.layout)
     chooser = Chooser(handover, training, exchange, total, steps, boosts, overlaps)
-    choice = Choice.of(branch(shared, CHOICE), done, node.size, training.any_data)
-    if done and choice.timings is None and Way.of(branch(shared, CHOICE)).left_out:  # the workers have changed
+    choice = Choice.from_state(branch(shared, CHOICE), done, node.size, training.any_data)
+    if done and choice.timings is None and Way.from_state(branch(shared, CHOICE)).left_out:  # the workers have changed
         await handover.average_all()
     handover.begin(choice.way, choice.state())
     while handover.done < steps:
         if handover.done >= choice.way.until:
             before, choice = choice, await chooser.check(choice)
-            is_news = before.timings is None or choice.way.is_news_after(before.way)
+            is_news = before.timings is None or choice.way.should_report_after(before.way)
             if training.in_loop and node.rank == 0 and choice.timings is not None and is_news:
                 slower = "; one process that reads all data would be faster" if choice.way.gain < 1 else ""
                 training.report(f"step {handover.done + 1}: {choice.way}{slower}")  # type: ignore[attr-defined]
@@ -139,7 +139,7 @@ async def _train(
     if way.left_out:
         training, batch = GroupTraining(training, members, chooser.total), "full"
     if LOAD not in node.shared and choice.timings is not None and min(choice.timings.rates) > 0:
-        node.shared[LOAD] = load_state([choice.timings.rates[rank] for rank in members], node.done, chooser.total)
+        node.shared[LOAD] = initial_load_state([choice.timings.rates[rank] for rank in members], node.done, chooser.total)
         node.own.pop(LOAD, None)
     boost = choice.boost() if chooser.boosts and way.period > 1 else 1.0
     settings: dict[str, Any] = {"optimizer": optimizer, "steps": until, "batch": batch, "load_balancing": True}

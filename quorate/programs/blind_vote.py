@@ -52,11 +52,11 @@ from quorate.exchange.exchange import Exchange
 from quorate.exchange.outlier_scores import verdict
 from quorate.privacy.fixed_point import FixedPoint
 from quorate.privacy.projections import SKETCH
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.programs.redundancy.blind_exchange import blind_sum, require_sketches, verify_sum
 from quorate.programs.redundancy.coded_exchange import require_plain
 from quorate.programs.redundancy.group_keys import Roles, agree_on_keys
-from quorate.programs.redundancy.group_updates import Decoding, GroupUpdates, encoded, shard_weights
+from quorate.programs.redundancy.group_updates import Decoding, GroupUpdates, encode_update, shard_weights
 from quorate.programs.redundancy.screened_vote import MIN_GROUPS, screened_vote
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -67,7 +67,7 @@ MAX_STEP = 1e-3
 """The largest allowed quantisation step of the fixed-point encoding."""
 
 
-def roles_of(size: int, s: int) -> Roles:
+def assign_roles(size: int, s: int) -> Roles:
     """Assign the ranks to groups of 2s + 1 workers, with the last rank as the server.
 
     Raises:
@@ -93,7 +93,7 @@ def _plan(
     exchange: Exchange | None = None,
     **_: Any,
 ) -> Plan:
-    roles = roles_of(size, s)
+    roles = assign_roles(size, s)
     encoding = FixedPoint(32, largest, len(roles.groups))
     if not 0 < largest / encoding.levels <= MAX_STEP:
         most = MAX_STEP * encoding.levels
@@ -130,7 +130,7 @@ def _plan(
     )
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def blind_vote(
     node: Node,
     training: Training,
@@ -166,7 +166,7 @@ async def blind_vote(
         RecipeError: if the model is too small for `screen`.
         RunError: if a group has no majority, an update is out of range, or the server has sent a wrong sum.
     """
-    roles, update, initial = roles_of(node.size, s), optimizer.update(training.layout), training.initial()
+    roles, update, initial = assign_roles(node.size, s), optimizer.update(training.layout), training.initial()
     if screen is not None and len(initial) < 16 * SKETCH:
         raise RecipeError(
             f"`screen` shows {SKETCH} projections of each update, too many for a model of {len(initial)} parameters",
@@ -181,10 +181,10 @@ async def blind_vote(
         at, loss, words, sent = StepContext(step, node.rank, roles.workers, training.rand), nan, None, None
         if keys is not None:
             loss, computed = await updates.compute(node, parameters, at)
-            words = sent = await node.compute(encoded, encoding, computed)
+            words = sent = await node.compute(encode_update, encoding, computed)
             if updates.is_byzantine(at):
-                forged = await updates.forged(node, parameters, at, computed, largest)
-                sent = None if forged is None else await node.compute(encoded, encoding, forged)
+                forged = await updates.forge_update(node, parameters, at, computed, largest)
+                sent = None if forged is None else await node.compute(encode_update, encoding, forged)
                 words = sent if forges == "update" else words
         groups, ballot, upload, sketches = await screened_vote(node, roles, keys, words, sent, step, screen)
         total, unsent = await blind_sum(node, roles, ballot, upload, like, step)

@@ -33,11 +33,11 @@ from quorate.exchange.exchange import Exchange
 from quorate.exchange.outlier_scores import verdict
 from quorate.exchange.redundancy_codes import Code
 from quorate.exchange.redundancy_codes.repetition import Repetition
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.programs.redundancy.adversary import Forges, forged_results
 from quorate.programs.redundancy.coded_exchange import (
     VotingCode,
-    described,
+    shape_placeholder,
     gather_and_decode,
     require_plain,
     vote_and_decode,
@@ -73,12 +73,12 @@ def _plan(
                 else "every worker sends its result to all others",
             ),
             ("data", "every worker reads all of it, whatever the partition"),
-            *([] if exchange is None else _undetected(code, exchange, size)),
+            *([] if exchange is None else _outvoting_warning(code, exchange, size)),
         ),
     )
 
 
-def _undetected(code: Code, exchange: Exchange, size: int) -> list[tuple[str, str]]:
+def _outvoting_warning(code: Code, exchange: Exchange, size: int) -> list[tuple[str, str]]:
     """Return a summary line if a group has more Byzantine workers than the code withstands; else an empty list."""
     byzantine = exchange.adversary.byzantine(0, size) if exchange.adversary is not None else ()
     for group in code.groups(size) if isinstance(code, Repetition) else ():
@@ -90,7 +90,7 @@ def _undetected(code: Code, exchange: Exchange, size: int) -> list[tuple[str, st
     return []
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def coded_sgd(
     node: Node,
     training: Training,
@@ -129,7 +129,7 @@ async def coded_sgd(
     initial = training.initial()
     held = code.batches(size, node.rank)
     emits = code.encode([torch.zeros_like(initial) for _ in held], size, node.rank)
-    emits = described(emits, len(emits))
+    emits = shape_placeholder(emits, len(emits))
     no_faults = torch.zeros(size, dtype=torch.int64)
     start, shared, _ = node.restore({"parameters": initial, "optimizer": {}, "convictions": no_faults}, {})
     parameters, state = leaf(shared, "parameters"), branch(shared, "optimizer")

@@ -24,10 +24,10 @@ from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.programs._deltas import require_single_message
 from quorate.programs._outer_step import OuterStep
-from quorate.programs._quorum import HOST, MERGED, UPDATE, Deadline, Synchroniser, numbers
+from quorate.programs._quorum import HOST, MERGED, UPDATE, Deadline, Synchroniser, append_header
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -46,7 +46,7 @@ def _plan(size: int, *, period: Period, quorum: int = 0, exchange: Exchange | No
             "`decoupled_diloco` needs a fixed period, not an adaptive one", '[period]\nname = "every"\ntau = 50'
         )
     if quorum > size:
-        raise RecipeError(f"`quorum` is a number of the {size} workers; got {quorum}", f"quorum = {_most(size)}")
+        raise RecipeError(f"`quorum` is a number of the {size} workers; got {quorum}", f"quorum = {_majority(size)}")
     if exchange is not None:
         require_single_message("decoupled_diloco", exchange, "diloco")
     return Plan(
@@ -55,15 +55,15 @@ def _plan(size: int, *, period: Period, quorum: int = 0, exchange: Exchange | No
         collective=False,
         uses_point_to_point=True,
         nondeterministic=True,
-        summary=(("synchroniser", f"rank 0, which waits for {quorum or _most(size)} of {size} workers"),),
+        summary=(("synchroniser", f"rank 0, which waits for {quorum or _majority(size)} of {size} workers"),),
     )
 
 
-def _most(size: int) -> int:
+def _majority(size: int) -> int:
     return size // 2 + 1
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def decoupled_diloco(
     node: Node,
     training: Training,
@@ -116,7 +116,7 @@ async def decoupled_diloco(
     synchroniser = None
     if node.rank == HOST:
         synchroniser = Synchroniser(
-            node, exchange, training, branch(own, "server"), first, ends, quorum or _most(node.size), grace
+            node, exchange, training, branch(own, "server"), first, ends, quorum or _majority(node.size), grace
         )
         services.append(node.background(synchroniser.serve()))
     optimizer_state = branch(own, "optimizer")
@@ -161,9 +161,9 @@ class _Replica:
         change, before = self.parameters - self.local, map_tree(Tensor.clone, self._codec_state)
         context = StepContext(step, node.rank, node.size, self._training.rand)
         message, self._codec_state = exchange.encode(change, self._codec_state, context)
-        like = numbers(exchange.emits(self.parameters), 0, 0)
+        like = append_header(exchange.emits(self.parameters), 0, 0)
         receiving = node.recv(HOST, like, MERGED)
-        await node.send(HOST, numbers(message, self.synchronisations, self.steps), UPDATE)
+        await node.send(HOST, append_header(message, self.synchronisations, self.steps), UPDATE)
         _, (*merged, about) = await receiving
         of_server = context._replace(rank=HOST)
         gradient = exchange.decode(tuple(merged), self.parameters, of_server)

@@ -25,8 +25,8 @@ from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.codecs import State
 from quorate.exchange.exchange import Exchange, Weights
-from quorate.programs import Plan, ending, planned
-from quorate.programs._delayed_average import require_steps
+from quorate.programs import Plan, with_ending, with_plan
+from quorate.programs._delayed_average import require_valid_overlap
 from quorate.programs._load_balancing import LoadBalancer, weights_at
 from quorate.programs._outer_step import OuterStep
 from quorate.training.lr_schedules import LearningRate
@@ -45,7 +45,7 @@ AVERAGE = Sgd()
 def _plan(size: int, *, period: Period, overlap: int = 0, keep: float = 0.5, fragments: int = 1, **_: object) -> Plan:
     if stateful(period).needs:
         raise RecipeError("`diloco` needs a fixed period, not an adaptive one", '[period]\nname = "every"\ntau = 50')
-    require_steps(overlap)
+    require_valid_overlap(overlap)
     if not 0 <= keep <= 1:
         raise RecipeError(f"`keep` is a fraction in [0, 1]; got {keep}", "keep = 0.5")
     if fragments < 1:
@@ -72,7 +72,7 @@ async def _average(
     """
     if overlap:
         return leaf(shared, "parameters")
-    places, exchanges = _fragments(training, exchange, fragments)
+    places, exchanges = _split_into_fragments(training, exchange, fragments)
     replica = _Replica(node, training, exchanges, AVERAGE, places, 0.0, shared, own)
     weights = weights_at(training, shared, batch, node.size)
     last = (int(leaf(shared, "meetings")) - 1) % fragments if stateful(period).due({}, step) else None
@@ -83,7 +83,7 @@ async def _average(
     return replica.parameters
 
 
-def _fragments(training: Training, exchange: Exchange, count: int) -> tuple[dict[str, slice], dict[str, Exchange]]:
+def _split_into_fragments(training: Training, exchange: Exchange, count: int) -> tuple[dict[str, slice], dict[str, Exchange]]:
     """Return each fragment's slice of the parameters (d,) and its exchange, by fragment name."""
     d = training.layout.numel
     places = {str(number): slice(d * number // count, d * (number + 1) // count) for number in range(count)}
@@ -91,8 +91,8 @@ def _fragments(training: Training, exchange: Exchange, count: int) -> tuple[dict
     return places, {name: exchange.laid_out(layout) for name, layout in layouts.items()}
 
 
-@planned(_plan)
-@ending(_average)
+@with_plan(_plan)
+@with_ending(_average)
 async def diloco(
     node: Node,
     training: Training,
@@ -137,7 +137,7 @@ async def diloco(
         The outer parameters (d,), bitwise equal on all workers.
     """
     update, period, initial = optimizer.update(training.layout), stateful(period), training.initial()
-    places, exchanges = _fragments(training, exchange, fragments)
+    places, exchanges = _split_into_fragments(training, exchange, fragments)
     names = list(places)
     start, shared, own = node.restore(
         {"parameters": initial, "meetings": torch.tensor(0), "outer": {}, "coming": {}},
@@ -232,7 +232,7 @@ class _Replica:
         averaging = self._exchanges[name](self._node, change, self._codec_states[name], context, weights)
         self.pending[name] = _OuterGradient(done, self._node.spawn(averaging))
 
-    async def _received(self, name: str) -> Tensor:
+    async def _await_outer_gradient(self, name: str) -> Tensor:
         """Wait for a fragment's outer gradient, and return it."""
         pending = self.pending[name]
         if pending.value is None:
@@ -243,17 +243,17 @@ class _Replica:
     async def outer_step(self, name: str, done: int) -> None:
         """Apply a fragment's outer gradient by the outer optimizer."""
         keep = self._keep if done > self.pending[name].started else 0.0
-        self._optimizer_states[name] = await self._step(name, self._optimizer, self._optimizer_states[name], keep)
+        self._optimizer_states[name] = await self._apply_outer_gradient(name, self._optimizer, self._optimizer_states[name], keep)
 
     async def average(self, name: str) -> None:
         """Set a fragment to the mean of the workers' local parameters."""
-        await self._step(name, AVERAGE, {}, 0.0)
+        await self._apply_outer_gradient(name, AVERAGE, {}, 0.0)
 
-    async def _step(self, name: str, optimizer: OuterOptimizer, state: Tree, keep: float) -> Tree:
+    async def _apply_outer_gradient(self, name: str, optimizer: OuterOptimizer, state: Tree, keep: float) -> Tree:
         """Step a fragment of the outer parameters, merge it into the local ones, and return the optimizer's new
         state.
         """
-        gradient, place = await self._received(name), self._places[name]
+        gradient, place = await self._await_outer_gradient(name), self._places[name]
         del self.pending[name]
         buffers = self._training.layout.between(place.start, place.stop).buffers
         step = OuterStep(optimizer, place.start, place.stop, buffers)
@@ -263,7 +263,7 @@ class _Replica:
 
     async def shared_state(self, saved: bool) -> dict[str, Tensor | Tree]:
         """Return the state that is equal on all workers; for a checkpoint, wait for all outer gradients."""
-        received = {name: await self._received(name) for name in self.pending} if saved else {}
+        received = {name: await self._await_outer_gradient(name) for name in self.pending} if saved else {}
         pending = {
             name: {"average": gradient, "met": torch.tensor(self.pending[name].started)}
             for name, gradient in received.items()

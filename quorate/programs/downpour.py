@@ -18,7 +18,7 @@ from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.programs._barrier import HOST, Barrier, is_barrier, wait_for_all
 from quorate.programs._center_variable import CenterVariable, exchange_with_center
 from quorate.programs._deltas import require_single_message
@@ -49,7 +49,7 @@ def _plan(size: int, *, period: Period, barrier: int = 100, exchange: Exchange |
     )
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def downpour(
     node: Node,
     training: Training,
@@ -91,7 +91,7 @@ async def downpour(
     parameters, fetched = leaf(own, "parameters"), leaf(own, "fetched")
     optimizer_state, codec_state = branch(own, "optimizer"), branch(own, "exchange")
     value = leaf(own, "centre") if hosts_center else initial
-    center = CenterVariable(node, exchange, training.rand, value, _add, start, steps)
+    center = CenterVariable(node, exchange, training.rand, value, _add_to_center, start, steps)
     service = node.background(center.serve()) if hosts_center else None
     for step in range(start, steps):
         samples = training.batch(node.rank, step, batch)
@@ -121,7 +121,7 @@ async def downpour(
     return await center.broadcast()
 
 
-def _add(center: Tensor, change: Tensor, _: int) -> tuple[Tensor, Tensor]:
+def _add_to_center(center: Tensor, change: Tensor, _: int) -> tuple[Tensor, Tensor]:
     """Add a worker's change to the center; the sum is both the reply and the new center."""
     after = center + change
     return after, after

@@ -19,10 +19,10 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.programs._barrier import HOST, Barrier, is_barrier, wait_for_all
 from quorate.programs._center_variable import CenterVariable, exchange_with_center
-from quorate.programs._deltas import lossless, with_delta_encoding
+from quorate.programs._deltas import is_lossless, with_delta_encoding
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -54,7 +54,7 @@ def _plan(
             " center would have to keep a copy of each worker's parameters",
             'leave out [[codec]], or asynchronous = false, or the program "downpour"',
         )
-    lossy = exchange is not None and not lossless(exchange.codec)
+    lossy = exchange is not None and not is_lossless(exchange.codec)
     if exchange is not None and lossy:
         with_delta_encoding("easgd", exchange)
     when = "with one worker at a time" if asynchronous else "with all workers together"
@@ -70,7 +70,7 @@ def _plan(
     )
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def easgd(
     node: Node,
     training: Training,
@@ -103,7 +103,7 @@ async def easgd(
     """
     _plan(node.size, period=period, beta=beta, asynchronous=asynchronous, exchange=exchange)
     update, period, initial = optimizer.update(training.layout), stateful(period), training.initial()
-    alpha, lossy = beta / node.size, not lossless(exchange.codec, len(initial))
+    alpha, lossy = beta / node.size, not is_lossless(exchange.codec, len(initial))
     weights = training.replica_weights
     if lossy:
         exchange = with_delta_encoding("easgd", exchange)

@@ -26,7 +26,7 @@ from quorate.federated.differential_privacy_checks import check_differential_pri
 from quorate.federated.privacy_checks import check_privacy
 from quorate.federated.round_settings import RoundSettings, with_round_settings
 from quorate.privacy.differential.budget import BudgetSpent
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.training.training import Training
 
 _POLL = 1.0  # seconds, at least, between two looks at the clients that are present
@@ -74,7 +74,7 @@ def _plan(
     )
 
 
-@planned(_plan)
+@with_plan(_plan)
 @with_round_settings
 async def fed_buff(
     server: Server,
@@ -109,11 +109,11 @@ async def fed_buff(
     clients = ClientManager(server, training, exchange, settings, buffer, most=server.size, discounted=True)
     clients.require_possible(1)
     model = clients.model
-    start, state = server.restore({**model.state(), "under_way": _to_tensor({}, server.size)})
+    start, state = server.restore({**model.state(), "under_way": _busy_to_tensor({}, server.size)})
     model.load(state)
     least = max(1, check_privacy(exchange, settings, server.size, buffer, late=True))
     buffered = _Buffer(server, clients, concurrency, buffer, max_staleness, least)
-    buffered.busy = _from_tensor(leaf(state, "under_way"))
+    buffered.busy = _busy_from_tensor(leaf(state, "under_way"))
     loss = 0.0
     with suppress(BudgetSpent):  # then the result is the model after the last update
         for version in range(start, settings.rounds):
@@ -131,7 +131,7 @@ async def fed_buff(
             else:
                 loss, metrics = model.update(replies, discounts, damped=True, revealed=revealed)
             metrics |= {"staleness": sum(staleness) / len(staleness), **clients.audited()}
-            state = {**model.state(), "under_way": _to_tensor(buffered.busy, server.size)}
+            state = {**model.state(), "under_way": _busy_to_tensor(buffered.busy, server.size)}
             server.commit(version + 1, loss, state, replies, metrics, model.weights(replies, discounts))
             del replies, revealed, state  # before the next ones need memory
     return model.parameters
@@ -196,14 +196,14 @@ class _Buffer:
                 gives_up = math.inf
             elif len(self._replies) >= self._least:
                 break  # all clients that are present have replied to this very version
-            elif not self._begin_anew_if_needed(version):
+            elif not self._restart_if_weights_too_large(version):
                 gives_up = min(gives_up, max(ready, server.now()) + settings.patience)
                 if not await server.arrivals(ready if server.now() < ready else gives_up) and server.now() >= gives_up:
                     raise self._clients.no_clients_left(version)
         replies, self._replies, self._received, self._complete = self._replies, [], set(), False
         return sorted(replies, key=lambda reply: (reply.client, reply.round))
 
-    def _begin_anew_if_needed(self, version: int) -> bool:
+    def _restart_if_weights_too_large(self, version: int) -> bool:
         """Empty the buffer if the remaining clients' weights are too large for its secure sum; return whether it
         did.
         """
@@ -256,13 +256,13 @@ class _Buffer:
             self._replies.append(reply)
 
 
-def _to_tensor(busy: Mapping[int, int], size: int) -> Tensor:
+def _busy_to_tensor(busy: Mapping[int, int], size: int) -> Tensor:
     """Return (size,), the version of the model with which each client trains, or -1."""
     versions = torch.full((size,), -1)
     versions[list(busy)] = torch.tensor(list(busy.values()), dtype=torch.int64)
     return versions
 
 
-def _from_tensor(versions: Tensor) -> dict[int, int]:
+def _busy_from_tensor(versions: Tensor) -> dict[int, int]:
     """Return the model version of each client that is training, from the tensor in a checkpoint."""
     return {client: version for client, version in enumerate(versions.tolist()) if version >= 0}

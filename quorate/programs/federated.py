@@ -30,7 +30,7 @@ from quorate.federated.private_mean import selection_name
 from quorate.federated.round_settings import DAY, RoundSettings, with_round_settings
 from quorate.privacy.differential.budget import BudgetSpent
 from quorate.privacy.secure_aggregation import NotRecoverable
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.training.training import Training
 
 _BEST = "best"  # in the state of a training that may end early
@@ -94,7 +94,7 @@ def _plan(
     )
 
 
-@planned(_plan)
+@with_plan(_plan)
 @with_round_settings
 async def federated(
     server: Server,
@@ -291,7 +291,7 @@ class Round:
             reply = await self.clients.reply(until)
             if reply is not None:
                 arrived = server.now()
-                self._take(reply)
+                self._handle_reply(reply)
                 until += server.now() - arrived  # an audit does not count as the clients' time
             elif server.now() < until:
                 self.pending.clear()
@@ -360,7 +360,7 @@ class Round:
         if new and not self.policy.drawn and not self.closed:
             self._select(new, 1)
 
-    def _take(self, reply: Reply | ClientFailure) -> None:
+    def _handle_reply(self, reply: Reply | ClientFailure) -> None:
         """Accept or reject a reply, perhaps to an earlier round, or record a failure."""
         current = reply.round == self.number
         if isinstance(reply, ClientFailure):

@@ -27,8 +27,8 @@ from quorate.exchange.codecs import Codec
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Topology, out_neighbors
 from quorate.exchange.topology_checks import summarize
-from quorate.programs import Plan, ending, planned
-from quorate.programs._deltas import DeltaCodec, lossless, with_delta_encoding
+from quorate.programs import Plan, with_ending, with_plan
+from quorate.programs._deltas import DeltaCodec, is_lossless, with_delta_encoding
 from quorate.programs._endings import mean_of_replicas
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -48,7 +48,7 @@ def _plan(
     **_: Any,
 ) -> Plan:
     summary = summarize(topology, size)
-    if exchange is None or lossless(exchange.codec):
+    if exchange is None or is_lossless(exchange.codec):
         return Plan(size, collective=False, summary=summary)
     from quorate.exchange.topology_spectrum import find_period
 
@@ -93,8 +93,8 @@ def default_consensus_step(codec: Codec, d: int = 1 << 20) -> float:
     return 1 - error
 
 
-@planned(_plan)
-@ending(mean_of_replicas)
+@with_plan(_plan)
+@with_ending(mean_of_replicas)
 async def gossip(
     node: Node,
     training: Training,
@@ -123,7 +123,7 @@ async def gossip(
     """
     update, initial = optimizer.update(training.layout), training.initial()
     state: Tree = exchange.init(initial)
-    if lossless(exchange.codec, len(initial)):
+    if is_lossless(exchange.codec, len(initial)):
         consensus_step = None
     else:
         exchange = with_delta_encoding("gossip", exchange)
@@ -136,9 +136,9 @@ async def gossip(
         samples = training.batch(node.rank, step, batch)
         computing = node.compute(training.gradient, parameters, samples, samples=samples.size)
         if consensus_step is None:
-            mixed, state = await _average(node, exchange, topology, parameters, state, context)
+            mixed, state = await _average_with_neighbours(node, exchange, topology, parameters, state, context)
         else:
-            mixed, state = await _approach(node, exchange, topology, parameters, state, context, consensus_step)
+            mixed, state = await _choco_gossip_step(node, exchange, topology, parameters, state, context, consensus_step)
         loss, gradient = await computing
         factor = learning_rate(step, node.size) * training.relative_weight(node.rank)
         parameters, optimizer_state = await node.compute(
@@ -148,7 +148,7 @@ async def gossip(
     return await mean_of_replicas(node, training, exchange, steps, {}, {"parameters": parameters})
 
 
-async def _average(
+async def _average_with_neighbours(
     node: Node, exchange: Exchange, topology: Topology, parameters: Tensor, codec_state: Tree, context: StepContext
 ) -> tuple[Tensor, Tree]:
     """Exchange parameters with the neighbours; return the weighted mean (d,) and the codec's new state."""
@@ -171,7 +171,7 @@ async def _average(
     return mixed, codec_state
 
 
-async def _approach(
+async def _choco_gossip_step(
     node: Node,
     exchange: Exchange,
     topology: Topology,

@@ -29,8 +29,8 @@ from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange, Weights
-from quorate.programs import Plan, ending, planned
-from quorate.programs._deltas import lossless
+from quorate.programs import Plan, with_ending, with_plan
+from quorate.programs._deltas import is_lossless
 from quorate.programs._outer_step import OuterStep
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -72,14 +72,14 @@ async def _average(
     sites: Sites,
 ) -> Tensor:
     """Return the outer parameters (d,), with the local steps since the last average of all sites averaged."""
-    stages = _Stages.of(node, training, exchange, site_codec, sites)
-    own = await stages.within(own, step - 1)
-    gradient, _ = await stages.between(leaf(shared, "outer"), own, step - 1)
+    stages = _Stages.connect(node, training, exchange, site_codec, sites)
+    own = await stages.average_within_site(own, step - 1)
+    gradient, _ = await stages.average_between_sites(leaf(shared, "outer"), own, step - 1)
     return leaf(shared, "outer") - gradient
 
 
-@planned(_plan)
-@ending(_average)
+@with_plan(_plan)
+@with_ending(_average)
 async def hierarchical_local_sgd(
     node: Node,
     training: Training,
@@ -113,7 +113,7 @@ async def hierarchical_local_sgd(
         The outer parameters (d,), bitwise equal on all workers.
     """
     update, initial = optimizer.update(training.layout), training.initial()
-    stages = _Stages.of(node, training, exchange, site_codec, sites)
+    stages = _Stages.connect(node, training, exchange, site_codec, sites)
     often, seldom = stateful(site_period), stateful(period)
     start, shared, own = node.restore(
         {"outer": initial, "outer_optimizer": {}}, {"parameters": initial, "optimizer": {}, **stages.init(initial)}
@@ -128,9 +128,9 @@ async def hierarchical_local_sgd(
         own = {**own, "parameters": parameters, "optimizer": state}
         is_due, is_last = seldom.due({}, step + 1), step + 1 == steps
         if is_due or is_last or often.due({}, step + 1):
-            own = await stages.within(own, step)
+            own = await stages.average_within_site(own, step)
         if is_due or is_last:
-            change, own = await stages.between(outer, own, step)
+            change, own = await stages.average_between_sites(outer, own, step)
             apply = OuterStep(outer_optimizer if is_due else AVERAGE, 0, len(outer), buffers)
             outer, after = await node.compute(apply, outer, change, outer_state if is_due else {}, donate=True)
             outer_state = after if is_due else outer_state
@@ -162,7 +162,7 @@ class _Stages:
     weights: Weights
 
     @classmethod
-    def of(cls, node: Node, training: Training, exchange: Exchange, site_codec: Codec, sites: Sites) -> _Stages:
+    def connect(cls, node: Node, training: Training, exchange: Exchange, site_codec: Codec, sites: Sites) -> _Stages:
         """Connect this worker's site and counterpart groups, and build both stages."""
         groups, d = sites.group_ranks(node.size), training.layout.numel
         own = next(site for site in groups if node.rank in site)
@@ -193,7 +193,7 @@ class _Stages:
         }
         return {
             "exchange": codecs,
-            **({} if lossless(self.inner.codec, len(parameters)) else {"average": parameters}),
+            **({} if is_lossless(self.inner.codec, len(parameters)) else {"average": parameters}),
         }
 
     @property
@@ -204,7 +204,7 @@ class _Stages:
     def _context(self, node: Node, step: int, *purpose: str | int) -> StepContext:
         return StepContext(step, node.rank, node.size, self.training.rand.fold(*purpose))
 
-    async def within(self, own: Tree, step: int) -> Tree:
+    async def average_within_site(self, own: Tree, step: int) -> Tree:
         """Average the parameters (d,) over this worker's site, and return the worker's updated state."""
         if self.site.size == 1:
             return own
@@ -218,7 +218,7 @@ class _Stages:
         average = leaf(own, "average") + change
         return {**own, "parameters": average.clone(), "average": average}
 
-    async def between(self, outer: Tensor, own: Tree, step: int) -> tuple[Tensor, Tree]:
+    async def average_between_sites(self, outer: Tensor, own: Tree, step: int) -> tuple[Tensor, Tree]:
         """Return the outer gradient (d,), i.e. the outer parameters minus the mean of all sites, and the worker's
         state.
 

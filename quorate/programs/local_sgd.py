@@ -20,11 +20,11 @@ from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, ending, planned
-from quorate.programs._delayed_average import DelayedAverage, require_steps, state_of
-from quorate.programs._deltas import lossless
+from quorate.programs import Plan, with_ending, with_plan
+from quorate.programs._delayed_average import DelayedAverage, require_valid_overlap, initial_average_state
+from quorate.programs._deltas import is_lossless
 from quorate.programs._load_balancing import LoadBalancer, weights_at
-from quorate.programs._sync_statistics import LocalStepTimer, measure
+from quorate.programs._sync_statistics import LocalStepTimer, measure_sync_statistics
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -33,7 +33,7 @@ from quorate.training.training import Training
 
 
 def _plan(size: int, *, period: Period, overlap: int = 0, **_: object) -> Plan:
-    require_steps(overlap)
+    require_valid_overlap(overlap)
     if overlap and stateful(period).needs:
         raise RecipeError(
             "`overlap` needs a fixed period, not an adaptive one", 'overlap = 0, or [period] name = "every"'
@@ -61,8 +61,8 @@ async def _average(
     return average + (await exchange(node, parameters - average, codec_state, context, weights))[0]
 
 
-@planned(_plan)
-@ending(_average)
+@with_plan(_plan)
+@with_ending(_average)
 async def local_sgd(
     node: Node,
     training: Training,
@@ -92,9 +92,9 @@ async def local_sgd(
         The averaged parameters (d,), bitwise equal on all workers.
     """
     update, period, initial = optimizer.update(training.layout), stateful(period), training.initial()
-    timed, lossy = "control" in period.needs, not lossless(exchange.codec, len(initial))
+    timed, lossy = "control" in period.needs, not is_lossless(exchange.codec, len(initial))
     start, shared, own = node.restore(
-        {"period": period.init(), **(state_of(initial, overlap) if lossy or overlap else {})},
+        {"period": period.init(), **(initial_average_state(initial, overlap) if lossy or overlap else {})},
         {
             "parameters": initial,
             "optimizer": {},
@@ -109,7 +109,7 @@ async def local_sgd(
     )
     average = DelayedAverage(node, training, exchange, overlap, shared, own) if lossy or overlap else None
     period_state: Tree = map_tree(Tensor.cpu, branch(shared, "period"))
-    timer = LocalStepTimer.of(branch(own, "watch"))
+    timer = LocalStepTimer.from_state(branch(own, "watch"))
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
     for step in range(start, steps):
         last = step + 1 == steps
@@ -125,7 +125,7 @@ async def local_sgd(
         balancer.add_step(node.now() - began)
         synchronises = last or period.due(period_state, step + 1)
         if average is not None:
-            parameters = await average.parameters_after(parameters, step + 1, synchronises)
+            parameters = await average.apply_if_due(parameters, step + 1, synchronises)
         if synchronises:
             local, began, weights = parameters, node.now(), balancer.weights
             if average is None:
@@ -135,19 +135,19 @@ async def local_sgd(
                 if overlap and balancer.due():  # while no collective is in progress
                     await balancer.balance(step + 1)
                 average.start(parameters, step + 1, weights)
-                parameters = await average.parameters_after(parameters, step + 1, last)
+                parameters = await average.apply_if_due(parameters, step + 1, last)
             timer.seconds += node.now() - began
             if period.needs:
                 known = Statistics(step + 1, steps, optimizer.lr * factor)
                 samples, size = balancer.batch(step + 1), exchange.message_bytes(parameters)
-                measured = await measure(
+                measured = await measure_sync_statistics(
                     node, training, period.needs, local, parameters, samples, timer, known, size, weights
                 )
                 period_state = period.next(period_state, measured)
             if not overlap and balancer.due():
                 await balancer.balance(step + 1)
         if average is not None and (node.should_checkpoint(step + 1) or node.evaluates(step + 1)):
-            await average.received()  # an evaluation averages parameters, too
+            await average.wait_for_average()  # an evaluation averages parameters, too
         node.commit(
             step + 1,
             loss,

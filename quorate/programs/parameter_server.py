@@ -26,7 +26,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.aggregators import aggregator_name, required_visibility
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.programs._barrier import Barrier
 from quorate.programs._deltas import require_single_message
 from quorate.programs._whole_batch import WholeBatch
@@ -108,7 +108,7 @@ def server_plan(
     )
 
 
-@planned(server_plan)
+@with_plan(server_plan)
 async def parameter_server(
     node: Node,
     training: Training,

@@ -31,17 +31,17 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.programs import PlainStepSetup, Plan, planned
+from quorate.programs import PlainStepSetup, Plan, with_plan
 from quorate.programs._activation_channel import ActivationChannel
 from quorate.programs._part_passes import GroupPasses, PartPasses
 from quorate.programs._pipeline_step import StageWorker
 from quorate.programs._whole_batch import WholeBatch
 from quorate.programs.cuts import Cut
-from quorate.programs.cuts._checks import checked as checked_cut
+from quorate.programs.cuts._checks import run_and_validate_cut as checked_cut
 from quorate.programs.cuts._unit_costs import unit_costs
 from quorate.programs.cuts.balanced import balanced
-from quorate.programs.schedules import Schedule, parts
-from quorate.programs.schedules._checks import checked
+from quorate.programs.schedules import Schedule, parts_by_rank
+from quorate.programs.schedules._checks import validate_schedule
 from quorate.programs.schedules.one_f_one_b import one_f_one_b
 from quorate.training.divided_layers import DividedLayers, ShareOfModel
 from quorate.training.divided_training import DividedTraining
@@ -85,8 +85,8 @@ def _plan(
             " to other samples",
             "leave out `error_feedback` in [[activation_codec]]",
         )
-    checked(schedule, stages, micro_batches)
-    held = [len(each) for each in parts(schedule, stages, micro_batches)]
+    validate_schedule(schedule, stages, micro_batches)
+    held = [len(each) for each in parts_by_rank(schedule, stages, micro_batches)]
     several = f", {held[0]} parts each" if held[0] > 1 else ""
     shape = f"{stages} {'stages' if stages > 1 else 'stage'}{several}, {copies} {'copies' if copies > 1 else 'copy'}"
     if within > 1:
@@ -105,7 +105,7 @@ def _plan(
     )
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def pipeline(
     node: Node,
     training: DividedTraining,
@@ -149,13 +149,13 @@ async def pipeline(
         )
     place = mesh.place(node.rank, node.size)
     line, copies, group = (node.among(mesh.ranks(node.size, place, name)) for name in ("stage", "data", "within"))
-    divided = division(training, schedule, micro_batches, cut, line.size)
+    divided = divide_model(training, schedule, micro_batches, cut, line.size)
     channel = ActivationChannel(line, activation_codec, training.rand, exchange.on_coding)
-    pipe = _pipeline(line, group, training, divided, mesh.weights, channel)
+    pipe = _build_stage_worker(line, group, training, divided, mesh.weights, channel)
     pipe.exact_ties = exact_ties
     stage, actions = pipe.stage, schedule(line.rank, line.size, micro_batches)
     update, exchange = optimizer.without_clipping.update(stage.layout), exchange.laid_out(stage.layout)
-    start, own = _restored(node, stage, exchange, averages=local_steps > 1)
+    start, own = _restore_stage_state(node, stage, exchange, averages=local_steps > 1)
     parameters, state, codec_state = leaf(own, "part"), branch(own, "optimizer"), branch(own, "exchange")
     average = leaf(own, "average") if local_steps > 1 else None
     del own
@@ -177,10 +177,10 @@ async def pipeline(
             gradient, codec_state = await exchange(copies, gradient, codec_state, context, training.weights)
             gradient = await pipe.passes.agree(gradient, exchange)
         if optimizer.clip_norm is not None:
-            gradient = await _clipped(line, pipe.passes, gradient, optimizer.clip_norm)
+            gradient = await _clip_by_global_norm(line, pipe.passes, gradient, optimizer.clip_norm)
         if free is not None:  # it is not given away
             parameters, state = await node.compute(
-                _stepped, update.at(step), parameters, free, state, factor, donate=True
+                _step_with_reused_gradient, update.at(step), parameters, free, state, factor, donate=True
             )
         else:
             parameters, state = await node.compute(update.at(step), parameters, gradient, state, factor, donate=True)
@@ -202,12 +202,12 @@ async def pipeline(
     return PartOfModel(stage.layout, parameters, stage.untrained_state(), pipe.passes.entries())
 
 
-def _stepped(update: Update, parameters: Tensor, total: GradientSum, state: Tree, factor: float) -> tuple[Tensor, Tree]:
+def _step_with_reused_gradient(update: Update, parameters: Tensor, total: GradientSum, state: Tree, factor: float) -> tuple[Tensor, Tree]:
     """Apply an optimizer update with a gradient buffer that will be reused, so it is neither modified nor kept."""
     return update(parameters, total.flat, state, factor)
 
 
-def _restored(node: Node, stage: ModelStage, exchange: Exchange, *, averages: bool) -> tuple[int, Tree]:
+def _restore_stage_state(node: Node, stage: ModelStage, exchange: Exchange, *, averages: bool) -> tuple[int, Tree]:
     """Restore this worker's state from a checkpoint, or initialise it; return the steps done and the state."""
     initial = stage.initial()
     begun: dict[str, Tensor | Tree] = {"part": initial, "optimizer": {}, "exchange": exchange.init(initial)}
@@ -219,7 +219,7 @@ def _restored(node: Node, stage: ModelStage, exchange: Exchange, *, averages: bo
     return start, state_names.flat(own, stage.layout)
 
 
-def _pipeline(
+def _build_stage_worker(
     line: Node,
     group: Node,
     training: DividedTraining,
@@ -248,9 +248,9 @@ def _pipeline(
     return StageWorker(line, training, stage, units, holders, shares, channel, True, passes)
 
 
-def division(training: DividedTraining, schedule: Schedule, micro_batches: int, cut: Cut, stages: int) -> Division:
+def divide_model(training: DividedTraining, schedule: Schedule, micro_batches: int, cut: Cut, stages: int) -> Division:
     """Return how a model is divided: the parts of each stage, the stage of each part, and the units of each part."""
-    held = parts(schedule, stages, micro_batches)
+    held = parts_by_rank(schedule, stages, micro_batches)
     holders = [stage for _, stage in sorted((part, stage) for stage, its in enumerate(held) for part in its)]
     names = list(training.units)
     found, at = list[list[str]](), 0
@@ -260,10 +260,10 @@ def division(training: DividedTraining, schedule: Schedule, micro_batches: int, 
     return held, holders, found
 
 
-async def _clipped(line: Node, passes: PartPasses, gradient: Tensor, most: float) -> Tensor:
+async def _clip_by_global_norm(line: Node, passes: PartPasses, gradient: Tensor, most: float) -> Tensor:
     """Clip this stage's gradient in place by the whole model's gradient norm; buffer changes are not scaled."""
     trained = gradient[: passes.stage.layout.parameters.numel]
-    norm = float((await line.all_reduce(await passes.squares(trained))).sqrt())
+    norm = float((await line.all_reduce(await passes.squared_norm(trained))).sqrt())
     if norm > most:
         trained.mul_(most / (norm + 1e-6))
     return gradient

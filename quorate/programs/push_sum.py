@@ -22,8 +22,8 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Neighbors, Topology, out_neighbors
 from quorate.exchange.topology_checks import summarize
-from quorate.programs import Plan, ending, planned
-from quorate.programs._deltas import lossless
+from quorate.programs import Plan, with_ending, with_plan
+from quorate.programs._deltas import is_lossless
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -31,7 +31,7 @@ from quorate.training.training import Training
 
 
 def _plan(size: int, *, topology: Topology, exchange: Exchange | None = None, **_: Any) -> Plan:
-    if exchange is not None and not lossless(exchange.codec):
+    if exchange is not None and not is_lossless(exchange.codec):
         raise RecipeError(
             f"`push_sum` needs a lossless codec, because the sum over all workers must be kept; {exchange.codec} would"
             " lose some of it for good",
@@ -40,7 +40,7 @@ def _plan(size: int, *, topology: Topology, exchange: Exchange | None = None, **
     return Plan(size, collective=False, summary=summarize(topology, size, push=True))
 
 
-async def _unbiased(node: Node, training: Training, exchange: Exchange, step: int, shared: Tree, own: Tree) -> Tensor:
+async def _debiased_mean(node: Node, training: Training, exchange: Exchange, step: int, shared: Tree, own: Tree) -> Tensor:
     """Return the model (d,): the sum of all workers' biased parameters divided by the sum of their push-sum weights."""
     total, weight = (
         await node.all_reduce(leaf(own, "biased").clone()),
@@ -49,8 +49,8 @@ async def _unbiased(node: Node, training: Training, exchange: Exchange, step: in
     return training.with_frozen(total / float(weight), step - 1)
 
 
-@planned(_plan)
-@ending(_unbiased)
+@with_plan(_plan)
+@with_ending(_debiased_mean)
 async def push_sum(
     node: Node,
     training: Training,
@@ -99,7 +99,7 @@ async def push_sum(
         x, optimizer_state = await node.compute(update.at(step), x, gradient, optimizer_state, factor, donate=True)
         message, codec_state = exchange.encode(x.clone(), codec_state, context)
         like = (*exchange.emits(x), x.new_empty(2, dtype=torch.float64))
-        shares = _shares(out_neighbors(topology, node.rank, node.size, step))
+        shares = _normalise_out_weights(out_neighbors(topology, node.rank, node.size, step))
         pushed = {peer: torch.cat([w.new_tensor([share]), share * w]) for peer, share in shares.items()}
         sources = [peer for peer, _ in topology(node.rank, node.size, step)]
         receiving = [node.recv(peer, like) for peer in sources if peer != node.rank]  # before sending: see `gossip`
@@ -120,10 +120,10 @@ async def push_sum(
             {},
             {"parameters": z, "biased": x, "weight": w, "optimizer": optimizer_state, "exchange": codec_state},
         )
-    return await _unbiased(node, training, exchange, steps, {}, {"biased": x, "weight": w})
+    return await _debiased_mean(node, training, exchange, steps, {}, {"biased": x, "weight": w})
 
 
-def _shares(receivers: Neighbors) -> dict[int, float]:
+def _normalise_out_weights(receivers: Neighbors) -> dict[int, float]:
     """Return the fraction of its parameters that a worker sends to each receiver; the fractions sum to 1."""
     total = sum(weight for _, weight in receivers)
     return {peer: weight / total for peer, weight in receivers}

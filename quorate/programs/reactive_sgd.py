@@ -31,12 +31,12 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.programs.redundancy.adversary import forged_gradients
 from quorate.programs.redundancy.reactive_exchange import (
     PRIMARY,
     Probability,
-    assignment_of,
+    assign_batches,
     check_stream,
     checked_round,
     no_faults,
@@ -64,7 +64,7 @@ def _plan(size: int, *, s: int = 1, check: float = 1.0, exchange: Exchange | Non
     )
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def reactive_sgd(
     node: Node,
     training: Training,
@@ -103,9 +103,9 @@ async def reactive_sgd(
     fault_counts = leaf(shared, "convictions")
     for step in range(start, steps):
         at = StepContext(step, node.rank, size, training.rand)
-        own = assignment_of(size, fault_counts, s).batches(node.rank, PRIMARY, range(size))
+        own = assign_batches(size, fault_counts, s).batches(node.rank, PRIMARY, range(size))
         batches = replicas.batches(step, size, batch)
-        compute = partial(_gradients, node, replicas, adversary, parameters, batches, at)
+        compute = partial(_gradients_to_send, node, replicas, adversary, parameters, batches, at)
         checked = await checked_round(node, exchange, at, fault_counts, s, check, stream, compute, initial)
         fault_counts = checked.fault_counts
         loss = await node.compute(_loss, replicas, parameters, batches, own)
@@ -117,7 +117,7 @@ async def reactive_sgd(
     return parameters
 
 
-async def _gradients(
+async def _gradients_to_send(
     node: Node,
     replicas: ReplicatedBatches,
     adversary: Adversary | None,

@@ -24,7 +24,7 @@ from quorate.federated import Server
 from quorate.federated.statistics.catalog import build_statistics
 from quorate.federated.statistics.checks import check_statistics
 from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnavailable
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.statistics import Procedure
 from quorate.statistics.cohort import Description, describe
 from quorate.statistics.regression.fit import Fit, FittedModel, fit_regression
@@ -73,7 +73,7 @@ def _plan(
     return Plan(trainers=size, collective=False, federated=True, trains=False, workload="regression", summary=summary)
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def regression(
     server: Server,
     training: Training,

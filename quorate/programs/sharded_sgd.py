@@ -32,10 +32,10 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.collectives._halves import all_gather
 from quorate.exchange.exchange import Exchange
-from quorate.programs import PlainStepSetup, Plan, planned
+from quorate.programs import PlainStepSetup, Plan, with_plan
 from quorate.programs._sharded_model import ShardedModel
-from quorate.programs._shared_gradients import averaged, require_shareable
-from quorate.programs._shares import cumulative, entries, whole_parameters
+from quorate.programs._shared_gradients import average_gradient_shard, require_shareable
+from quorate.programs._shares import shard_boundaries, shard_sizes, whole_parameter_shard_sizes
 from quorate.programs._whole_batch import WholeBatch
 from quorate.training.divided_training import DividedTraining
 from quorate.training.lr_schedules import LearningRate
@@ -61,7 +61,7 @@ def _plan(
         )
     if exchange is not None:
         require_shareable("sharded_sgd", exchange)
-    ends = cumulative(shares, size)
+    ends = shard_boundaries(shares, size)
     largest = max(stop - start for start, stop in pairwise(ends))
     return Plan(
         size,
@@ -73,7 +73,7 @@ def _plan(
     )
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def sharded_sgd(
     node: Node,
     training: Training,
@@ -100,15 +100,15 @@ async def sharded_sgd(
     Returns:
         The parameters (d,), bitwise equal on all workers; if the model is divided, some whole parts of it.
     """
-    steps_of = _Steps(node, optimizer, learning_rate, cumulative(shares, node.size), training.layout.numel)
+    steps_of = _ShardedOptimizer(node, optimizer, learning_rate, shard_boundaries(shares, node.size), training.layout.numel)
     if shards == "states":
-        return await _with_whole_model(node, training, exchange, steps_of, steps, batch)
+        return await _train_with_whole_model(node, training, exchange, steps_of, steps, batch)
     if not isinstance(training, DividedTraining):
         raise RecipeError(f'`shards = "{shards}"` needs a `DividedTraining`', 'shards = "states"')
-    return await _with_divided_model(node, training, exchange, steps_of, steps, batch, keep=shards == "gradients")
+    return await _train_with_divided_model(node, training, exchange, steps_of, steps, batch, keep=shards == "gradients")
 
 
-class _Steps:
+class _ShardedOptimizer:
     """Applies the optimizer's steps to one worker's shards of the parameters.
 
     Args:
@@ -125,8 +125,8 @@ class _Steps:
     def divide(self, layout: Layout, start: int = 0) -> list[int]:
         """Return how many elements of a model part each worker holds; `start` is the number in earlier parts."""
         if self._optimizer.elementwise:
-            return entries(layout, self._ends)
-        return whole_parameters(layout, self._ends, start, self._total)
+            return shard_sizes(layout, self._ends)
+        return whole_parameter_shard_sizes(layout, self._ends, start, self._total)
 
     def update(self, share: Layout) -> Update | None:
         """Return the optimizer's update function for a shard; None if the shard is empty."""
@@ -153,20 +153,20 @@ class _Steps:
         if norm <= self.clip_norm:
             return gradients
         return [
-            _scaled(each, layout, self.clip_norm / (norm + 1e-6))
+            _scale_gradient(each, layout, self.clip_norm / (norm + 1e-6))
             for each, layout in zip(gradients, layouts, strict=True)
         ]
 
 
-def _scaled(gradient: Tensor, layout: Layout, factor: float) -> Tensor:
+def _scale_gradient(gradient: Tensor, layout: Layout, factor: float) -> Tensor:
     """Return a copy of a gradient multiplied by a factor; its buffer entries are not scaled."""
     gradient = gradient.clone()
     gradient[: layout.parameters.numel] *= factor
     return gradient
 
 
-async def _with_whole_model(
-    node: Node, training: Training, exchange: Exchange, advance: _Steps, steps: int, batch: int | Literal["full"]
+async def _train_with_whole_model(
+    node: Node, training: Training, exchange: Exchange, advance: _ShardedOptimizer, steps: int, batch: int | Literal["full"]
 ) -> Tensor:
     """Train with ZeRO stage 1: each worker has all parameters, and only the optimizer state is sharded."""
     sizes = advance.divide(training.layout)
@@ -180,7 +180,7 @@ async def _with_whole_model(
         samples = await whole.join(parameters, training.batch(node.rank, step, batch), training.weights)
         loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
         context = StepContext(step, node.rank, node.size, training.rand)
-        averaging = averaged(node, exchange, gradient, sizes, context, training.weights)
+        averaging = average_gradient_shard(node, exchange, gradient, sizes, context, training.weights)
         del gradient
         (mine,) = await advance.clip([await averaging], [layout])
         share, state = await advance(update, parameters[first:last].clone(), mine, state, step)
@@ -189,11 +189,11 @@ async def _with_whole_model(
     return parameters
 
 
-async def _with_divided_model(
+async def _train_with_divided_model(
     node: Node,
     training: DividedTraining,
     exchange: Exchange,
-    advance: _Steps,
+    advance: _ShardedOptimizer,
     steps: int,
     batch: int | Literal["full"],
     *,
@@ -202,7 +202,7 @@ async def _with_divided_model(
     """Train with ZeRO stage 2 or 3: parts are gathered for computing and, with `keep`, kept until the backward pass."""
     model = ShardedModel(node, training, advance.divide, keep=keep)
     layouts = [model.layout_of_share(number) for number in range(len(model.parts))]
-    updates, initial = [advance.update(layout) for layout in layouts], dict(_numbered(model.initial))
+    updates, initial = [advance.update(layout) for layout in layouts], dict(_enumerate_as_keys(model.initial))
     model.initial.clear()
     start, _, own = node.restore({}, {"shares": initial, "optimizer": {}})
     del initial
@@ -210,7 +210,7 @@ async def _with_divided_model(
     states = [branch(branch(own, "optimizer"), str(number)) for number in range(len(layouts))]
     del own
 
-    async def apply(step: int, number: int, gradient: Tensor) -> None:
+    async def step_shard(step: int, number: int, gradient: Tensor) -> None:
         """Step the optimizer on this worker's shard of one part."""
         shares[number], states[number] = await advance(updates[number], shares[number], gradient, states[number], step)
 
@@ -224,21 +224,21 @@ async def _with_divided_model(
             """Store a part's gradient shard, so that all can be clipped together before the step."""
             into[number] = gradient
 
-        use: Callable[..., Any] = partial(apply, step) if advance.clip_norm is None else collect
+        use: Callable[..., Any] = partial(step_shard, step) if advance.clip_norm is None else collect
         loss = await model.gradient(shares, samples, exchange, context, use)
         if gradients:
             ordered = await advance.clip([gradients[number] for number in range(len(layouts))], layouts)
             for number, gradient in enumerate(ordered):
-                await apply(step, number, gradient)
+                await step_shard(step, number, gradient)
         del gradients
         measures = await model.evaluate(shares) if node.evaluates(step + 1) or step + 1 == steps else {}
-        kept: Tree = {"shares": dict(_numbered(shares)), "optimizer": dict(_numbered(states))}
+        kept: Tree = {"shares": dict(_enumerate_as_keys(shares)), "optimizer": dict(_enumerate_as_keys(states))}
         node.commit(step + 1, whole.scale_loss(loss, samples), {}, kept, measures)
         del kept
     states.clear()  # before whole parts take its place
-    return await model.divided_by_part(shares)
+    return await model.gather_whole_parts(shares)
 
 
-def _numbered(values: Sequence[Any]) -> Any:
+def _enumerate_as_keys(values: Sequence[Any]) -> Any:
     """Return (index as a string, value) pairs, for storing a sequence in a state tree."""
     return ((str(number), value) for number, value in enumerate(values))

@@ -30,7 +30,7 @@ from quorate.core.trees import Tree, branch
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.programs._barrier import Barrier, is_barrier
 from quorate.programs.parameter_server import Staleness, server_plan, server_ranks
 from quorate.programs.parameter_servers.embedding_shard import (
@@ -68,7 +68,7 @@ def _plan(size: int, *, optimizer: Optimizer, exchange: Exchange | None = None, 
     return replace(plan, evaluates_at_barriers=True, workload="table")
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def sparse_server(
     node: Node,
     training: SparseTraining,
@@ -137,7 +137,7 @@ async def sparse_server(
         service = node.background(shard.serve())
     like = Ragged((no_rows, torch.zeros(1, dtype=torch.int64)))
 
-    def load(step: int) -> Awaitable[SparseBatch] | None:
+    def prefetch_batch(step: int) -> Awaitable[SparseBatch] | None:
         """Start loading this worker's batch for a step; return None after the last step."""
         return node.compute(training.batch, node.rank, step, batch, servers, is_dense) if step < steps else None
 
@@ -158,27 +158,27 @@ async def sparse_server(
 
     nothing_to_push, nothing_to_pull = [no_rows] * servers, [no_ids] * servers
     gradients, loss, rows = nothing_to_push, nan, no_rows
-    loading = load(start)
+    loading = prefetch_batch(start)
     for step in range(start, steps + 1):
         saved = node.should_checkpoint(step)  # without staleness, this changes no bit at any step
         at_barrier = is_barrier(step, barrier, steps) if staleness else saved or step == steps
         if loading is not None:
             samples = await loading
-            loading = load(step + 1)
+            loading = prefetch_batch(step + 1)
         if step > start:
             rows, slowest = await push_and_pull(gradients, nothing_to_pull if at_barrier else samples.ids, step)
             state: dict[str, Tensor | Tree] = {}
             if shard is not None and saved:
                 state["table"] = shard.state_at_barrier
             if node.rank == 0 and node.evaluates(step):
-                state["parameters"] = await _read(node, hosts, training.test_ids, no_rows, is_dense)
+                state["parameters"] = await _read_rows(node, hosts, training.test_ids, no_rows, is_dense)
             node.commit(step, loss, {}, state, {"staleness": float(max(0, step - slowest))})
         if step < steps:
             if step == start or at_barrier:
                 rows, _ = await push_and_pull(nothing_to_push, samples.ids, step)
             loss, gradient = await node.compute(training.gradient, rows, samples, samples=samples.size)
             gradients = gradient.split([len(ids) for ids in samples.ids])
-    parts = await _end(node, hosts, no_rows) if node.rank == 0 else [Rows(no_ids, no_rows)]
+    parts = await _stop_servers(node, hosts, no_rows) if node.rank == 0 else [Rows(no_ids, no_rows)]
     if service is not None:
         await service
     ids, rows = torch.cat([part.ids for part in parts]), torch.cat([part.rows for part in parts])
@@ -188,7 +188,7 @@ async def sparse_server(
     return Rows(ids, rows[order])
 
 
-async def _read(node: Node, hosts: list[int], ids: Tensor, no_rows: Tensor, by_remainder: bool) -> Tensor:
+async def _read_rows(node: Node, hosts: list[int], ids: Tensor, no_rows: Tensor, by_remainder: bool) -> Tensor:
     """Fetch the rows (k, width) for any number of ids (k,) from the servers, without creating missing rows."""
     by_server, places = split_by_server(ids, len(hosts), by_remainder)
     rows = []
@@ -200,7 +200,7 @@ async def _read(node: Node, hosts: list[int], ids: Tensor, no_rows: Tensor, by_r
     return torch.cat([no_rows, *rows])[places]
 
 
-async def _end(node: Node, hosts: list[int], no_rows: Tensor) -> list[Rows]:
+async def _stop_servers(node: Node, hosts: list[int], no_rows: Tensor) -> list[Rows]:
     """Stop all servers, and receive all their touched rows, in several parts."""
     like = Ragged((torch.empty(0, dtype=torch.int64), no_rows, torch.zeros(1, dtype=torch.int64)))
     parts = []

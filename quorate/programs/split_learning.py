@@ -30,7 +30,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.node import Departed, Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.programs import PlainStepSetup, Plan, for_models, planned
+from quorate.programs import PlainStepSetup, Plan, with_model_check, with_plan
 from quorate.programs._activation_channel import ActivationChannel, require_activations_only
 from quorate.programs._split_batch import SplitBatch
 from quorate.training.lr_schedules import LearningRate
@@ -68,8 +68,8 @@ def _require_divisible(training: Training, *, cut: int, last: int, **_: object) 
     split_model(training, cut, last)
 
 
-@planned(_plan)
-@for_models(_require_divisible)
+@with_plan(_plan)
+@with_model_check(_require_divisible)
 async def split_learning(
     node: Node,
     training: Training,
@@ -122,7 +122,7 @@ async def split_learning(
                 )
             kept: dict[str, Tensor | Tree] = {"part": parameters, "optimizer": optimizer_state}
             if node.evaluates(step + 1):
-                kept |= {"parameters": await _whole(node, parameters, of_clients, parts)}
+                kept |= {"parameters": await _gather_full_model(node, parameters, of_clients, parts)}
             node.commit(step + 1, loss, {}, kept)
             continue
         loss = nan
@@ -132,7 +132,7 @@ async def split_learning(
             await node.send(0, (gradient,), GRADIENT)
         node.commit(step + 1, loss, {}, {})
     if holds:
-        parameters = await _whole(node, parameters, of_clients, parts)
+        parameters = await _gather_full_model(node, parameters, of_clients, parts)
         for sending in [node.send(client, (parameters,), FINAL) for client in range(1, server) if not node.rank]:
             with suppress(Departed):
                 await sending
@@ -180,7 +180,7 @@ def _average(gradients: dict[int, Tensor], weights: Sequence[float] | None) -> T
     return torch.stack(scaled).sum(dim=0) if len(scaled) > 2 else scaled[0] + scaled[1]
 
 
-async def _whole(node: Node, parameters: Tensor, of_clients: JoinedParts, parts: Sequence[ModelPart]) -> Tensor:
+async def _gather_full_model(node: Node, parameters: Tensor, of_clients: JoinedParts, parts: Sequence[ModelPart]) -> Tensor:
     """Send the server's parameters to rank 0, which returns the whole model's (d,); the server returns its own."""
     if node.rank:
         await node.send(0, (parameters,), SERVER_PART)

@@ -16,7 +16,7 @@ from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.programs import PlainStepSetup, Plan, planned
+from quorate.programs import PlainStepSetup, Plan, with_plan
 from quorate.programs._load_balancing import LoadBalancer
 from quorate.programs._whole_batch import WholeBatch
 from quorate.training.lr_schedules import LearningRate
@@ -30,7 +30,7 @@ def _plan(size: int, **_: Any) -> Plan:
     return Plan(size, plain_step=plain_step, updates_in_place=True)
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def synchronous_sgd(
     node: Node,
     training: Training,

@@ -41,7 +41,7 @@ from quorate.core.prng import Rand
 from quorate.core.trees import branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.differential.randomness import shuffle_entries, keyed_stream
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.programs._activation_channel import ActivationChannel, require_activations_only
 from quorate.programs._key_matching import matched_rows
 from quorate.programs._party_batch import PartyBatch, PartyRows
@@ -86,7 +86,7 @@ def _plan(
     )
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def vertical_split_learning(
     node: Node,
     training: Training,
@@ -118,13 +118,13 @@ async def vertical_split_learning(
     """
     tables = _tables(training, node.size)
     name, parts = tables.names[node.rank], split_by_party(training)
-    with _naming(tables.names, node.rank):
+    with _name_departed_party(tables.names, node.rank):
         rows = await _common_rows(node, tables, training.initial().device)
         held = [each for each in parts if each == name or (each == TOP and not node.rank)]
         own = JoinedParts([parts[each] for each in held])
         layout, initial = own.layout, own.initial
         if secret_layers and training.task.weights is None:
-            initial = _secret(layout, initial, node.secret().fold("layers"))
+            initial = _shuffle_secretly(layout, initial, node.secret().fold("layers"))
         update = optimizer.update(layout)
         start, _, state = node.restore({}, {"part": initial, "optimizer": {}})
         parameters, optimizer_state = leaf(state, "part"), branch(state, "optimizer")
@@ -185,7 +185,7 @@ async def _common_rows(node: Node, tables: PartyTables, device: torch.device) ->
     return PartyRows(x, test_x, y[train].to(device), y[test])
 
 
-def _secret(layout: Layout, initial: Tensor, secret: Rand) -> Tensor:
+def _shuffle_secretly(layout: Layout, initial: Tensor, secret: Rand) -> Tensor:
     """Return initial parameters (k,) with the entries of each tensor in a secret order.
 
     They are not drawn anew, because torch's generator has only 2^32 different seeds, which rank 0 could try.
@@ -195,7 +195,7 @@ def _secret(layout: Layout, initial: Tensor, secret: Rand) -> Tensor:
 
 
 @contextmanager
-def _naming(names: Sequence[str], rank: int) -> Iterator[None]:
+def _name_departed_party(names: Sequence[str], rank: int) -> Iterator[None]:
     """Turn a `Departed` error in the block into a `RunError` that names the party that has left."""
     try:
         yield

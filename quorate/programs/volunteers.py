@@ -31,7 +31,7 @@ from quorate.federated.participants import Participants, clients_of_same
 from quorate.federated.sample_gradient import FIRST, SAMPLES
 from quorate.federated.server_model import ServerModel
 from quorate.federated.server_optimizer import ServerOptimizer
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -103,7 +103,7 @@ def _plan(
     )
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def volunteers(
     server: Server,
     training: Training,
@@ -148,7 +148,7 @@ async def volunteers(
     stepping = ServerOptimizer(optimizer.update(training.layout), learning_rate)
     model = ServerModel(training, exchange, clients.downlink, clients.algorithm, stepping, server.size)
     shares = BatchShares(server.size, batch, micro_batch, training.smallest_batch)
-    gradients = _Gradients(
+    gradients = _GradientCollector(
         server, model, shares, GradientAudits(server, clients, model.decode, audits, tolerance), batch, max_staleness
     )
     gradients.patience, gradients.reuses = patience, isinstance(downlink, Identity)
@@ -166,7 +166,7 @@ async def volunteers(
     return model.parameters
 
 
-class _Gradients:
+class _GradientCollector:
     """Keeps all clients computing, and collects the gradients of one step after the other.
 
     A client receives no version of the model twice. If it has replied before the model has changed, the same parameters
@@ -234,7 +234,7 @@ class _Gradients:
         self._broadcast, self._gives_up = None, None  # the model has changed
         self._failed.clear()
         self._paused.clear()
-        self._shares.begin(self._present())
+        self._shares.begin(self._available_clients())
         audits_at, audited = self._batch * self._audits.moment(step), False
         while True:
             held = sum(reply.numbers[SAMPLES] for reply, _ in self._replies)
@@ -253,7 +253,7 @@ class _Gradients:
         self.staleness = [1 if request is None else step - int(request.numbers[_STEP]) for _, request in found]
         return [reply for reply, _ in found]
 
-    def _present(self) -> list[int]:
+    def _available_clients(self) -> list[int]:
         """Return the connected clients that are neither excluded nor paused, after resetting the records of
         newcomers.
         """
@@ -294,7 +294,7 @@ class _Gradients:
     def _send_requests(self, step: int, held: float) -> None:
         """Ask idle clients to compute the samples that a step still lacks, given that `held` have arrived."""
         now = self._server.now()
-        for client, samples in self._shares.divide(self._present(), held, now).items():
+        for client, samples in self._shares.divide(self._available_clients(), held, now).items():
             if self._broadcast is None or client in self._received:
                 self._publish(step)
             assert self._broadcast is not None
@@ -330,7 +330,7 @@ class _Gradients:
             self._accept_or_reject(reply, step)
         elif server.now() < until - _TICK:
             self._shares.forget_requests()  # a restart of the server may have lost them
-            while not self._present():
+            while not self._available_clients():
                 now = server.now()
                 self._gives_up = now + self.patience if self._gives_up is None else self._gives_up
                 if now >= self._gives_up:

@@ -19,7 +19,7 @@ from quorate.exchange.replica_votes import digest
 from quorate.privacy.fixed_point import FixedPoint
 from quorate.privacy.group_masks import Masks
 from quorate.programs.redundancy.group_keys import Roles
-from quorate.programs.redundancy.group_updates import encoded, shard_weights, weighted_sum
+from quorate.programs.redundancy.group_updates import encode_update, shard_weights, weighted_sum
 from quorate.training.training import Training
 
 
@@ -49,5 +49,5 @@ def is_honest_update(
     members = roles.groups[group]
     gradients = [training.gradient(parameters, training.original_batch(member, step, batch))[1] for member in members]
     update = weighted_sum(gradients, shard_weights(training, members))
-    words = encoded(FixedPoint(32, largest, len(roles.groups)), update)
+    words = encode_update(FixedPoint(32, largest, len(roles.groups)), update)
     return torch.equal(digest(masks.add(words)), committed)

@@ -31,7 +31,7 @@ from quorate.exchange.collectives.backend import backend
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.cost_model import SIZES, equal_links, processor_seconds
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.prepared import PreparedTask
 from quorate.training.sync_periods import stateful
@@ -176,7 +176,7 @@ def _costs(
     for name in exchange.codec.candidates:
         try:
             candidate = replace(exchange, codec=build_candidate(name)).laid_out(layout)
-            plan_of(recipe.program, size, exchange=candidate)
+            make_plan(recipe.program, size, exchange=candidate)
             summed, encoded = candidate.uses_all_reduce, candidate.encoded_entries(update)
             cost = measure_codec_cost(candidate.codec, encoded, size, summed=summed, repeats=3 if coding is None else 0)
             buffers = size_in_bytes((update[len(encoded) :],))

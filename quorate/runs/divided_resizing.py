@@ -19,7 +19,7 @@ from quorate.core.files import write_atomically
 from quorate.core.mesh import Mesh
 from quorate.core.trees import Tree
 from quorate.engines.trace import resized
-from quorate.programs.pipeline import division
+from quorate.programs.pipeline import divide_model
 from quorate.runs import run_folder
 from quorate.runs.lost_checkpoints import lacking, lost_writers
 from quorate.runs.recipe.recipe import Recipe, resolve
@@ -87,7 +87,7 @@ def _names_by_rank(recipe: Recipe, size: int, facts: Mapping[str, Any]) -> list[
     assert isinstance(training, DividedTraining)
     given = recipe.program.keywords
     stages = size // recipe.plan(size).trainers
-    held, _, units = division(training, given["schedule"], given["micro_batches"], given["cut"], stages)
+    held, _, units = divide_model(training, given["schedule"], given["micro_batches"], given["cut"], stages)
     found = list[set[str]]()
     for rank in range(size):
         layout = training.layout_of([unit for part in held[rank % stages] for unit in units[part]])

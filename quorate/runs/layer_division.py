@@ -5,7 +5,7 @@ from __future__ import annotations
 from quorate.core import units
 from quorate.core.errors import QuorateError
 from quorate.core.mesh import Mesh
-from quorate.programs.pipeline import division
+from quorate.programs.pipeline import divide_model
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.divided_layers import DividedLayers, Segment
 from quorate.training.divided_training import DividedTraining
@@ -25,7 +25,7 @@ def layer_division(recipe: Recipe) -> list[tuple[str, str]]:
         return [("layers", f"not known, as the task can't be loaded: {error.problem}")]
     assert isinstance(training, DividedTraining)
     stages = mesh.shape(recipe.workers).stage
-    _, _, parts = division(training, given["schedule"], given["micro_batches"], given["cut"], stages)
+    _, _, parts = divide_model(training, given["schedule"], given["micro_batches"], given["cut"], stages)
     layers, alike = DividedLayers(training, parts, mesh.weights), dict[str, list[str]]()
     for segment in layers.segments:
         if segment.units:

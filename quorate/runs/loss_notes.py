@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from quorate.programs._whole_batch import averages
+from quorate.programs._whole_batch import takes_mean
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ def joins_batches(recipe: Recipe) -> bool:
     """Return whether the recipe's program computes the same gradient as if all workers' batches were one batch."""
     name, settings = recipe.tables["program"]["name"], recipe.program.keywords
     is_synchronous = not settings.get("staleness") and settings.get("local_steps", 1) == 1
-    return name in _ALWAYS or (name in _WITH_MEAN and is_synchronous and averages(recipe.exchange))
+    return name in _ALWAYS or (name in _WITH_MEAN and is_synchronous and takes_mean(recipe.exchange))
 
 
 def describe_loss(recipe: Recipe, training: PreparedTask) -> list[str]:

@@ -11,8 +11,8 @@ from torch import Tensor
 from quorate.core import state_names
 from quorate.core.trees import Tree
 from quorate.exchange.exchange import Exchange
-from quorate.programs import ending_of
-from quorate.programs._endings import ended
+from quorate.programs import find_ending
+from quorate.programs._endings import model_after_step
 from quorate.runs.recorder import ModelAtStep
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
@@ -25,7 +25,7 @@ def model_at_step(program: Any, training: PreparedTask, exchange: Exchange) -> M
         program: the program, with its settings filled in.
         exchange: the ranks' exchange, without callbacks.
     """
-    ending = ending_of(program)
+    ending = find_ending(program)
     if ending is None:
         return None
     from quorate.engines.simulator.simulator import Simulator  # which real processes don't need
@@ -56,7 +56,7 @@ def agreed_model(
         exchange: the ranks' exchange, without callbacks.
         node: function that returns this rank's node for this computation, whose traffic does not count as the run's.
     """
-    ending = ending_of(program)
+    ending = find_ending(program)
     if ending is None:
         return None
 
@@ -67,6 +67,6 @@ def agreed_model(
         assert isinstance(training, Training)
         beside, (state,) = node(), own.values()
         beside.at_step(step)
-        return beside.run(ended(ending, beside, training, exchange, step, shared, state))
+        return beside.run(model_after_step(ending, beside, training, exchange, step, shared, state))
 
     return model

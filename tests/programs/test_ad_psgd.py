@@ -12,7 +12,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies.complete import complete
 from quorate.exchange.topologies.ring import ring
 from quorate.exchange.topologies.star import star
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.ad_psgd import ad_psgd, bipartition
 from quorate.training.optimizer import Optimizer
 from tests.programs.test_laws import Memory
@@ -79,7 +79,7 @@ def test_every_edge_joins_an_active_and_a_passive_worker(topology, size, active)
 def test_invalid_settings_are_refused(settings, size, says):
     exchange = settings.pop("exchange", None)
     with pytest.raises(RecipeError) as error:
-        plan_of(partial(ad_psgd, **settings), size, exchange=exchange)
+        make_plan(partial(ad_psgd, **settings), size, exchange=exchange)
     assert says in str(error.value)
 
 

@@ -14,7 +14,7 @@ from quorate.attacks.sign_flip import SignFlip
 from quorate.core.errors import RecipeError, RunError
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.audited_local_sgd import audited_local_sgd
 from quorate.programs.local_sgd import local_sgd
 from quorate.runs import run as runs
@@ -85,9 +85,9 @@ def test_more_than_s_byzantine_workers_stop_the_run():
 def test_refuses_incompatible_settings():
     program = partial(audited_local_sgd, optimizer=SGD, steps=3, s=2)
     with pytest.raises(RecipeError, match="2 Byzantine workers of 4 can't be outvoted"):
-        plan_of(program, 4)
+        make_plan(program, 4)
     with pytest.raises(RecipeError, match=r"leave out \[\[codec\]\]"):
-        plan_of(program, 5, exchange=Exchange(TopK(0.1)))
+        make_plan(program, 5, exchange=Exchange(TopK(0.1)))
 
 
 @pytest.mark.processes

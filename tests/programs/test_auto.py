@@ -57,7 +57,7 @@ def run(machines, steps=48, memory=None, made=None, **more):
     program = partial(auto, training=made, **settings)
     ends = Simulator(size, machines, trace=trace, recorder=memory).run(program)
     assert all(torch.equal(each, ends[0]) for each in ends[1:])
-    ways = [Way.of(nest(memory.kept[0, step][0])[CHOICE]) for step in range(1, steps + 1) if (0, step) in memory.kept]
+    ways = [Way.from_state(nest(memory.kept[0, step][0])[CHOICE]) for step in range(1, steps + 1) if (0, step) in memory.kept]
     return trace.seconds, ends[0], ways
 
 
@@ -71,8 +71,8 @@ def test_a_way_is_read_as_it_was_written_also_before_it_had_an_overlap():
     way = Way(period=8, codec="int8", until=96, seconds=0.5, gain=1.5)
     full = replace(way, overlap=3, left_out=(1, 4), reason=DIFFERENT_DATA, evidence=0.5)
     state = full.state()
-    assert Way.of(state) == full
-    assert Way.of({"way": state["way"][:5], "forecast": state["forecast"][:2]}) == way
+    assert Way.from_state(state) == full
+    assert Way.from_state({"way": state["way"][:5], "forecast": state["forecast"][:2]}) == way
 
 
 def test_on_a_slow_network_less_is_sent():

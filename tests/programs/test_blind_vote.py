@@ -23,11 +23,11 @@ from quorate.privacy.fixed_point import FixedPoint
 from quorate.privacy.group_masks import Masks, derive_key
 from quorate.privacy.projections import SKETCH
 from quorate.programs import blind_vote as module
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.blind_vote import blind_vote
 from quorate.programs.redundancy import blind_exchange as exchange_module
 from quorate.programs.redundancy.blind_exchange import BALLOT, REQUEST, VALUE
-from quorate.programs.redundancy.group_updates import encoded
+from quorate.programs.redundancy.group_updates import encode_update
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
@@ -145,7 +145,7 @@ def crashing(*ranks, at=0.35):
     cluster = Cluster(seconds_per_sample=0.01, latency=0.005, event=events, detection=0.5)
     made, size = training(size=WORKERS), WORKERS + 1
     program = partial(blind_vote, training=made, exchange=Exchange(), optimizer=SGD, steps=8, batch=2)
-    return simulate(program, size, cluster, may_leave=plan_of(program, size).may_leave)
+    return simulate(program, size, cluster, may_leave=make_plan(program, size).may_leave)
 
 
 @pytest.mark.parametrize("at", [0.1, 0.3, 0.33, 0.36, 0.39])
@@ -391,10 +391,10 @@ def test_equal_updates_look_different_in_every_step_and_run():
 )
 def test_the_nearest_number_of_ranks_is_proposed(size, s, hint):
     if hint is None:
-        assert plan_of(partial(blind_vote, s=s), size).trainers == size - 1
+        assert make_plan(partial(blind_vote, s=s), size).trainers == size - 1
     else:
         with pytest.raises(RecipeError, match=f"hint: workers = {hint}$"):
-            plan_of(partial(blind_vote, s=s), size)
+            make_plan(partial(blind_vote, s=s), size)
 
 
 @pytest.mark.parametrize(
@@ -409,7 +409,7 @@ def test_the_nearest_number_of_ranks_is_proposed(size, s, hint):
 )
 def test_what_does_not_fit_is_refused_before_the_run(exchange, more, message):
     with pytest.raises(RecipeError, match=message):
-        plan_of(partial(blind_vote, **more), 16, exchange=exchange)
+        make_plan(partial(blind_vote, **more), 16, exchange=exchange)
 
 
 def test_an_update_out_of_range_stops_the_run():
@@ -418,7 +418,7 @@ def test_an_update_out_of_range_stops_the_run():
     ):
         run(largest=0.001)
     with pytest.raises(RunError, match=r"an entry of a group's update is nan, .*\nhint: a smaller learning rate"):
-        encoded(FixedPoint(32, 8.0, 5), torch.tensor([1.0, torch.nan]))
+        encode_update(FixedPoint(32, 8.0, 5), torch.tensor([1.0, torch.nan]))
 
 
 @pytest.mark.processes

@@ -18,9 +18,9 @@ from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import mixing_matrix
 from quorate.exchange.topologies.one_peer_exponential import one_peer_exponential
 from quorate.exchange.topologies.ring import ring
-from quorate.programs import plan_of
-from quorate.programs._deltas import lossless, needs_collective
-from quorate.programs.parameter_servers.shard import clock_of, with_clock
+from quorate.programs import make_plan
+from quorate.programs._deltas import is_lossless, needs_collective
+from quorate.programs.parameter_servers.shard import read_clock, with_clock
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.adaptive import Adaptive
 from quorate.training.sync_periods.every import every
@@ -144,10 +144,10 @@ def test_codecs_with_a_collective_of_their_own_are_refused_by_peer_to_peer_progr
     bound_program = partial(registry.find("program", name), **PAIRS[name])
     assert needs_collective(codec)
     with pytest.raises(RecipeError) as error:
-        plan_of(bound_program, 4, exchange=Exchange(codec))
+        make_plan(bound_program, 4, exchange=Exchange(codec))
     assert error.value.hint is not None
     assert "Together" in error.value.problem
-    assert plan_of(bound_program, 4, exchange=Exchange()).trainers == 4
+    assert make_plan(bound_program, 4, exchange=Exchange()).trainers == 4
 
 
 @pytest.mark.parametrize(
@@ -164,18 +164,18 @@ def test_codecs_with_a_collective_of_their_own_are_refused_by_peer_to_peer_progr
 )
 def test_lossy_codecs_are_refused_where_the_error_would_stay(name, codec, more, says):
     with pytest.raises(RecipeError) as error:
-        plan_of(partial(registry.find("program", name), **(PAIRS[name] | more)), 4, exchange=Exchange(codec))
+        make_plan(partial(registry.find("program", name), **(PAIRS[name] | more)), 4, exchange=Exchange(codec))
     assert says in str(error.value)
 
 
 def test_the_plan_shows_the_consensus_step():
     gossip = registry.find("program", "gossip")
-    plan = plan_of(partial(gossip, topology=ring), 4, exchange=Exchange(ErrorFeedback(TopK(0.25))))
+    plan = make_plan(partial(gossip, topology=ring), 4, exchange=Exchange(ErrorFeedback(TopK(0.25))))
     assert dict(plan.summary)["consensus step"].startswith("0.25 of the way to the neighbours' public copies; tune it")
     assert plan.uses_point_to_point
-    chosen = plan_of(partial(gossip, topology=ring, consensus_step=0.125), 4, exchange=Exchange(TopK(0.25)))
+    chosen = make_plan(partial(gossip, topology=ring, consensus_step=0.125), 4, exchange=Exchange(TopK(0.25)))
     assert dict(chosen.summary)["consensus step"] == "0.125 of the way to the neighbours' public copies"
-    assert "consensus step" not in dict(plan_of(partial(gossip, topology=ring), 4, exchange=Exchange()).summary)
+    assert "consensus step" not in dict(make_plan(partial(gossip, topology=ring), 4, exchange=Exchange()).summary)
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
@@ -237,17 +237,17 @@ def test_an_adaptive_period_measures_the_same_things_with_codecs():
 
 
 def test_lossless_and_lossy_codecs_are_distinguished():
-    assert lossless(Identity())
-    assert lossless(Chain((Identity(), Identity())))
-    assert lossless(ErrorFeedback(TopK(1.0)))
-    assert not lossless(TopK(0.999))
-    assert not lossless(Together())
+    assert is_lossless(Identity())
+    assert is_lossless(Chain((Identity(), Identity())))
+    assert is_lossless(ErrorFeedback(TopK(1.0)))
+    assert not is_lossless(TopK(0.999))
+    assert not is_lossless(Together())
     assert not needs_collective(ErrorFeedback(Chain((TopK(0.1), Identity()))))
 
 
 def test_a_push_carries_one_clock():
     *_, added = with_clock((torch.zeros(3),), 7)
-    assert clock_of(added, 2) == 7
+    assert read_clock(added, 2) == 7
     for damaged in (torch.zeros(0, dtype=torch.int64), torch.zeros(2, dtype=torch.int64)):
         with pytest.raises(RunError, match=rf"rank 2 pushed an update with {len(damaged)} clocks"):
-            clock_of(damaged, 2)
+            read_clock(damaged, 2)

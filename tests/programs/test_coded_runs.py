@@ -23,7 +23,7 @@ from quorate.exchange.collectives.ring import ring
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.redundancy_codes.cyclic import Cyclic
 from quorate.exchange.redundancy_codes.repetition import Repetition
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.coded_sgd import coded_sgd
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
@@ -93,12 +93,12 @@ def compares(updates, weights=None):
 )
 def test_refuses_incompatible_settings(size, given, exchange, message):
     with pytest.raises(RecipeError) as error:
-        plan_of(partial(coded_sgd, optimizer=SGD, code=Repetition(), **given), size, exchange=exchange)
+        make_plan(partial(coded_sgd, optimizer=SGD, code=Repetition(), **given), size, exchange=exchange)
     assert message in str(error.value)
 
 
 def test_the_plan_is_summarized():
-    plan = plan_of(partial(coded_sgd, optimizer=SGD, code=Repetition()), 9, exchange=Exchange())
+    plan = make_plan(partial(coded_sgd, optimizer=SGD, code=Repetition()), 9, exchange=Exchange())
     assert (plan.trainers, plan.uses_point_to_point, plan.collective) == (9, True, True)
     assert dict(plan.summary) == {
         "code": "repetition: every worker computes 3 gradients per step, each batch is computed by 3 workers",

@@ -13,7 +13,7 @@ from quorate.exchange.codecs.bin_means import BinMeans
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.decoupled_diloco import decoupled_diloco
 from quorate.programs.diloco import diloco
 from quorate.training.optimizer import Optimizer
@@ -97,7 +97,7 @@ def test_both_ways_are_encoded():
 )
 def test_invalid_settings_are_refused_before_the_run(wrong, says):
     with pytest.raises(RecipeError, match=says):
-        plan_of(partial(decoupled_diloco, **(SETTINGS | wrong)), 4)
+        make_plan(partial(decoupled_diloco, **(SETTINGS | wrong)), 4)
 
 
 def test_the_resumed_run_has_the_state_of_the_synchroniser():

@@ -10,7 +10,7 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.diloco import diloco
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
@@ -177,5 +177,5 @@ def test_equal_outer_steps_are_taken_once_for_all_workers():
 )
 def test_invalid_settings_are_refused_before_the_run(wrong, says):
     with pytest.raises(RecipeError, match=says):
-        plan_of(partial(diloco, **({"period": every, "optimizer": SGD, "steps": 5} | wrong)), 4)
-    assert plan_of(partial(diloco, period=every, optimizer=SGD, steps=5), 4).trainers == 4
+        make_plan(partial(diloco, **({"period": every, "optimizer": SGD, "steps": 5} | wrong)), 4)
+    assert make_plan(partial(diloco, period=every, optimizer=SGD, steps=5), 4).trainers == 4

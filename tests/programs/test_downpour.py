@@ -8,7 +8,7 @@ import torch
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.downpour import downpour
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.adaptive import Adaptive
@@ -47,5 +47,5 @@ def test_the_center_accumulates_the_changes_of_all_workers():
 def test_invalid_settings_are_refused(given, says):
     exchange = given.pop("exchange", None)
     with pytest.raises(RecipeError) as error:
-        plan_of(partial(downpour, **given), 4, exchange=exchange)
+        make_plan(partial(downpour, **given), 4, exchange=exchange)
     assert says in str(error.value)

@@ -51,14 +51,14 @@ def test_the_lag_counts_the_steps_whose_gradients_have_not_arrived():
 
 
 def test_compression_that_lags_is_given_up_and_not_tried_again_at_once():
-    limits = Limits(compression=2).after(Drift(0.9, lag=10.0), Way(codec="power_sgd 4"), 100, False)
+    limits = Limits(compression=2).adapt_to_drift(Drift(0.9, lag=10.0), Way(codec="power_sgd 4"), 100, False)
     assert limits.compression == 1
-    assert limits.after(Drift(0.9, lag=0.1), Way(codec="power_sgd 16"), 120, False).compression == 1
-    assert limits.after(Drift(0.9, lag=0.1), Way(codec="power_sgd 16"), 400, False).compression == 2
+    assert limits.adapt_to_drift(Drift(0.9, lag=0.1), Way(codec="power_sgd 16"), 120, False).compression == 1
+    assert limits.adapt_to_drift(Drift(0.9, lag=0.1), Way(codec="power_sgd 16"), 400, False).compression == 2
 
 
 def test_a_growth_that_has_shortened_the_period_does_not_count_against_the_shorter_one():
-    limits = Limits(period=8, growth=1.1).after(Drift(growth=6.0), Way(period=8, overlap=2), 48, mixed=True)
+    limits = Limits(period=8, growth=1.1).adapt_to_drift(Drift(growth=6.0), Way(period=8, overlap=2), 48, mixed=True)
     assert limits.period == 4
-    assert limits.after(Drift(growth=1.1), Way(period=4, overlap=2), 64, mixed=True).period == 4
-    assert limits.after(Drift(growth=7.0), Way(period=4, overlap=2), 64, mixed=True).period == 1
+    assert limits.adapt_to_drift(Drift(growth=1.1), Way(period=4, overlap=2), 64, mixed=True).period == 4
+    assert limits.adapt_to_drift(Drift(growth=7.0), Way(period=4, overlap=2), 64, mixed=True).period == 1

@@ -9,7 +9,7 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
 from quorate.exchange.codecs.chain import Chain
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.easgd import easgd
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.adaptive import Adaptive
@@ -82,10 +82,10 @@ def test_an_asynchronous_run_is_resumed_from_a_checkpoint(step):
 
 
 def test_the_plan_warns_of_a_beta_above_one():
-    says = dict(plan_of(partial(easgd, period=every, beta=1.2, asynchronous=False), 4).summary)
+    says = dict(make_plan(partial(easgd, period=every, beta=1.2, asynchronous=False), 4).summary)
     assert "diverges" in says["center"]
     assert (
-        "diverges" not in dict(plan_of(partial(easgd, period=every, beta=0.9, asynchronous=True), 4).summary)["center"]
+        "diverges" not in dict(make_plan(partial(easgd, period=every, beta=0.9, asynchronous=True), 4).summary)["center"]
     )
 
 
@@ -101,5 +101,5 @@ def test_invalid_settings_are_refused(settings, says):
     given = {"period": every, "beta": 0.9, "asynchronous": False} | settings
     exchange = given.pop("exchange", None)
     with pytest.raises(RecipeError) as error:
-        plan_of(partial(easgd, **given), 4, exchange=exchange)
+        make_plan(partial(easgd, **given), 4, exchange=exchange)
     assert says in str(error.value)

@@ -11,7 +11,7 @@ from quorate.federated import ClientFailure, NoClientsLeft
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.algorithms.fed_nova import FedNova
 from quorate.federated.algorithms.scaffold import Scaffold
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.fed_buff import fed_buff
 from tests.programs.scripted import MADE, SGD, SIZE, Does, Done, Scripted, answer, run
 
@@ -140,9 +140,9 @@ def test_after_a_crash_clients_receive_a_new_request_and_accepted_replies_count(
 def test_invalid_settings_are_refused(settings, says):
     whole = {"rounds": 3, "concurrency": 3, "buffer": 3, "algorithm": FedAvg(), "optimizer": SGD} | settings
     with pytest.raises(RecipeError, match=says):
-        plan_of(partial(fed_buff, **whole), SIZE)
+        make_plan(partial(fed_buff, **whole), SIZE)
 
 
 def test_algorithms_with_a_stateless_server_are_accepted():
-    plan = plan_of(partial(fed_buff, rounds=3, concurrency=3, buffer=2, algorithm=FedNova(), optimizer=SGD), SIZE)
+    plan = make_plan(partial(fed_buff, rounds=3, concurrency=3, buffer=2, algorithm=FedNova(), optimizer=SGD), SIZE)
     assert plan.federated

@@ -12,7 +12,7 @@ from quorate.federated import ClientFailure, InMemoryReply, NoClientsLeft
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.algorithms.scaffold import Scaffold
 from quorate.federated.client_selection.by_speed import by_speed
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.federated import federated
 from quorate.runs.recipe.recipe import parse
 from tests.programs.scripted import MADE, SGD, SIZE, Does, Done, Scripted, answer, run
@@ -243,7 +243,7 @@ def test_the_selection_knows_the_clients_speed():
 def test_invalid_settings_are_refused(settings, says):
     whole = {"rounds": 3, "cohort": 3, "algorithm": FedAvg(), "optimizer": SGD} | settings
     with pytest.raises(RecipeError, match=says):
-        plan_of(partial(federated, **whole), SIZE)
+        make_plan(partial(federated, **whole), SIZE)
 
 
 OWN_COLLECTIVE = """

@@ -11,7 +11,7 @@ from quorate.exchange.topologies.directed_ring import directed_ring
 from quorate.exchange.topologies.one_peer_exponential import one_peer_exponential
 from quorate.exchange.topologies.ring import ring
 from quorate.exchange.topologies.torus import torus
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.gossip import gossip
 from quorate.training.optimizer import Optimizer
 from tests.programs.test_laws import Memory
@@ -65,5 +65,5 @@ def test_the_plan_refuses_a_graph_that_would_not_keep_the_mean():
         return regular(rank, [max(rank - 1, 0)])
 
     with pytest.raises(RecipeError, match="hint: use program `push_sum`"):
-        plan_of(partial(gossip, optimizer=SGD, topology=line, steps=1), 4)
-    assert plan_of(partial(gossip, topology=ring), 4).summary[0] == ("topology", "ring")
+        make_plan(partial(gossip, optimizer=SGD, topology=line, steps=1), 4)
+    assert make_plan(partial(gossip, topology=ring), 4).summary[0] == ("topology", "ring")

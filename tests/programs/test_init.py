@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from quorate.core.errors import RecipeError
-from quorate.programs import Plan, plan_of, planned
+from quorate.programs import Plan, make_plan, with_plan
 
 
 async def plain(node, training, exchange):
@@ -18,19 +18,19 @@ def _plan(size, *, servers, **_):
     return Plan(size - servers, summary=(("servers", str(servers)),))
 
 
-@planned(_plan)
+@with_plan(_plan)
 async def served(node, training, exchange, *, servers, steps=1):
     """Declare a plan."""
 
 
 def test_all_ranks_train_if_nothing_is_declared():
-    assert plan_of(partial(plain, 1), 5) == Plan(5)
+    assert make_plan(partial(plain, 1), 5) == Plan(5)
 
 
 def test_a_plan_is_given_the_settings_the_last_ones_first():
-    assert plan_of(partial(partial(served, servers=1), servers=2), 5) == Plan(3, summary=(("servers", "2"),))
+    assert make_plan(partial(partial(served, servers=1), servers=2), 5) == Plan(3, summary=(("servers", "2"),))
 
 
 def test_a_plan_refuses_what_can_not_run():
     with pytest.raises(RecipeError, match="3 servers of 3 ranks"):
-        plan_of(partial(served, servers=3), 3)
+        make_plan(partial(served, servers=3), 3)

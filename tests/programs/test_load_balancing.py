@@ -12,7 +12,7 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.engines.simulator.simulator import Simulator
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
-from quorate.programs._load_balancing import divided
+from quorate.programs._load_balancing import split_by_speed
 from quorate.programs.diloco import diloco
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
@@ -44,7 +44,7 @@ def seconds(program, cluster=UNEQUAL, task=None, size=2, **settings):
 
 @given(st.integers(1, 500), st.lists(st.floats(1e-3, 1e3), min_size=1, max_size=9), st.integers(1, 3))
 def test_samples_are_divided_in_proportion_to_rates_and_everyone_gets_some(total, rates, smallest):
-    sizes = divided(total, rates, smallest)
+    sizes = split_by_speed(total, rates, smallest)
     assert sum(sizes) == total
     assert min(sizes) >= min(smallest, total // len(rates))
     for size, rate in zip(sizes, rates, strict=True):

@@ -12,8 +12,8 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
-from quorate.programs._delayed_average import DelayedAverage, state_of
+from quorate.programs import make_plan
+from quorate.programs._delayed_average import DelayedAverage, initial_average_state
 from quorate.programs.local_sgd import local_sgd
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.adaptive import Adaptive
@@ -93,9 +93,9 @@ def test_a_running_variance_that_shrinks_while_the_average_travels_stays_positiv
     initial = torch.zeros(made.layout.numel)
 
     async def program(node):
-        average = DelayedAverage(node, made, Exchange(), 2, state_of(initial, 2), {"exchange": {}})
+        average = DelayedAverage(node, made, Exchange(), 2, initial_average_state(initial, 2), {"exchange": {}})
         average.start(torch.full_like(initial, 4.0 * node.rank), 1, None)
-        return await average.parameters_after(torch.full_like(initial, 0.5 * node.rank), 3, False)
+        return await average.apply_if_due(torch.full_like(initial, 0.5 * node.rank), 3, False)
 
     ends = Simulator(2).run(program)
     assert ends[0].tolist() == [2.0] * made.layout.numel
@@ -120,4 +120,4 @@ def test_an_average_travels_while_workers_compute(overlap, seconds):
 )
 def test_an_overlap_that_makes_no_sense_is_refused(period, overlap, says):
     with pytest.raises(RecipeError, match=says):
-        plan_of(partial(local_sgd, period=period, overlap=overlap), 2)
+        make_plan(partial(local_sgd, period=period, overlap=overlap), 2)

@@ -13,7 +13,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.parameter_server import parameter_server, server_ranks, shard_ranges
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.optimizer import Optimizer
@@ -220,13 +220,13 @@ def test_invalid_settings_are_refused(given_ones, says):
     given = {"optimizer": SGD, "servers": 1, "colocated": True, "staleness": 0, "backup": 0} | given_ones
     exchange = given.pop("exchange", None)
     with pytest.raises(RecipeError) as error:
-        plan_of(partial(parameter_server, **given), 4, exchange=exchange)
+        make_plan(partial(parameter_server, **given), 4, exchange=exchange)
     assert says in str(error.value)
 
 
 def test_the_plan_shows_servers_and_staleness():
     given = {"optimizer": SGD, "servers": 2, "colocated": False, "staleness": 3, "backup": 0}
-    plan = plan_of(partial(parameter_server, **given), 6)
+    plan = make_plan(partial(parameter_server, **given), 6)
     assert (plan.trainers, plan.may_leave, plan.uses_point_to_point) == (4, {1, 2, 3}, True)
     assert dict(plan.summary) == {
         "servers": "2, on dedicated ranks",

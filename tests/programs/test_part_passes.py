@@ -11,7 +11,7 @@ from quorate.core.prng import Rand
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.pipeline import pipeline
 from quorate.programs.schedules.one_f_one_b import one_f_one_b
 from quorate.programs.schedules.zbv import zbv
@@ -104,7 +104,7 @@ def test_a_resumed_run_ends_with_the_same_bits():
 
 def test_optimizers_that_need_whole_layers_are_refused():
     with pytest.raises(RecipeError, match="`lamb` needs whole layers"):
-        plan_of(partial(pipeline, optimizer=Optimizer("lamb"), steps=1, mesh=Mesh(within=2)), 4)
+        make_plan(partial(pipeline, optimizer=Optimizer("lamb"), steps=1, mesh=Mesh(within=2)), 4)
 
 
 @pytest.mark.processes

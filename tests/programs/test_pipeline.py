@@ -10,7 +10,7 @@ from torch.nn import functional
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.mesh import Mesh
 from quorate.exchange.codecs.int8 import Int8
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.cuts.at import at
 from quorate.programs.pipeline import pipeline
 from quorate.programs.schedules.gpipe import gpipe
@@ -95,7 +95,7 @@ def test_activations_may_be_compressed():
 )
 def test_what_can_not_work_is_refused_before_the_run(settings, problem):
     with pytest.raises(RecipeError, match=problem):
-        plan_of(partial(pipeline, optimizer=ADAM, steps=1, **settings), 4)
+        make_plan(partial(pipeline, optimizer=ADAM, steps=1, **settings), 4)
 
 
 def test_a_model_with_fewer_units_than_stages_is_refused():

@@ -8,7 +8,7 @@ import torch
 from quorate.exchange.topologies import mixing_matrix, regular
 from quorate.exchange.topologies.one_peer_exponential import one_peer_exponential
 from quorate.exchange.topologies.ring import ring
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.gossip import gossip
 from quorate.programs.push_sum import push_sum
 from quorate.runs import run as runs
@@ -93,7 +93,7 @@ def test_sends_along_the_links_only_and_sixteen_bytes_more_than_the_parameters()
 
 def test_the_plan_names_the_graph():
     bound = partial(push_sum, optimizer=SGD, topology=chord, steps=3)
-    plan = plan_of(bound, 8)
+    plan = make_plan(bound, 8)
     assert plan.trainers == 8
     assert [label for label, _ in plan.summary] == ["topology", "neighbours", "spectral gap"]
 

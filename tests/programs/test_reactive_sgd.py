@@ -28,7 +28,7 @@ from quorate.core.prng import Rand
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.redundancy_codes.repetition import Repetition
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.reactive_sgd import reactive_sgd
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
@@ -245,7 +245,7 @@ def test_has_the_same_bits_with_aliasing_checks(check):
 )
 def test_refuses_incompatible_settings(size, given, exchange, message):
     with pytest.raises(RecipeError) as error:
-        plan_of(partial(reactive_sgd, optimizer=SGD, **given), size, exchange=exchange)
+        make_plan(partial(reactive_sgd, optimizer=SGD, **given), size, exchange=exchange)
     assert message in str(error.value)
 
 

@@ -16,7 +16,7 @@ from quorate.exchange.codecs.sign import Sign
 from quorate.exchange.collectives.naive import naive
 from quorate.exchange.collectives.ring import ring
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.sharded_sgd import sharded_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.tasks.partitions.by_size import by_size
@@ -121,4 +121,4 @@ def test_gradients_may_be_compressed(shards):
 def test_what_can_not_work_is_refused_before_the_run(settings, problem):
     exchange = settings.pop("exchange", Exchange())
     with pytest.raises(RecipeError, match=problem):
-        plan_of(partial(sharded_sgd, **settings), 3, exchange=exchange)
+        make_plan(partial(sharded_sgd, **settings), 3, exchange=exchange)

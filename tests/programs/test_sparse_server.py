@@ -16,7 +16,7 @@ from quorate.engines.trace import Trace
 from quorate.exchange.aggregators import needs
 from quorate.exchange.codecs.chain import Chain
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.sparse_server import sparse_server
 from quorate.tasks.embeddings import Rows
 from quorate.training.optimizer import Optimizer
@@ -210,5 +210,5 @@ def test_invalid_settings_are_refused(given_ones, says):
     chosen = {"optimizer": SGD, "servers": 1, "colocated": True, "staleness": 0} | given_ones
     exchange = chosen.pop("exchange", Exchange())
     with pytest.raises(RecipeError) as error:
-        plan_of(partial(sparse_server, **chosen), 4, exchange=exchange)
+        make_plan(partial(sparse_server, **chosen), 4, exchange=exchange)
     assert says in str(error.value)

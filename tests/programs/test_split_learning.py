@@ -16,7 +16,7 @@ from quorate.exchange.codecs.fp16 import Fp16
 from quorate.exchange.codecs.qsgd import Qsgd
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.split_learning import split_learning
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.runs import run as runs
@@ -164,7 +164,7 @@ def test_impossible_settings_are_refused(settings, says):
     given = {"optimizer": SGD, "parallel": False, "last": 0, "exchange": None, "size": 4} | settings
     size, exchange = given.pop("size"), given.pop("exchange")
     with pytest.raises(RecipeError, match=says):
-        plan_of(partial(split_learning, **given), size, exchange=exchange)
+        make_plan(partial(split_learning, **given), size, exchange=exchange)
 
 
 def normalised():

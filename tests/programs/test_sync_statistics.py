@@ -5,7 +5,7 @@ import torch
 
 from quorate.core.cluster import Cluster
 from quorate.core.trees import flatten, nest
-from quorate.programs._sync_statistics import LocalStepTimer, distances_between, measure, squared_distance
+from quorate.programs._sync_statistics import LocalStepTimer, distances_between, measure_sync_statistics, squared_distance
 from quorate.training.sync_periods import Statistics
 from tests.tiny import randn, simulate, training
 
@@ -27,11 +27,11 @@ def test_a_timer_goes_on_from_a_checkpoint():
     timer.add_step(0.2)
     timer.seconds += 1
     assert (
-        LocalStepTimer.of(nest(flatten(timer.state())))
+        LocalStepTimer.from_state(nest(flatten(timer.state())))
         == timer
         == LocalStepTimer(2, pytest.approx(1.3), pytest.approx(0.3))
     )
-    assert LocalStepTimer.of({}) == LocalStepTimer()
+    assert LocalStepTimer.from_state({}) == LocalStepTimer()
 
 
 def measured(needs, size=3, cluster=None, computing=(1.0, 2.0, 4.0)):
@@ -41,7 +41,7 @@ def measured(needs, size=3, cluster=None, computing=(1.0, 2.0, 4.0)):
     async def program(node):
         before, after = made.initial() + node.rank + 1, made.initial().clone()
         samples = made.batch(node.rank, 0, 4)
-        return await measure(node, made, needs, before, after, samples, timers[node.rank], PLAIN, 100, made.weights)
+        return await measure_sync_statistics(node, made, needs, before, after, samples, timers[node.rank], PLAIN, 100, made.weights)
 
     return made, timers, simulate(program, size, *([cluster] if cluster else []))
 
@@ -77,7 +77,7 @@ def test_equal_replicas_give_no_estimate_of_smoothness():
 
     async def program(node):
         here, samples = made.initial(), made.batch(node.rank, 0, 4)
-        return await measure(
+        return await measure_sync_statistics(
             node, made, frozenset(["control"]), here, here.clone(), samples, LocalStepTimer(1), PLAIN, 0
         )
 

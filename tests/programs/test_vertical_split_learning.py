@@ -16,7 +16,7 @@ from quorate.exchange.codecs.fp16 import Fp16
 from quorate.exchange.codecs.qsgd import Qsgd
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.programs.vertical_split_learning import vertical_split_learning
 from quorate.runs import run as runs
@@ -160,7 +160,7 @@ def test_settings_for_updates_are_refused():
         given = {"optimizer": ADAM, "exchange": None} | settings
         exchange = given.pop("exchange")
         with pytest.raises(RecipeError, match="leave out"):
-            plan_of(partial(vertical_split_learning, **given), 3, exchange=exchange)
+            make_plan(partial(vertical_split_learning, **given), 3, exchange=exchange)
 
 
 def recipe_of(folder, **program):

@@ -25,7 +25,7 @@ from quorate.federated.client import client_of
 from quorate.federated.participants import PARTICIPANT
 from quorate.federated.round_log import RoundLog, excluded_clients, read_rounds
 from quorate.federated.sample_gradient import shuffled
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.programs.volunteers import volunteers
 from quorate.runs.recipe.recipe import load
 from quorate.training.gradient import Batch
@@ -221,4 +221,4 @@ def test_the_ready_recipe_and_its_benchmark_differ_in_the_workers_only():
 def test_impossible_settings_are_refused(changes, says):
     more = {"exchange": changes.pop("exchange")} if "exchange" in changes else {}
     with pytest.raises(RecipeError, match=says):
-        plan_of(partial(volunteers, **{**SETTINGS, **changes}), SIZE, **more)
+        make_plan(partial(volunteers, **{**SETTINGS, **changes}), SIZE, **more)

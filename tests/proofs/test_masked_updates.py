@@ -4,7 +4,7 @@ from quorate.attacks.reversed_gradient import ReversedGradient
 from quorate.core.trees import nest
 from quorate.privacy.group_masks import Masks
 from quorate.programs import blind_vote as module
-from quorate.programs.blind_vote import roles_of
+from quorate.programs.blind_vote import assign_roles
 from quorate.proofs.masked_updates import is_honest_update
 from tests.programs.test_blind_vote import STEPS, StepMetrics, attacked_by, run
 from tests.tiny import training
@@ -32,7 +32,7 @@ def audited(monkeypatch, adversary, change=None):
                 digests[group],
                 masks if change is None else change(masks),
                 made,
-                roles_of(16, 1),
+                assign_roles(16, 1),
                 group,
                 before,
                 step,

@@ -11,7 +11,7 @@ from quorate.exchange.aggregators import aggregator_name
 from quorate.programs.cuts import Cut, UnitCosts
 
 
-def checked(cut: Cut, units: Sequence[UnitCosts], holders: Sequence[int]) -> list[int]:
+def run_and_validate_cut(cut: Cut, units: Sequence[UnitCosts], holders: Sequence[int]) -> list[int]:
     """Call a cut, validate its result, and return the number of units in each part.
 
     Raises:

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from quorate.core import units as quantities
 from quorate.programs.cuts import Machine, Machines, Pipeline, TooLargeError, UnitCosts, require_enough
-from quorate.programs.cuts._division import least_slowest, least_step, of, sums
+from quorate.programs.cuts._division import minimise_slowest_part, minimise_step_time, division_times, range_sums
 
 Measure = Literal["multiplications", "measured"]
 
@@ -41,9 +41,9 @@ def balanced(
     require_enough(units, len(holders))
     stages = max(holders) + 1
     pipeline = machines(stages) if machines else Pipeline((Machine(),) * stages, 1)
-    ends = _ends(tuple(units), tuple(holders), pipeline)
+    ends = _best_ends(tuple(units), tuple(holders), pipeline)
     if ends is None:
-        raise _too_large(units, pipeline)
+        raise _too_large_error(units, pipeline)
     return [end - start for start, end in pairwise([0, *ends])]
 
 
@@ -51,19 +51,19 @@ balanced.given = frozenset({"machines"})  # type: ignore[attr-defined]  # no set
 
 
 @lru_cache(maxsize=16)  # all ranks of a simulation ask for the same
-def _ends(units: tuple[UnitCosts, ...], holders: tuple[int, ...], pipeline: Pipeline) -> tuple[int, ...] | None:
+def _best_ends(units: tuple[UnitCosts, ...], holders: tuple[int, ...], pipeline: Pipeline) -> tuple[int, ...] | None:
     """Return the parts' end indices with the least step time, preferring even compute; None if the model doesn't
     fit.
     """
     computing, sending = part_times(units, holders, pipeline)
     times, passing = torch.maximum(computing, sending), computing + sending
-    ends = least_step(times, passing, pipeline.micro_batches)
+    ends = minimise_step_time(times, passing, pipeline.micro_batches)
     if ends is None:
         return None
-    slowest = max(of(times, ends))
-    even = least_slowest(computing.masked_fill(times > slowest, inf))  # if links decide, several cuts are equally good
+    slowest = max(division_times(times, ends))
+    even = minimise_slowest_part(computing.masked_fill(times > slowest, inf))  # if links decide, several cuts are equally good
     assert even is not None
-    return tuple(even if sum(of(passing, even)) <= sum(of(passing, ends)) * (1 + 1e-9) else ends)
+    return tuple(even if sum(division_times(passing, even)) <= sum(division_times(passing, ends)) * (1 + 1e-9) else ends)
 
 
 def part_times(units: Sequence[UnitCosts], holders: Sequence[int], pipeline: Pipeline) -> tuple[Tensor, Tensor]:
@@ -72,17 +72,17 @@ def part_times(units: Sequence[UnitCosts], holders: Sequence[int], pipeline: Pip
     A machine computes while it sends and receives. If it holds several parts, each gets an equal share of its memory.
     """
     machines, several = pipeline.machines, len(holders) // len(pipeline.machines)
-    work, parameters = sums([max(unit.work, 1e-9) for unit in units]), sums([unit.parameters for unit in units])
-    keeps, total = sums([unit.keeps for unit in units]), sum(max(unit.work, 1e-9) for unit in units)
+    work, parameters = range_sums([max(unit.work, 1e-9) for unit in units]), range_sums([unit.parameters for unit in units])
+    keeps, total = range_sums([unit.keeps for unit in units]), sum(max(unit.work, 1e-9) for unit in units)
     sends, fastest = (
         torch.tensor([0.0, *(unit.sends for unit in units)], dtype=torch.float64),
-        min(_seconds(each) for each in machines),
+        min(_positive_seconds(each) for each in machines),
     )
     computing, sending = list[Tensor](), list[Tensor]()
     for part, holder in enumerate(holders):
         machine = machines[holder]
         # In units of the fastest machine's time for a multiplication, so that equal machines have exact numbers.
-        taken = work * (_seconds(machine) / fastest)
+        taken = work * (_positive_seconds(machine) / fastest)
         enters = sends if part and holders[part - 1] != holder else torch.zeros(1)
         leaves = sends if part + 1 < len(holders) and holders[part + 1] != holder else torch.zeros(1)
         if machine.memory < inf:
@@ -93,12 +93,12 @@ def part_times(units: Sequence[UnitCosts], holders: Sequence[int], pipeline: Pip
     return torch.stack(computing), torch.stack(sending)
 
 
-def _seconds(machine: Machine) -> float:
+def _positive_seconds(machine: Machine) -> float:
     """Return a machine's time per sample, clamped above 0 so that it can be divided by."""
     return max(machine.seconds, 1e-12)  # of a simulation in which computing takes no time
 
 
-def _too_large(units: Sequence[UnitCosts], pipeline: Pipeline) -> TooLargeError:
+def _too_large_error(units: Sequence[UnitCosts], pipeline: Pipeline) -> TooLargeError:
     """Build the error that compares the model's estimated memory with that of the machines."""
     needed = sum(machine.state for machine in pipeline.machines) / len(pipeline.machines)
     needed *= sum(unit.parameters for unit in units)

@@ -86,7 +86,7 @@ class EmbeddingShard:
         while not self._ended:
             try:
                 src, (gradients, ids, numbers) = await self._node.recv(None, like, PUSH)
-                await self._workers.all_sent(src)
+                await self._workers.wait_for_replies(src)
                 clock, kind = numbers.tolist()
                 if kind == STEP and src in self._workers.clocks:
                     await self._push(src, gradients, ids, clock)
@@ -97,7 +97,7 @@ class EmbeddingShard:
             except Departed as departure:
                 self._workers.remove(departure.rank)
             await self._advance()
-        await self._workers.all_sent()
+        await self._workers.wait_for_replies()
         del self._table  # before the result is assembled and saved
 
     async def _push(self, src: int, gradients: Tensor, ids: Tensor, clock: int) -> None:

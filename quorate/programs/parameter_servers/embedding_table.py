@@ -130,7 +130,7 @@ class EmbeddingTable:
     def _grow(self, capacity: int) -> None:
         """Enlarge the storage to `capacity` rows, and rebuild the hash table."""
 
-        def grown(tensor: Tensor, fill: Tensor | None = None) -> Tensor:
+        def enlarge(tensor: Tensor, fill: Tensor | None = None) -> Tensor:
             """Copy a tensor's used rows into a larger one, whose other rows are `fill` or uninitialised."""
             larger = (
                 tensor.new_empty(capacity, *tensor.shape[1:]) if fill is None else fill.expand(capacity, -1).clone()
@@ -138,9 +138,9 @@ class EmbeddingTable:
             larger[: self._count] = tensor[: self._count]
             return larger
 
-        self._ids, self._rows = grown(self._ids), grown(self._rows)
+        self._ids, self._rows = enlarge(self._ids), enlarge(self._rows)
         self._state = {
-            name: grown(tensor, self._initial_state[name]) if tensor.dim() else tensor
+            name: enlarge(tensor, self._initial_state[name]) if tensor.dim() else tensor
             for name, tensor in self._state.items()
         }
         self._slots = torch.full((2 * capacity, 2), -1)

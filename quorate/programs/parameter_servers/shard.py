@@ -23,7 +23,7 @@ def with_clock(message: Message, clock: int) -> Message:
     return type(message)((*message, torch.tensor([clock])))
 
 
-def clock_of(clock: Tensor, src: int) -> int:
+def read_clock(clock: Tensor, src: int) -> int:
     """Return the clock that `with_clock` added to a worker's message.
 
     Raises:
@@ -91,17 +91,17 @@ class ParameterShard:
         while workers.clocks and workers.slowest < until:
             try:
                 src, (*message, clock) = await self._node.recv(None, like, PUSH)
-                await self._push(src, tuple(message), clock_of(clock, src))
+                await self._push(src, tuple(message), read_clock(clock, src))
             except Departed as departure:
                 workers.remove(departure.rank)
             await self._advance()
         if until == self._steps or not self._staleness:
-            await workers.all_sent()
+            await workers.wait_for_replies()
 
     async def _push(self, src: int, message: Message, clock: int) -> None:
         """Process a worker's update, which is a request for new parameters as well."""
         workers = self._workers
-        await workers.all_sent(src)
+        await workers.wait_for_replies(src)
         if src not in workers.clocks:
             return
         workers.add_pull(src, clock)
@@ -144,7 +144,7 @@ class ParameterShard:
             ranks,
         )
         workers.pushed = {}
-        await workers.all_sent()
+        await workers.wait_for_replies()
         await self._step(combined, workers.reached)
         workers.clocks = dict.fromkeys(workers.clocks, workers.reached + 1)
 

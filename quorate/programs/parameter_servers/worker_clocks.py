@@ -70,7 +70,7 @@ class WorkerClocks:
         """Start sending a reply to a worker; the previous reply to it must have been sent."""
         self._replies[rank] = self._node.send(rank, message, tag)
 
-    async def all_sent(self, rank: int | None = None) -> None:
+    async def wait_for_replies(self, rank: int | None = None) -> None:
         """Wait until the reply to a worker, or to all workers, has been sent, so that its tensors may be written to."""
         for each in list(self._replies) if rank is None else [rank]:
             reply = self._replies.pop(each, None)

@@ -93,17 +93,17 @@ async def private_prediction(node: Node, given: Offer | Tensor | Encoder | None 
         raise RunError(f"private prediction needs {RANKS} ranks, not {node.size}", "client, two servers, model's owner")
     if node.rank == OWNER:
         assert isinstance(given, Offer)
-        return await _owner(node, given)
+        return await _run_owner(node, given)
     _, received = await node.recv(OWNER, _DESCRIPTION, MODEL)
-    parts, shape, batch = _checked(received)
+    parts, shape, batch = _parse_description(received)
     if node.rank == CLIENT:
         assert given is not None
         assert not isinstance(given, Offer)
-        return await _client(node, await prepare_inputs(node, OWNER, received[2], given), shape, batch)
-    return await _server(node, parts, _shapes(await receive_count(node), shape, batch))
+        return await _run_client(node, await prepare_inputs(node, OWNER, received[2], given), shape, batch)
+    return await _run_server(node, parts, _batch_shapes(await receive_count(node), shape, batch))
 
 
-def _checked(received: Message) -> tuple[Sequence[layers.Plain], tuple[int, ...], int]:
+def _parse_description(received: Message) -> tuple[Sequence[layers.Plain], tuple[int, ...], int]:
     """Validate the owner's model description, and return the layers, the input shape and the batch size.
 
     Raises:
@@ -117,7 +117,7 @@ def _checked(received: Message) -> tuple[Sequence[layers.Plain], tuple[int, ...]
     return parts, shape, batch
 
 
-async def _client(node: Node, x: Tensor, shape: tuple[int, ...], batch: int) -> Outcome:
+async def _run_client(node: Node, x: Tensor, shape: tuple[int, ...], batch: int) -> Outcome:
     """Run the client's role: send masked inputs to both servers, and combine their shares into classes."""
     try:
         protocol.require_inputs(x)
@@ -128,19 +128,19 @@ async def _client(node: Node, x: Tensor, shape: tuple[int, ...], batch: int) -> 
     key, count = draw_key(node, "inputs"), torch.tensor([len(x)])
     for rank in (FIRST, SECOND, OWNER):
         await node.send(rank, (count,), COUNT)
-    await node.send(OWNER, (_tensor(key),), KEY)
+    await node.send(OWNER, (_key_to_tensor(key),), KEY)
     stream, found, began = Stream(key), [], node.now()
     for part in x.split(batch):
         masked = await node.compute(protocol.masked_inputs, part, stream)
         sending = [node.send(server, (masked,), INPUTS) for server in (FIRST, SECOND)]
         for each in sending:
             await each
-        shares = [await _receive_any(node, server, CLASSES) for server in (FIRST, SECOND)]
+        shares = [await _receive_bytes(node, server, CLASSES) for server in (FIRST, SECOND)]
         found.append(await node.compute(protocol.reconstruct_classes, *shares, len(part)))
     return Outcome(torch.cat(found), seconds=node.now() - began)
 
 
-async def _owner(node: Node, offer: Offer) -> Outcome:
+async def _run_owner(node: Node, offer: Offer) -> Outcome:
     """Run the owner's role: describe the model, share its weights, and deal correlated randomness for each batch."""
     parts = layers.extract_layers(convert_model(offer.model, offer.shape), owner=True)
     sides = torch.tensor(offer.shape, dtype=torch.int64)
@@ -148,12 +148,12 @@ async def _owner(node: Node, offer: Offer) -> Outcome:
         sizes = announce_schema(offer.batch, offer.schema if rank == CLIENT else None)
         await node.send(rank, Ragged((describe_layers(parts), sides, sizes)), MODEL)
     await send_schema(node, CLIENT, offer.schema)
-    shapes = _shapes(await receive_count(node), offer.shape, offer.batch)
+    shapes = _batch_shapes(await receive_count(node), offer.shape, offer.batch)
     _, (of_client,) = await node.recv(CLIENT, (torch.empty(KEY_BYTES, dtype=torch.uint8),), KEY)
     keys = draw_key(node, "first server"), draw_key(node, "second server")
     for server, key in zip((FIRST, SECOND), keys, strict=True):
-        await node.send(server, (_tensor(key),), KEY)
-    dealer, stream = Dealer(keys, draw_key(node, "owner")), Stream(_bytes(of_client))
+        await node.send(server, (_key_to_tensor(key),), KEY)
+    dealer, stream = Dealer(keys, draw_key(node, "owner")), Stream(_key_to_bytes(of_client))
     prepared = await node.compute(protocol.share_weights, dealer, parts)
     weights, dealt = dealer.take_outgoing(), 0
     await node.send(SECOND, Ragged((weights,)), WEIGHTS)
@@ -165,38 +165,38 @@ async def _owner(node: Node, offer: Offer) -> Outcome:
     return Outcome(dealt=(len(weights), dealt))
 
 
-async def _server(node: Node, parts: Sequence[layers.Plain], shapes: Sequence[tuple[int, ...]]) -> Outcome:
+async def _run_server(node: Node, parts: Sequence[layers.Plain], shapes: Sequence[tuple[int, ...]]) -> Outcome:
     """Run a server's role: evaluate the model on each masked batch with the other server, and send the client its
     share.
     """
     _, (key,) = await node.recv(OWNER, (torch.empty(KEY_BYTES, dtype=torch.uint8),), KEY)
-    holder = Holder(node.rank - FIRST, _bytes(key))
+    holder = Holder(node.rank - FIRST, _key_to_bytes(key))
     if node.rank == SECOND:
-        holder.receive(await _receive_any(node, OWNER, WEIGHTS))
+        holder.receive(await _receive_bytes(node, OWNER, WEIGHTS))
     prepared, rounds = await node.compute(protocol.take_weights, holder, parts), 0
     for shape in shapes:
         if node.rank == SECOND:
-            holder.receive(await _receive_any(node, OWNER, DEALT))
+            holder.receive(await _receive_bytes(node, OWNER, DEALT))
         _, (masked,) = await node.recv(CLIENT, (torch.empty(shape, dtype=torch.int64),), INPUTS)
-        share, rounds = await _computed(node, protocol.evaluate(holder, prepared, masked))
+        share, rounds = await _run_rounds(node, protocol.evaluate(holder, prepared, masked))
         await node.send(CLIENT, Ragged((share,)), CLASSES)
     return Outcome(rounds=rounds)
 
 
-async def _computed(node: Node, steps: Rounds) -> tuple[Tensor, int]:
+async def _run_rounds(node: Node, steps: Rounds) -> tuple[Tensor, int]:
     """Run a server's rounds with the other server; return its share of the result, and the number of rounds."""
     other, received, rounds = FIRST + SECOND - node.rank, None, 0
     while True:
-        own, ended = await node.compute(_resumed, steps, received)
+        own, ended = await node.compute(_advance_rounds, steps, received)
         if ended:
             return own, rounds
         sending = node.send(other, (own,), ROUND)
-        _, (received,) = await node.recv(other, _like(own), ROUND)
+        _, (received,) = await node.recv(other, _receive_template(own), ROUND)
         await sending
         rounds += 1
 
 
-def _resumed(steps: Rounds, received: Tensor | None) -> tuple[Tensor, bool]:
+def _advance_rounds(steps: Rounds, received: Tensor | None) -> tuple[Tensor, bool]:
     """Advance a server's generator; return the next message or the final result, and whether it has finished."""
     try:
         return (next(steps) if received is None else steps.send(received)), False
@@ -212,7 +212,7 @@ async def receive_count(node: Node) -> int:
     return int(count)
 
 
-async def _receive_any(node: Node, src: int, tag: int) -> Tensor:
+async def _receive_bytes(node: Node, src: int, tag: int) -> Tensor:
     """Receive a uint8 tensor whose length only the sender knows."""
     like = Ragged((torch.empty(0, dtype=torch.uint8),))
     return (await node.recv(src, like, tag))[1][0]
@@ -223,19 +223,19 @@ def draw_key(node: Node, purpose: str) -> bytes:
     return sha256(repr((purpose, [node.secret().seed for _ in range(5)])).encode()).digest()
 
 
-def _shapes(count: int, shape: tuple[int, ...], batch: int) -> list[tuple[int, ...]]:
+def _batch_shapes(count: int, shape: tuple[int, ...], batch: int) -> list[tuple[int, ...]]:
     """Return the shapes of all batches."""
     return [(min(batch, count - start), *shape) for start in range(0, count, batch)]
 
 
-def _like(tensor: Tensor) -> Message:
+def _receive_template(tensor: Tensor) -> Message:
     """Return an empty message with a tensor's shape and dtype, to receive into."""
     return (torch.empty_like(tensor),)
 
 
-def _tensor(key: bytes) -> Tensor:
+def _key_to_tensor(key: bytes) -> Tensor:
     return torch.frombuffer(bytearray(key), dtype=torch.uint8)
 
 
-def _bytes(key: Tensor) -> bytes:
+def _key_to_bytes(key: Tensor) -> bytes:
     return bytes(key.tolist())

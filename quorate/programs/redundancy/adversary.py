@@ -43,7 +43,7 @@ def forged_results(
     honest = code.encode(
         [_own_gradient(adversary, replicas, parameters, batches, number) for number in held], at.size, at.rank
     )
-    forged = _forged(adversary, honest, honest.unsqueeze(0), at)
+    forged = _forge_gradient(adversary, honest, honest.unsqueeze(0), at)
     return (forged if forges == "answer" else honest), forged
 
 
@@ -63,14 +63,14 @@ def forged_gradients(
         known = torch.stack(gradients)
     forged = []
     for number, own in zip(held, gradients, strict=True):
-        gradient = _forged(adversary, own, known, at, number)
+        gradient = _forge_gradient(adversary, own, known, at, number)
         if gradient is None:
             return None
         forged.append(gradient)
     return forged
 
 
-def _forged(adversary: Adversary, own: Tensor, known: Tensor, at: StepContext, *batch: int) -> Tensor | None:
+def _forge_gradient(adversary: Adversary, own: Tensor, known: Tensor, at: StepContext, *batch: int) -> Tensor | None:
     """Forge a gradient or result with the adversary's attack, with a random stream per batch; None to send nothing."""
     rand = adversary.rand.fold("batch", *batch) if batch else adversary.rand
     byzantine = adversary.byzantine(at.step, at.size)

@@ -59,7 +59,7 @@ async def vote(node: Node, roles: Roles, groups: Sequence[int], message: Tensor 
     like = Ragged((torch.empty(len(groups), DIGEST_BYTES, dtype=torch.uint8), torch.empty(server, dtype=torch.uint8)))
     if node.rank != server:
         own = None if message is None else await node.compute(digest, message)
-        await node.send(server, _or_empty(own, _DIGEST), VOTE)
+        await node.send(server, _message_or_empty(own, _DIGEST), VOTE)
         _, (digests, faulty) = await node.recv(server, like, BALLOT)
         if (digests.shape, faulty.shape) != (like[0].shape, like[1].shape):
             raise RunError(f"rank {server}, the server, has sent no valid outcome of the vote")
@@ -67,7 +67,7 @@ async def vote(node: Node, roles: Roles, groups: Sequence[int], message: Tensor 
     votes = await _receive_from_all(node, workers, _DIGEST, VOTE)
     outcome = await node.compute(vote_by_bits, votes, [roles.groups[group] for group in groups], roles.s + 1)
     digests = torch.stack([each for party in outcome.majorities if (each := votes[party[0]]) is not None])
-    faulty = _flags(outcome.faulty, server)
+    faulty = _ranks_to_mask(outcome.faulty, server)
     await _send_to_all(node, workers, Ragged((digests, faulty)), BALLOT)
     return Ballot(digests, faulty, None, outcome.majorities)
 
@@ -90,17 +90,17 @@ async def blind_sum(
         RunError: if no member of a group sends the message that it voted for.
     """
     if node.rank == roles.workers:
-        total, faulty = await _collect(node, ballot, like, step)
+        total, faulty = await _collect_and_sum(node, ballot, like, step)
         await _send_to_all(node, range(roles.workers), Ragged((total, faulty)), REQUEST)
         return total, faulty
     while True:
         _, (total, faulty) = await node.recv(roles.workers, Ragged((like, ballot.faulty)), REQUEST)
         if len(total):
             return total, faulty if len(faulty) == roles.workers else torch.zeros_like(ballot.faulty)
-        await node.send(roles.workers, _or_empty(upload, like), UPLOAD)  # an empty message is a request
+        await node.send(roles.workers, _message_or_empty(upload, like), UPLOAD)  # an empty message is a request
 
 
-async def _collect(node: Node, ballot: Ballot, like: Tensor, step: int) -> tuple[Tensor, Tensor]:
+async def _collect_and_sum(node: Node, ballot: Ballot, like: Tensor, step: int) -> tuple[Tensor, Tensor]:
     """As the server, fetch one message per group that matches its digest; return the sum, and flags of failed
     senders.
     """
@@ -123,7 +123,7 @@ async def _collect(node: Node, ballot: Ballot, like: Tensor, step: int) -> tuple
     if missing:
         ranks = ", ".join(map(str, ballot.majorities[min(missing)]))
         raise RunError(f"none of the ranks {ranks} has sent the message that all of them voted for", "a larger `s`")
-    return total, _flags(unsent, len(ballot.faulty))
+    return total, _ranks_to_mask(unsent, len(ballot.faulty))
 
 
 async def agreed_values(node: Node, roles: Roles, groups: Sequence[int], own: Tensor | None, like: Tensor) -> Tensor:
@@ -138,7 +138,7 @@ async def agreed_values(node: Node, roles: Roles, groups: Sequence[int], own: Te
         RunError: if a group has no majority.
     """
     others = [rank for rank in range(node.size) if rank != node.rank]
-    sending = node.spawn(_send_to_all(node, others, _or_empty(own, like), VALUE))
+    sending = node.spawn(_send_to_all(node, others, _message_or_empty(own, like), VALUE))
     received = dict(zip(others, await _receive_from_all(node, others, like, VALUE), strict=True)) | {node.rank: own}
     await sending
     values = [received[rank] for rank in range(roles.workers)]
@@ -176,15 +176,15 @@ async def verify_sum(
     if keys is not None and words is not None and ballot.own is not None:
         digests = ballot.digests.clone()
         digests[groups.index(keys.group)] = ballot.own
-        seed = _seed(received, digests)
+        seed = _coefficient_seed(received, digests)
         masks = keys.masks(groups, "inner products", seed.hex())
         own = masks.add(await node.compute(inner_products, words, seed))
     products = await agreed_values(node, roles, groups, own, torch.empty(2, dtype=torch.int64))
     if node.rank < roles.workers:
-        await node.compute(_require_sum, products, total, d, _seed(received, ballot.digests), roles.workers)
+        await node.compute(_require_sum, products, total, d, _coefficient_seed(received, ballot.digests), roles.workers)
 
 
-def _seed(total: bytes, digests: Tensor) -> bytes:
+def _coefficient_seed(total: bytes, digests: Tensor) -> bytes:
     """Derive the seed of the verification coefficients from the digests of the sum and of the groups' messages."""
     return derive_key(total + tensor_digest(digests), "coefficients")
 
@@ -214,13 +214,13 @@ def require_sketches(sketches: Tensor, total: Tensor, seed: bytes) -> None:
 _DIGEST = torch.empty(DIGEST_BYTES, dtype=torch.uint8)
 
 
-def _flags(ranks: Iterable[int], workers: int) -> Tensor:
+def _ranks_to_mask(ranks: Iterable[int], workers: int) -> Tensor:
     flags = torch.zeros(workers, dtype=torch.uint8)
     flags[list(ranks)] = 1
     return flags
 
 
-def _or_empty(tensor: Tensor | None, like: Tensor) -> Ragged:
+def _message_or_empty(tensor: Tensor | None, like: Tensor) -> Ragged:
     """Wrap a tensor in a ragged message; for None, return one with no rows."""
     return Ragged((like[:0] if tensor is None else tensor,))
 

@@ -84,7 +84,7 @@ async def gather_and_decode(
     """
     gathered = await node.all_gather(*as_message(result, emits))
     return await node.compute(
-        once_in_simulation, gathered, lambda: code.decode(_results(gathered, excluded), like), code
+        once_in_simulation, gathered, lambda: code.decode(_unpack_results(gathered, excluded), like), code
     )
 
 
@@ -113,10 +113,10 @@ async def vote_and_decode(
     Raises:
         RunError: if more results are wrong than the code withstands, and this is detected.
     """
-    bounds = _bounds(len(emits), pieces)
+    bounds = _piece_boundaries(len(emits), pieces)
     digests = None if result is None else await node.compute(_digests, result, bounds)
     gathered = await node.all_gather(*as_message(digests, torch.empty(pieces * DIGEST_BYTES, dtype=torch.uint8)))
-    sent = _results(gathered, excluded)
+    sent = _unpack_results(gathered, excluded)
     votes = [each if each is not None and len(each) == pieces * DIGEST_BYTES else None for each in sent]
     faulty = {rank for rank, each in enumerate(sent) if each is not None and votes[rank] is None}
     outcome = await node.compute(
@@ -129,9 +129,9 @@ async def vote_and_decode(
     attempts = max(map(len, outcome.majorities))
     mean: Tensor | None = None
     for attempt in range(attempts):
-        requests = _requests(outcome.majorities, pieces, received, attempt)
-        uploads = await node.all_gather(*as_message(_cut(upload, requests.get(node.rank, ()), bounds), emits))
-        collect = partial(_collected, code, received, uploads, requests, votes, bounds, groups, attempt == attempts - 1)
+        requests = _assign_missing_pieces(outcome.majorities, pieces, received, attempt)
+        uploads = await node.all_gather(*as_message(_select_pieces(upload, requests.get(node.rank, ()), bounds), emits))
+        collect = partial(_verify_pieces, code, received, uploads, requests, votes, bounds, groups, attempt == attempts - 1)
         received, mean = await node.compute(once_in_simulation, uploads, collect, code)
         faulty |= {rank for rank, requested in requests.items() if any(piece not in received for piece in requested)}
         if mean is not None:
@@ -140,7 +140,7 @@ async def vote_and_decode(
     return Decoded(mean, tuple(sorted({*outcome.faulty, *faulty})))
 
 
-def _bounds(length: int, pieces: int) -> list[int]:
+def _piece_boundaries(length: int, pieces: int) -> list[int]:
     """Return the indices at which the pieces of a result start, and the length."""
     return [length * piece // pieces for piece in range(pieces + 1)]
 
@@ -150,7 +150,7 @@ def _digests(result: Tensor, bounds: Sequence[int]) -> Tensor:
     return torch.cat([digest(result[first:last]) for first, last in pairwise([*bounds[:-1], len(result)])])
 
 
-def _requests(
+def _assign_missing_pieces(
     majorities: Sequence[Sequence[int]], pieces: int, received: Collection[Piece], attempt: int
 ) -> dict[int, list[Piece]]:
     """Return, by rank, the missing pieces that each worker has to send; each attempt asks another majority member."""
@@ -162,14 +162,14 @@ def _requests(
     return requests
 
 
-def _cut(upload: Tensor | None, requested: Sequence[Piece], bounds: Sequence[int]) -> Tensor | None:
+def _select_pieces(upload: Tensor | None, requested: Sequence[Piece], bounds: Sequence[int]) -> Tensor | None:
     """Concatenate the requested pieces of a result; None if there is no result or no request."""
     if upload is None or not requested:
         return None
     return torch.cat([upload[bounds[piece] : bounds[piece + 1]] for _, piece in requested])
 
 
-def _collected(
+def _verify_pieces(
     code: VotingCode,
     received: Mapping[Piece, Tensor],
     uploads: Sequence[Message],
@@ -207,11 +207,11 @@ def as_message(tensor: Tensor | None, emits: Tensor) -> tuple[Ragged, Ragged]:
     return Ragged((emits.new_empty(0) if tensor is None else tensor,)), Ragged((emits.to("meta"),))
 
 
-def described(like: Tensor, length: int) -> Tensor:
+def shape_placeholder(like: Tensor, length: int) -> Tensor:
     """Return a placeholder (length,) with the dtype and device of `like`, backed by a single element."""
     return like.new_empty(1).expand(length)
 
 
-def _results(gathered: Sequence[Message], excluded: Collection[int]) -> list[Tensor | None]:
+def _unpack_results(gathered: Sequence[Message], excluded: Collection[int]) -> list[Tensor | None]:
     """Return each rank's tensor from gathered messages; None for excluded ranks and empty messages."""
     return [None if rank in excluded or not len(each) else each for rank, (each,) in enumerate(gathered)]

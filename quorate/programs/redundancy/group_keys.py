@@ -39,7 +39,7 @@ class Roles:
         """The number of workers, which is also the server's rank."""
         return self.groups[-1].stop
 
-    def group_of(self, rank: int) -> int:
+    def group_index(self, rank: int) -> int:
         """Return the number of a worker's group."""
         return rank // len(self.groups[0])
 
@@ -54,7 +54,7 @@ async def agree_on_keys(node: Node, roles: Roles) -> PairKeys | None:
     publics = await _gather_bytes(node, None if own is None else own.public, KEY_BYTES)
     sealed, members = None, range(0)
     if own is not None:
-        members = roles.groups[roles.group_of(node.rank)]
+        members = roles.groups[roles.group_index(node.rank)]
         sealed = await node.compute(seal_to_all, token_bytes(KEY_BYTES), [publics[rank] for rank in members])
     everything = await _gather_bytes(node, sealed, len(roles.groups[0]) * SEALED_SECRET_BYTES)
     key = None
@@ -67,10 +67,10 @@ async def agree_on_keys(node: Node, roles: Roles) -> PairKeys | None:
     majorities = vote_by_bits(votes, roles.groups, roles.s + 1).majorities
     if key is None:
         return None
-    return await node.compute(pair_keys, key, roles.group_of(node.rank), [groups[party[0]] for party in majorities])
+    return await node.compute(pair_keys, key, roles.group_index(node.rank), [groups[party[0]] for party in majorities])
 
 
-async def _gather(node: Node, own: Tensor | None, like: Tensor) -> list[Message]:
+async def _gather_optional(node: Node, own: Tensor | None, like: Tensor) -> list[Message]:
     """All-gather a tensor of variable length from each rank; a rank with None sends an empty one."""
     sent = torch.empty(0, dtype=like.dtype) if own is None else own
     return await node.all_gather(Ragged((sent,)), Ragged((like.to("meta"),)))
@@ -79,5 +79,5 @@ async def _gather(node: Node, own: Tensor | None, like: Tensor) -> list[Message]
 async def _gather_bytes(node: Node, own: bytes | None, length: int) -> list[bytes]:
     """All-gather `length` bytes from each rank; zeros for ranks that sent none, or the wrong length."""
     like = torch.empty(length, dtype=torch.uint8)
-    gathered = await _gather(node, None if own is None else torch.frombuffer(bytearray(own), dtype=torch.uint8), like)
+    gathered = await _gather_optional(node, None if own is None else torch.frombuffer(bytearray(own), dtype=torch.uint8), like)
     return [bytes(each.tolist()) if len(each) == length else bytes(length) for (each,) in gathered]

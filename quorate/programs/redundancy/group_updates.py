@@ -43,7 +43,7 @@ class GroupUpdates:
         """Return the mean loss and the weighted gradient sum (d,) of a group's shards; by default this worker's
         group.
         """
-        training, group = self.training, self.roles.group_of(at.rank) if group is None else group
+        training, group = self.training, self.roles.group_index(at.rank) if group is None else group
         coming = []
         for member in self.roles.groups[group]:
             if member == at.rank and self.is_byzantine(at):  # it may have poisoned its own samples
@@ -58,7 +58,7 @@ class GroupUpdates:
         loss = sum(value * weight for weight, (value, _) in zip(weights, computed, strict=True)) / sum(weights)
         return loss, await node.compute(weighted_sum, [gradient for _, gradient in computed], weights)
 
-    async def forged(
+    async def forge_update(
         self, node: Node, parameters: Tensor, at: StepContext, own: Tensor, largest: float
     ) -> Tensor | None:
         """Return the update (d,) that a Byzantine worker forges, with entries in range; None if it sends nothing.
@@ -71,7 +71,7 @@ class GroupUpdates:
         known = [own]
         if self.adversary.knowledge == "all":
             known = [(await self.compute(node, parameters, at, group))[1] for group in range(len(self.roles.groups))]
-        return await node.compute(_forged, self.adversary, own, torch.stack(known), at, largest)
+        return await node.compute(_forge_in_range, self.adversary, own, torch.stack(known), at, largest)
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ class Decoding:
         return self.encoding.decode(total).to(self.dtype)
 
 
-def encoded(encoding: FixedPoint, update: Tensor) -> Tensor:
+def encode_update(encoding: FixedPoint, update: Tensor) -> Tensor:
     """Encode an update (d,) as 32-bit fixed-point words, on the CPU, where they are masked and hashed.
 
     Raises:
@@ -114,7 +114,7 @@ def weighted_sum(gradients: Sequence[Tensor], weights: Sequence[float]) -> Tenso
     return total
 
 
-def _forged(adversary: Adversary, own: Tensor, known: Tensor, at: StepContext, largest: float) -> Tensor | None:
+def _forge_in_range(adversary: Adversary, own: Tensor, known: Tensor, at: StepContext, largest: float) -> Tensor | None:
     """Forge an update with the adversary's attack, clamped to the encoding's range; None if it sends nothing."""
     attack: Attack = adversary.attack
     view = AdversaryView(own, known, adversary.byzantine(at.step, at.size), at._replace(rand=adversary.rand))

@@ -33,7 +33,7 @@ from quorate.core.prng import Rand, StepContext
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.outlier_scores import verdict
 from quorate.exchange.replica_votes import digest, same_bits
-from quorate.programs.redundancy.coded_exchange import as_message, described, require_plain
+from quorate.programs.redundancy.coded_exchange import as_message, shape_placeholder, require_plain
 from quorate.training.training import Training
 
 T = TypeVar("T")
@@ -149,7 +149,7 @@ def check_stream(node: Node, training: Training, exchange: Exchange) -> Rand:
     return node.secret() if exchange.adversary is None else training.rand.fold("asks", node.rank)
 
 
-def assignment_of(size: int, fault_counts: Tensor, s: int) -> BatchAssignment:
+def assign_batches(size: int, fault_counts: Tensor, s: int) -> BatchAssignment:
     """Return the assignment of batches to the workers that have never been faulty."""
     excluded = frozenset(fault_counts.nonzero().flatten().tolist())
     return BatchAssignment(size, excluded, s - len(excluded))
@@ -183,8 +183,8 @@ async def checked_round(
     Raises:
         RunError: if more than s workers send wrong results or none, and this is detected.
     """
-    size, assignment = node.size, assignment_of(node.size, fault_counts, s)
-    requests = None if check == 1 else stream.fold(at.step).seed < _per_worker(check, size - s) * 2**63
+    size, assignment = node.size, assign_batches(node.size, fault_counts, s)
+    requests = None if check == 1 else stream.fold(at.step).seed < _per_worker_probability(check, size - s) * 2**63
     agreed = await agree(node, assignment, compute, like, requests)
     faulty = assignment.excluded | agreed.faulty
     if len(faulty) > s:
@@ -200,7 +200,7 @@ async def checked_round(
     return CheckedRound(agreed, assignment.excluded, fault_counts)
 
 
-def _per_worker(probability: float, workers: int) -> float:
+def _per_worker_probability(probability: float, workers: int) -> float:
     """Return each worker's request probability such that at least one of them requests a check with `probability`."""
     return float(1 - (1 - probability) ** (1 / max(1, workers)))
 
@@ -220,27 +220,27 @@ async def agree(
     """
     every, s = range(assignment.n), assignment.s
     own = await compute(assignment.batches(node.rank, PRIMARY, every))
-    coming = node.spawn(_gather(node, assignment, PRIMARY, every, own, like, _unchanged))
+    coming = node.spawn(_gather_rows_by_batch(node, assignment, PRIMARY, every, own, like, _pass_through))
     ahead = await compute(assignment.batches(node.rank, assignment.checkers, every)) if requests is None else None
     first, faulty = await coming
     gradients = {batch: gradient for batch, by_rank in first.items() for gradient in by_rank.values()}
     checked: Sequence[int] = every if s else ()
     disputed: Sequence[int] = ()
     if s and requests is not None:
-        checked = await _to_check(node, assignment, gradients, requests)
+        checked = await _select_batches_to_check(node, assignment, gradients, requests)
     if checked:
         mine = assignment.batches(node.rank, assignment.checkers, checked)
         recomputed = ahead if requests is None else await compute(mine)
         primaries = [gradients.get(batch) for batch in mine]
         votes = None if recomputed is None else await node.compute(_votes, recomputed, primaries)
-        polled, malformed = await _gather(node, assignment, assignment.checkers, checked, votes, _VOTE, _unchanged)
+        polled, malformed = await _gather_rows_by_batch(node, assignment, assignment.checkers, checked, votes, _VOTE, _pass_through)
         against = {batch for batch, by_rank in polled.items() if any(bool(vote.any()) for vote in by_rank.values())}
         disputed = [batch for batch in checked if batch in against or batch not in gradients]
         faulty = faulty | malformed
     if disputed:
         recomputed = await compute(assignment.batches(node.rank, assignment.arbiters, disputed))
-        settle = partial(_majority, s, disputed, first, polled)
-        settled, outvoted = await _gather(node, assignment, assignment.arbiters, disputed, recomputed, like, settle)
+        settle = partial(_settle_disputes, s, disputed, first, polled)
+        settled, outvoted = await _gather_rows_by_batch(node, assignment, assignment.arbiters, disputed, recomputed, like, settle)
         gradients, faulty = gradients | settled, faulty | outvoted
     missing = [batch for batch in every if batch not in gradients]
     if missing:
@@ -253,7 +253,7 @@ async def agree(
     return AgreedGradients([gradients[batch] for batch in every], faulty, computed)
 
 
-async def _gather(
+async def _gather_rows_by_batch(
     node: Node,
     assignment: BatchAssignment,
     positions: range,
@@ -268,20 +268,20 @@ async def _gather(
     Args:
         rows: this worker's rows, each shaped like `like`, for the batches in which it has one of these positions.
     """
-    emits = described(like, assignment.max_batches(positions) * len(like))
+    emits = shape_placeholder(like, assignment.max_batches(positions) * len(like))
     whole = None if not rows else rows[0] if len(rows) == 1 else torch.cat(rows)
     gathered = await node.all_gather(*as_message(whole, emits))
     return await node.compute(
-        once_in_simulation, gathered, lambda: make(*_by_batch(gathered, assignment, positions, among, len(like)))
+        once_in_simulation, gathered, lambda: make(*_group_rows_by_batch(gathered, assignment, positions, among, len(like)))
     )
 
 
-def _unchanged(received: Received, malformed: frozenset[int]) -> tuple[Received, frozenset[int]]:
+def _pass_through(received: Received, malformed: frozenset[int]) -> tuple[Received, frozenset[int]]:
     """Return the received rows and the malformed ranks as they are."""
     return received, malformed
 
 
-def _by_batch(
+def _group_rows_by_batch(
     gathered: Sequence[Message], assignment: BatchAssignment, positions: range, among: Sequence[int], length: int
 ) -> tuple[Received, frozenset[int]]:
     """Return the gathered rows by batch and rank, and the ranks whose message had an unexpected length."""
@@ -297,13 +297,13 @@ def _by_batch(
     return received, frozenset(malformed - assignment.excluded)
 
 
-async def _to_check(
+async def _select_batches_to_check(
     node: Node, assignment: BatchAssignment, gradients: Mapping[int, Tensor], requests: bool
 ) -> list[int]:
     """Return the batches to check: all if any worker requests it, else those with missing or very long gradients."""
     gathered = await node.all_gather((torch.tensor([requests], dtype=torch.uint8),))
 
-    def to_check() -> list[int]:
+    def select_batches() -> list[int]:
         """Return all batches if a check was requested, else those with a missing, non-finite or very long gradient."""
         if any(bool(each) for rank, (each,) in enumerate(gathered) if rank not in assignment.excluded):
             return list(range(assignment.n))
@@ -311,7 +311,7 @@ async def _to_check(
         usual = median([norm for norm in norms.values() if norm < inf] or [0.0])
         return [batch for batch in range(assignment.n) if not norms.get(batch, inf) <= LONG * usual]
 
-    return await node.compute(once_in_simulation, gathered, to_check)
+    return await node.compute(once_in_simulation, gathered, select_batches)
 
 
 def _votes(own: Sequence[Tensor], primaries: Sequence[Tensor | None]) -> list[Tensor]:
@@ -322,7 +322,7 @@ def _votes(own: Sequence[Tensor], primaries: Sequence[Tensor | None]) -> list[Te
     return [_VOTE.new_zeros(DIGEST_BYTES) if equal else digest(mine) for mine, equal in zip(own, same, strict=True)]
 
 
-def _majority(
+def _settle_disputes(
     s: int, disputed: Sequence[int], first: Received, polled: Received, last: Received, malformed: frozenset[int]
 ) -> tuple[dict[int, Tensor], frozenset[int]]:
     """Return the gradients for which s + 1 workers voted, and the workers that voted otherwise.

@@ -66,7 +66,7 @@ class Seconds(Protocol):
         """
 
 
-def parts(schedule: Schedule, ranks: int, micro_batches: int | None = None) -> list[tuple[int, ...]]:
+def parts_by_rank(schedule: Schedule, ranks: int, micro_batches: int | None = None) -> list[tuple[int, ...]]:
     """Return the parts of the model that each rank holds, in the model's order.
 
     Args:
@@ -77,7 +77,7 @@ def parts(schedule: Schedule, ranks: int, micro_batches: int | None = None) -> l
     ]
 
 
-def numbered(order: Iterable[tuple[Kind, int]], micro_batches: int) -> list[Action]:
+def assign_micro_batches(order: Iterable[tuple[Kind, int]], micro_batches: int) -> list[Action]:
     """Turn a sequence of (kind, part) into actions: the n-th occurrence of a pair gets micro-batch n.
 
     Occurrences beyond the number of micro-batches are dropped.

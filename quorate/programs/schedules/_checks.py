@@ -19,7 +19,7 @@ _PASSES = {
 _PARTS = "number the parts from 0 in the model's order, each on one rank"
 
 
-def checked(schedule: Schedule, ranks: int, micro_batches: int) -> list[list[Action]]:
+def validate_schedule(schedule: Schedule, ranks: int, micro_batches: int) -> list[list[Action]]:
     """Run a schedule for all ranks, validate the result, and return each rank's actions.
 
     Raises:

@@ -9,7 +9,7 @@ from quorate.programs.schedules import Action, Kind
 _ENDS = (Kind.BACKWARD, Kind.WEIGHT_GRADIENT)
 
 
-def most_held(actions: Sequence[Action], size: Callable[[int], float] = lambda part: 1.0) -> float:
+def peak_activations(actions: Sequence[Action], size: Callable[[int], float] = lambda part: 1.0) -> float:
     """Return the peak total size of the activations that a rank holds in memory at once.
 
     Args:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from quorate.core.errors import RecipeError
 
 
-def passes(
+def interleaved_pass_order(
     name: str, rank: int, ranks: int, micro_batches: int, parts: int, instead: str
 ) -> tuple[list[int], list[int]]:
     """Return the order of parts in a rank's forward passes, and that in its backward passes.

@@ -52,7 +52,7 @@ class StepModel:
     exchange: Sequence[float]
     clips: bool
 
-    async def play(self, node: Node, steps: int) -> list[float]:
+    async def simulate(self, node: Node, steps: int) -> list[float]:
         """Simulate a stage's steps, and return the time at which each ends; the node must take one second per
         sample.
         """
@@ -74,12 +74,12 @@ class StepModel:
         def send(part: int, bytes: float, tag: int) -> None:
             """Start sending a placeholder message to a part's stage, unless that is this stage."""
             if self.holders[part] != node.rank:
-                sending.append(node.send(self.holders[part], _message(bytes), tag))
+                sending.append(node.send(self.holders[part], _placeholder_message(bytes), tag))
 
         async def receive(part: int, bytes: float, tag: int) -> None:
             """Receive a placeholder message from a part's stage, unless that is this stage."""
             if self.holders[part] != node.rank:
-                await node.recv(self.holders[part], _message(bytes), tag)
+                await node.recv(self.holders[part], _placeholder_message(bytes), tag)
 
         for number, tie in enumerate(self.ties):
             if self.holders[tie.early] == node.rank:
@@ -110,6 +110,6 @@ class StepModel:
             await each
 
 
-def _message(bytes: float) -> Message:
+def _placeholder_message(bytes: float) -> Message:
     """Return a message of the given size in bytes on the meta device, which holds no data."""
     return (torch.empty(round(bytes), dtype=torch.uint8, device="meta"),)

@@ -14,7 +14,7 @@ _Result = tuple[Kind, int, int]
 """An activation (`FORWARD`) or gradient (`INPUT_GRADIENT`), by its part and micro-batch."""
 
 
-def seconds_of(schedule: Any) -> Seconds:
+def step_time_function(schedule: Any) -> Seconds:
     """Return a schedule's step time function: the formula `seconds` in its module, or else a simulation of its
     actions.
     """
@@ -23,10 +23,10 @@ def seconds_of(schedule: Any) -> Seconds:
     while isinstance(function, partial):
         function, settings = function.func, dict(function.keywords) | settings
     formula = getattr(sys.modules.get(getattr(function, "__module__", "")), "seconds", None)
-    return partial(_timed, schedule) if formula is None else partial(formula, **settings)
+    return partial(_simulate_step_seconds, schedule) if formula is None else partial(formula, **settings)
 
 
-def _timed(schedule: Schedule, ranks: int, micro_batches: int, *seconds: float) -> float:
+def _simulate_step_seconds(schedule: Schedule, ranks: int, micro_batches: int, *seconds: float) -> float:
     """Return a schedule's step time by simulating the actions of all ranks."""
     return step_seconds([schedule(rank, ranks, micro_batches) for rank in range(ranks)], *seconds)
 
@@ -63,7 +63,7 @@ def makespan(actions: Sequence[Sequence[Action]], lasts: Callable[[Action], floa
         for rank, its in enumerate(actions):
             while places[rank] < len(its):
                 action = its[places[rank]]
-                needed = _needed(action, final)
+                needed = _dependency(action, final)
                 if needed is not None and needed not in ready:
                     break
                 clocks[rank] = max(clocks[rank], ready[needed] if needed else 0.0) + lasts(action)
@@ -82,7 +82,7 @@ def makespan(actions: Sequence[Sequence[Action]], lasts: Callable[[Action], floa
     return max(clocks)
 
 
-def _needed(action: Action, final: int) -> _Result | None:
+def _dependency(action: Action, final: int) -> _Result | None:
     """Return the result that an action must wait for; None for a forward pass of the first part."""
     kind, part, micro_batch = action
     if kind == Kind.FORWARD:

@@ -6,13 +6,13 @@ here without recomputed activations.
 
 from __future__ import annotations
 
-from quorate.programs.schedules import Action, Kind, numbered
+from quorate.programs.schedules import Action, Kind, assign_micro_batches
 
 
 def gpipe(rank: int, ranks: int, micro_batches: int) -> list[Action]:
     """Return the actions of a rank, which holds one part of the model."""
     forwards, backwards = [(Kind.FORWARD, rank)], [(Kind.BACKWARD, rank)]
-    return numbered(forwards * micro_batches + backwards * micro_batches, micro_batches)
+    return assign_micro_batches(forwards * micro_batches + backwards * micro_batches, micro_batches)
 
 
 def seconds(ranks: int, micro_batches: int, forward: float, input_gradient: float, weight_gradient: float, /) -> float:

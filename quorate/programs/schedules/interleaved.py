@@ -9,8 +9,8 @@ section 2.2.2.
 from __future__ import annotations
 
 from quorate.core.errors import RecipeError
-from quorate.programs.schedules import Action, Kind, numbered
-from quorate.programs.schedules._rounds import passes
+from quorate.programs.schedules import Action, Kind, assign_micro_batches
+from quorate.programs.schedules._rounds import interleaved_pass_order
 
 
 def interleaved(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) -> list[Action]:
@@ -24,13 +24,13 @@ def interleaved(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) ->
             f"schedule `interleaved` needs at least 2 parts of the model on each rank, got parts = {parts}",
             'parts = 2, or name = "one_f_one_b" in [schedule]',
         )
-    forwards, backwards = passes("interleaved", rank, ranks, micro_batches, parts, 'name = "one_f_one_b"')
+    forwards, backwards = interleaved_pass_order("interleaved", rank, ranks, micro_batches, parts, 'name = "one_f_one_b"')
     warm_up = min((parts - 1) * ranks + 2 * (ranks - 1 - rank), len(forwards))
     order = [(Kind.FORWARD, part) for part in forwards[:warm_up]]
     for forward, backward in zip(forwards[warm_up:], backwards, strict=False):
         order += [(Kind.FORWARD, forward), (Kind.BACKWARD, backward)]
     order += [(Kind.BACKWARD, part) for part in backwards[len(forwards) - warm_up :]]
-    return numbered(order, micro_batches)
+    return assign_micro_batches(order, micro_batches)
 
 
 def seconds(

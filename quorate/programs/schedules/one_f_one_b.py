@@ -5,7 +5,7 @@ Source: Narayanan et al., "Memory-efficient pipeline-parallel DNN training", ICM
 
 from __future__ import annotations
 
-from quorate.programs.schedules import Action, Kind, numbered
+from quorate.programs.schedules import Action, Kind, assign_micro_batches
 from quorate.programs.schedules.gpipe import seconds as seconds  # the order saves memory, not time
 
 
@@ -14,4 +14,4 @@ def one_f_one_b(rank: int, ranks: int, micro_batches: int) -> list[Action]:
     forward, backward = (Kind.FORWARD, rank), (Kind.BACKWARD, rank)
     warm_up = min(ranks - 1 - rank, micro_batches)
     steady = [forward, backward] * (micro_batches - warm_up)
-    return numbered([forward] * warm_up + steady + [backward] * warm_up, micro_batches)
+    return assign_micro_batches([forward] * warm_up + steady + [backward] * warm_up, micro_batches)

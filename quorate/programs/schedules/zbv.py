@@ -10,7 +10,7 @@ Sources: Qi, Wan, Huang and Lin, "Zero bubble pipeline parallelism", arXiv 2401.
 
 from __future__ import annotations
 
-from quorate.programs.schedules import Action, Kind, numbered
+from quorate.programs.schedules import Action, Kind, assign_micro_batches
 from quorate.programs.schedules._timeline import step_seconds
 
 
@@ -29,7 +29,7 @@ def zbv(rank: int, ranks: int, micro_batches: int) -> list[Action]:
     steady = (first + second) * (max(micro_batches, 2 * ranks - 1) - ranks - after + 1)
     last_forwards = [inputs, weights, *second] * (after - 1)
     cool_down = [inputs, inputs_2] * rank + [inputs, weights] * after + [weights_2] * rank + [weights] * rank
-    return numbered(warm_up + steady + last_forwards + cool_down, micro_batches)
+    return assign_micro_batches(warm_up + steady + last_forwards + cool_down, micro_batches)
 
 
 def seconds(ranks: int, micro_batches: int, forward: float, input_gradient: float, weight_gradient: float, /) -> float:

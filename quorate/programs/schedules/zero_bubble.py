@@ -10,8 +10,8 @@ Source: Qi, Wan, Huang and Lin, "Zero bubble pipeline parallelism", ICLR 2024, s
 from __future__ import annotations
 
 from quorate.core.errors import RecipeError
-from quorate.programs.schedules import Action, Kind, numbered
-from quorate.programs.schedules._rounds import passes
+from quorate.programs.schedules import Action, Kind, assign_micro_batches
+from quorate.programs.schedules._rounds import interleaved_pass_order
 
 
 def zero_bubble(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) -> list[Action]:
@@ -26,7 +26,7 @@ def zero_bubble(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) ->
             f"schedule `zero_bubble` needs at least one part of the model on each rank, got parts = {parts}",
             "parts = 2",
         )
-    forwards, backwards = passes("zero_bubble", rank, ranks, micro_batches, parts, "parts = 1")
+    forwards, backwards = interleaved_pass_order("zero_bubble", rank, ranks, micro_batches, parts, "parts = 1")
     warm_up = (parts - 1) * ranks + ranks - 1 - rank
     order = [(Kind.FORWARD, part) for part in forwards[:warm_up]]
     for done, part in enumerate(backwards):
@@ -35,7 +35,7 @@ def zero_bubble(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) ->
         if done >= rank:
             order.append((Kind.WEIGHT_GRADIENT, backwards[done - rank]))
     order += [(Kind.WEIGHT_GRADIENT, part) for part in backwards[max(0, len(backwards) - rank) :]]
-    return numbered(order, micro_batches)
+    return assign_micro_batches(order, micro_batches)
 
 
 def seconds(

@@ -17,7 +17,7 @@ from quorate.engines.simulator import simulator as simulators
 from quorate.engines.simulator.batching import Batching
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
-from quorate.programs import ending_of
+from quorate.programs import find_ending
 from quorate.runs import run_folder
 from quorate.runs.devices import choose_shared_device, move_training, with_settings
 from quorate.runs.engines import Engine
@@ -80,7 +80,7 @@ class Simulator(Engine):
             return elastic_simulation.simulate(run, schedule, batching)
         trace, training = Trace(size), run.training
         model = None
-        if ending_of(recipe.program) is not None:  # most programs commit their model
+        if find_ending(recipe.program) is not None:  # most programs commit their model
             from quorate.runs.returned_model import model_at_step
 
             model = model_at_step(recipe.program, training, exchange_of(recipe, size, training, run.facts))

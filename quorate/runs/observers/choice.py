@@ -36,8 +36,8 @@ class _Observer:
         metrics: Mapping[str, float] | None = None,
     ) -> None:
         if rank == 0:
-            way = Way.of(branch(shared, CHOICE))
-            if self._last is None or way.is_news_after(self._last):
+            way = Way.from_state(branch(shared, CHOICE))
+            if self._last is None or way.should_report_after(self._last):
                 self._note(step, way)
             self._last = way
         self._recorder.commit(rank, step, now, loss, shared, own, metrics)

@@ -18,7 +18,7 @@ from quorate.engines.own_loop.ddp_hook import with_error_feedback
 from quorate.engines.own_loop.loop_state import RESUMABLE
 from quorate.exchange.codecs import Codec
 from quorate.exchange.exchange import Exchange
-from quorate.programs import plan_of
+from quorate.programs import make_plan
 from quorate.runs.recipe import builders, schema
 
 IN_LOOPS = (
@@ -79,7 +79,7 @@ class LoopSettings:
     def require_runnable(self, size: int) -> None:
         """Reject settings with which the program can't run in user loops on `size` processes."""
         if self._name:
-            plan = plan_of(self.program, size, exchange=self.exchange)
+            plan = make_plan(self.program, size, exchange=self.exchange)
             if plan.trainers != size or plan.nondeterministic:
                 raise RecipeError(
                     f"with these settings, `{self._name}` is asynchronous or has ranks that don't train, so it can't"

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from quorate.core.mesh import Place
-from quorate.programs.pipeline import division as divided
+from quorate.programs.pipeline import divide_model as divided
 from quorate.programs.schedules import Action
-from quorate.programs.schedules._memory import most_held
+from quorate.programs.schedules._memory import peak_activations
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.tables.machines import bytes_of_parameter
 from quorate.training.divided_training import DividedTraining
@@ -77,7 +77,7 @@ def division(recipe: Recipe, size: int, training: DividedTraining) -> Division:
     for stage, its in enumerate(held):
         ranks = mesh.ranks(size, Place(0, stage, 0), "data")
         parameters = sum(training.layout_of(units[part]).numel for part in its)
-        memory = state * parameters + most_held(actions[stage], keeps.__getitem__)
+        memory = state * parameters + peak_activations(actions[stage], keeps.__getitem__)
         known = [each for each in (recipe.cluster.machine_value(rank, "memory") for rank in ranks) if each is not None]
         found.append(Stage(ranks, its, [units[part] for part in its], parameters, memory, min(known, default=None)))
     return Division(found, actions, holders, units, samples, micro_batches)

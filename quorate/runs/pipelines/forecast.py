@@ -79,7 +79,7 @@ def forecast(
         settings["optimizer"].clip_norm is not None,
     )
     simulator = Simulator(len(found.stages), _one_copy(recipe.cluster, [stage.ranks for stage in found.stages]))
-    ends = simulator.run(lambda node: model.play(node, _STEPS))[0]
+    ends = simulator.run(lambda node: model.simulate(node, _STEPS))[0]
     return Forecast(
         (ends[-1] - ends[0]) / (_STEPS - 1),
         found,

@@ -47,7 +47,7 @@ from quorate.core.user_modules import forget_changed
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregators import is_robust
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, plan_of
+from quorate.programs import Plan, make_plan
 from quorate.runs.recipe import builders, regression_recipe, sizes
 from quorate.runs.recipe.schema import (
     DEFAULTS,
@@ -376,7 +376,7 @@ class Recipe:
         """
         if size not in self._plans:
             sizes.require_workers(size)
-            plan = plan_of(self.program, size, exchange=self.exchange)
+            plan = make_plan(self.program, size, exchange=self.exchange)
             if plan.by_columns:
                 builders.require_parties(self.tables["task"], self.folder, size)
             self._plans[size] = plan

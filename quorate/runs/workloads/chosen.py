@@ -70,7 +70,7 @@ class _FirstCommit(NullRecorder):
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> NoReturn:
-        raise _Found(Way.of(branch(shared, CHOICE)))
+        raise _Found(Way.from_state(branch(shared, CHOICE)))
 
 
 def first_way(recipe: Recipe, size: int, training: PreparedTask) -> Way:

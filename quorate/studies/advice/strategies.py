@@ -14,7 +14,7 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.mesh import Mesh
 from quorate.core.prng import Rand
-from quorate.programs._ways import more_steps
+from quorate.programs._ways import step_overhead
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.recipe.recipe_tables import Tables, cluster_table, tables_of, with_program
 from quorate.runs.recipe.slow_machines import fastest, slowest, without
@@ -151,12 +151,12 @@ def _variants(recipe: Recipe, tables: Tables) -> Iterator[Strategy]:
         yield made("synchronous_sgd, load balancing", "exact", 1.0, {**sync, **balanced})
         yield made("synchronous_sgd, load balancing, bf16", "bf16", 1.0, {**sync, **balanced}, codec=_BF16)
     yield made("synchronous_sgd, int8", "int8", 1.0, sync, codec=[_FEEDBACK, _INT8])
-    yield made("synchronous_sgd, power_sgd", "power_sgd", more_steps("power_sgd"), sync, codec=[{"name": "power_sgd"}])
+    yield made("synchronous_sgd, power_sgd", "power_sgd", step_overhead("power_sgd"), sync, codec=[{"name": "power_sgd"}])
     sparse = made(f"synchronous_sgd, top_k {_RATIO:.0%}", "top_k", 1.6, sync)
     yield replace(sparse, tables=_with_top_k(sparse.tables))
     for tau in _PERIODS:
         period, local = {"name": "every", "tau": tau}, {"name": "local_sgd"}
-        name, steps = f"local_sgd, every {tau} steps", more_steps(period=tau)
+        name, steps = f"local_sgd, every {tau} steps", step_overhead(period=tau)
         yield made(name, name, steps, local, period=period)
         yield made(f"{name}, bf16", f"{name}, bf16", steps, local, period=period, codec=_BF16)
         if balanced:

@@ -18,7 +18,7 @@ from quorate.core.prng import StepContext
 from quorate.engines.simulator.batching import Batching
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.leakage import Knowledge, View
-from quorate.programs._deltas import lossless
+from quorate.programs._deltas import is_lossless
 from quorate.runs.engines.simulator import play
 from quorate.runs.open_run import exchange_of
 from quorate.runs.recipe.recipe import Recipe
@@ -152,6 +152,6 @@ def _to_update(shown: Messages, exchange: Exchange, initial: Tensor) -> Callable
     """Return a function that converts a message to an update: the old parameters minus the new ones."""
     if shown.holds != "parameters":
         return lambda message: message
-    if lossless(exchange.codec, len(initial)):
+    if is_lossless(exchange.codec, len(initial)):
         return lambda message: initial[: len(message)] - message
     return lambda message: -message

@@ -6,19 +6,19 @@ import pytest
 
 from quorate.core.errors import RecipeError
 from quorate.programs.cuts import UnitCosts
-from quorate.programs.cuts._checks import checked
+from quorate.programs.cuts._checks import run_and_validate_cut
 
 UNITS = [UnitCosts("layer", 1.0, 1, 0.0)] * 5
 
 
 def test_numbers_that_divide_all_units_pass():
-    assert checked(lambda units, holders: (2, len(units) - 2), UNITS, range(2)) == [2, 3]
+    assert run_and_validate_cut(lambda units, holders: (2, len(units) - 2), UNITS, range(2)) == [2, 3]
 
 
 @pytest.mark.parametrize("counts", [[5], [2, 2], [5, 0], [6, -1], []])
 def test_other_numbers_are_refused(counts):
     with pytest.raises(RecipeError, match="divides 5 units into 2 parts as") as refused:
-        checked(lambda units, holders: counts, UNITS, range(2))
+        run_and_validate_cut(lambda units, holders: counts, UNITS, range(2))
     assert refused.value.hint == "return 2 numbers of at least 1, whose sum is 5"
 
 
@@ -28,4 +28,4 @@ def test_a_cut_that_fails_is_named(returned):
         return returned
 
     with pytest.raises(RecipeError, match="cut `half` failed: TypeError"):
-        checked(half, UNITS, range(2))
+        run_and_validate_cut(half, UNITS, range(2))

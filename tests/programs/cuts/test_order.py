@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.programs.cuts import Machine, Pipeline, UnitCosts
-from quorate.programs.cuts._division import least_slowest
+from quorate.programs.cuts._division import minimise_slowest_part
 from quorate.programs.cuts._order import best_order
 from quorate.programs.cuts.balanced import part_times
 from tests.programs.cuts.test_balanced import machines, units
@@ -21,7 +21,7 @@ def slowest(costs, its, order):
     placed = tuple(its[number]._replace(held=at.held) for number, at in zip(order, its, strict=True))
     computing, sending = part_times(costs, range(len(its)), Pipeline(placed, 1))
     times = torch.maximum(computing, sending) * min(each.seconds for each in its)
-    ends = least_slowest(times)
+    ends = minimise_slowest_part(times)
     return inf if ends is None else max(times[k, a, b] for k, (a, b) in enumerate(zip([0, *ends], ends, strict=False)))
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from quorate.core.errors import RecipeError
 from quorate.programs.schedules import Action
-from quorate.programs.schedules._checks import checked
+from quorate.programs.schedules._checks import validate_schedule
 from quorate.programs.schedules.gpipe import gpipe
 from quorate.programs.schedules.interleaved import interleaved
 
@@ -17,8 +17,8 @@ def test_a_schedule_of_ones_own_may_return_plain_tuples():
     def own(rank, ranks, micro_batches):
         return iter(good(rank, micro_batches))
 
-    assert checked(own, 3, 4) == [gpipe(rank, 3, 4) for rank in range(3)]
-    assert isinstance(checked(own, 1, 1)[0][0], Action)
+    assert validate_schedule(own, 3, 4) == [gpipe(rank, 3, 4) for rank in range(3)]
+    assert isinstance(validate_schedule(own, 1, 1)[0][0], Action)
 
 
 @pytest.mark.parametrize(
@@ -47,13 +47,13 @@ def test_a_schedule_that_can_not_work_is_refused_with_the_reason(actions, messag
         return actions(rank)
 
     with pytest.raises(RecipeError) as caught:
-        checked(own, 2, 2)
+        validate_schedule(own, 2, 2)
     assert str(caught.value).startswith("schedule `own` for 2 ranks and 2 micro-batches")
     assert message in str(caught.value)
 
 
 def test_refusals_of_the_schedule_itself_are_kept():
     with pytest.raises(RecipeError, match="needs a multiple of 2 micro-batches, got 3"):
-        checked(interleaved, 2, 3)
+        validate_schedule(interleaved, 2, 3)
     with pytest.raises(RecipeError, match="at least one micro-batch, got 0\nhint: micro_batches = 2"):
-        checked(gpipe, 2, 0)
+        validate_schedule(gpipe, 2, 0)

@@ -1,17 +1,17 @@
 from __future__ import annotations
 
-from quorate.programs.schedules import Action, Kind, numbered, parts
+from quorate.programs.schedules import Action, Kind, assign_micro_batches, parts_by_rank
 from quorate.programs.schedules.interleaved import interleaved
 
 
 def test_equal_actions_take_the_micro_batches_in_order_and_none_beyond():
     one, other = (Kind.FORWARD, 0), (Kind.FORWARD, 1)
     expected = [Action(Kind.FORWARD, 0, 0), Action(Kind.FORWARD, 1, 0), Action(Kind.FORWARD, 0, 1)]
-    assert numbered([one, other, one, one], 2) == expected
+    assert assign_micro_batches([one, other, one, one], 2) == expected
 
 
 def test_parts_do_not_depend_on_the_number_of_micro_batches():
-    assert parts(interleaved, 3) == parts(interleaved, 3, 9)
+    assert parts_by_rank(interleaved, 3) == parts_by_rank(interleaved, 3, 9)
 
 
 def test_kinds_are_strings_too():

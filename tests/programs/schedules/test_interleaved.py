@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from quorate.core.errors import RecipeError
-from quorate.programs.schedules import parts
+from quorate.programs.schedules import parts_by_rank
 from quorate.programs.schedules.interleaved import interleaved
 from tests.programs.schedules.playing import COSTS, SIZES, in_memory, lists, play
 
@@ -21,8 +21,8 @@ def test_the_idle_time_is_divided_by_the_number_of_parts(p, m, v):
 
 
 def test_parts_are_at_equal_distances():
-    assert parts(interleaved, 3) == [(0, 3), (1, 4), (2, 5)]
-    assert parts(partial(interleaved, parts=3), 2) == [(0, 2, 4), (1, 3, 5)]
+    assert parts_by_rank(interleaved, 3) == [(0, 3), (1, 4), (2, 5)]
+    assert parts_by_rank(partial(interleaved, parts=3), 2) == [(0, 2, 4), (1, 3, 5)]
 
 
 @pytest.mark.parametrize(

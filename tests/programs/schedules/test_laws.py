@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from quorate.core import registry
 from quorate.core.errors import RecipeError
-from quorate.programs.schedules import Kind, numbered, parts
-from quorate.programs.schedules._checks import checked
-from quorate.programs.schedules._timeline import seconds_of, step_seconds
+from quorate.programs.schedules import Kind, assign_micro_batches, parts_by_rank
+from quorate.programs.schedules._checks import validate_schedule
+from quorate.programs.schedules._timeline import step_time_function, step_seconds
 from tests.programs.schedules.playing import in_memory, lists, play
 
 NAMES = sorted(registry.names("schedule"))
@@ -43,9 +43,9 @@ def sizes(draw, name):
 @settings(max_examples=25, deadline=None)
 def test_each_part_computes_each_micro_batch_once_in_order_and_no_rank_waits_for_ever(name, data):
     schedule, ranks, micro_batches = data.draw(sizes(name))
-    actions = checked(schedule, ranks, micro_batches)
+    actions = validate_schedule(schedule, ranks, micro_batches)
     assert actions == lists(schedule, ranks, micro_batches)
-    held = parts(schedule, ranks)
+    held = parts_by_rank(schedule, ranks)
     assert sorted(part for its in held for part in its) == list(range(ranks * len(held[0])))
     for its, on_rank in zip(actions, held, strict=True):
         for part in on_rank:
@@ -64,7 +64,7 @@ def test_a_step_takes_as_long_on_the_virtual_clock_as_its_formula_says(name, dat
     schedule, ranks, micro_batches = data.draw(sizes(name))
     actions = lists(schedule, ranks, micro_batches)
     expected = play(actions, forward, inputs, weights)
-    assert seconds_of(schedule)(ranks, micro_batches, forward, inputs, weights) == pytest.approx(expected, abs=1e-9)
+    assert step_time_function(schedule)(ranks, micro_batches, forward, inputs, weights) == pytest.approx(expected, abs=1e-9)
     assert step_seconds(actions, forward, inputs, weights) == pytest.approx(expected, abs=1e-9)
 
 
@@ -92,7 +92,7 @@ def test_is_as_fast_as_the_schedule_of_torch_and_needs_no_more_memory(name, rank
     )
     kinds = {"F": Kind.FORWARD, "B": Kind.BACKWARD, "I": Kind.INPUT_GRADIENT, "W": Kind.WEIGHT_GRADIENT}
     theirs = [
-        numbered(  # the list of 1F1B counts the forward passes of later ranks from 1
+        assign_micro_batches(  # the list of 1F1B counts the forward passes of later ranks from 1
             [
                 (kinds[each.computation_type.value], each.stage_index)
                 for each in its
@@ -104,7 +104,7 @@ def test_is_as_fast_as_the_schedule_of_torch_and_needs_no_more_memory(name, rank
     ]
     schedule = registry.build("schedule", {"name": name})
     ours = lists(schedule, ranks, micro_batches)
-    assert parts(schedule, ranks) == [tuple(sorted({part for _, part, _ in its})) for its in theirs]
+    assert parts_by_rank(schedule, ranks) == [tuple(sorted({part for _, part, _ in its})) for its in theirs]
     for costs in ((1.0, 1.0, 1.0), (1.0, 1.25, 0.75)):
         assert play(ours, *costs) <= play(theirs, *costs) + 1e-9
     assert all(own <= other for own, other in zip(in_memory(ours), in_memory(theirs), strict=True))

@@ -2,13 +2,13 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.programs.schedules import parts
+from quorate.programs.schedules import parts_by_rank
 from quorate.programs.schedules.zbv import zbv
 from tests.programs.schedules.playing import SIZES, in_memory, lists, play
 
 
 def test_parts_form_a_v():
-    assert parts(zbv, 3) == [(0, 5), (1, 4), (2, 3)]
+    assert parts_by_rank(zbv, 3) == [(0, 5), (1, 4), (2, 3)]
 
 
 @pytest.mark.parametrize(("p", "m"), SIZES)

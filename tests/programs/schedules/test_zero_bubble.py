@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.errors import RecipeError
-from quorate.programs.schedules import parts
+from quorate.programs.schedules import parts_by_rank
 from quorate.programs.schedules.zero_bubble import seconds, zero_bubble
 from tests.programs.schedules.playing import COSTS, SIZES, in_memory, lists, play
 
@@ -32,7 +32,7 @@ def test_the_last_rank_computes_gradients_of_weights_later():
 @settings(max_examples=60, deadline=None)
 def test_one_part_a_rank_takes_any_number_of_micro_batches_and_the_formula_holds(p, m, costs):
     single = partial(zero_bubble, parts=1)
-    assert parts(single, p) == [(rank,) for rank in range(p)]
+    assert parts_by_rank(single, p) == [(rank,) for rank in range(p)]
     assert max(in_memory(lists(single, p, m))) <= min(p, m)
     assert seconds(p, m, *costs, parts=1) == pytest.approx(play(lists(single, p, m), *costs), abs=1e-9)
 

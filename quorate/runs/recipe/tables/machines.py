@@ -21,7 +21,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.cost_model import message_cost
 from quorate.exchange.exchange import Exchange
 from quorate.programs.cuts import Machine, Pipeline
-from quorate.programs.schedules._memory import most_held
+from quorate.programs.schedules._memory import peak_activations
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.optimizer import Optimizer
 
@@ -51,7 +51,7 @@ def stage_machines(settings: Mapping[str, Any], cluster: Cluster, rand: Rand, st
     for stage in range(stages):
         ranks = mesh.ranks(size, Place(0, stage, 0), "data")
         actions = schedule(stage, stages, micro_batches)
-        held = most_held(actions) / len({part for _, part, _ in actions})
+        held = peak_activations(actions) / len({part for _, part, _ in actions})
         found.append(
             Machine(
                 max(speeds[rank] for rank in ranks),
