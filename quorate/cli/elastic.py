@@ -17,7 +17,7 @@ from quorate.core.errors import QuorateError
 @Command(quiet=True)
 def member(address: str, number: Annotated[int, typer.Option()] = 0) -> None:
     """Run one of the initial workers of an elastic run; started by `quorate run --elastic`."""
-    from quorate.engines.processes.launcher import report
+    from quorate.engines.processes.launcher import report_error
     from quorate.runs.elastic_worker import ElasticMember, record_failure
 
     launcher, joined = os.getppid(), None
@@ -26,7 +26,7 @@ def member(address: str, number: Annotated[int, typer.Option()] = 0) -> None:
         joined.run()
     except QuorateError as error:
         if os.getppid() == launcher:
-            report(number, error)
+            report_error(number, error)
         else:  # the launcher was killed, and can't record the failure
             log(f"error: {error}")
             if joined is not None:

@@ -315,7 +315,7 @@ app.command(rich_help_panel=_PREDICT)(predict)
 @app.command(hidden=True)
 def member(where: Path, number: int, private: Path, show: Annotated[bool, typer.Option("--show")] = False) -> None:
     """Run one client or the server of a local federated run; started by `quorate run --workers`."""
-    from quorate.engines.processes.launcher import die_with_parent, report
+    from quorate.engines.processes.launcher import die_with_parent, report_error
     from quorate.runs import run_folder, workloads
     from quorate.runs.federation import local
 
@@ -325,7 +325,7 @@ def member(where: Path, number: int, private: Path, show: Annotated[bool, typer.
         with workloads.progress(run_folder.recipe_of(where), show) as progress:
             local.run_local_process(where, number, private, progress)
     except QuorateError as error:
-        report(number, error)
+        report_error(number, error)
         raise typer.Exit(1) from error
     except KeyboardInterrupt:
         raise typer.Exit(INTERRUPTED) from None

@@ -82,7 +82,7 @@ def _tell(chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path |
 @Command(quiet=True)
 def measurer(recipe: Path, rank: int, size: int, private: Path, data: Data = None) -> None:
     """Run one rank of a measurement; started by `quorate measure --workers`."""
-    from quorate.engines.processes.launcher import die_with_parent, report
+    from quorate.engines.processes.launcher import die_with_parent, report_error
     from quorate.runs import run as runs
     from quorate.studies import measurement
 
@@ -90,7 +90,7 @@ def measurer(recipe: Path, rank: int, size: int, private: Path, data: Data = Non
     try:
         measurement.as_process(runs.load_recipe(recipe, None, size), rank, size, private, data)
     except QuorateError as error:
-        report(rank, error)
+        report_error(rank, error)
         raise typer.Exit(1) from error
     except KeyboardInterrupt:
         raise typer.Exit(130) from None

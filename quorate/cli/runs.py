@@ -141,7 +141,7 @@ def worker(
     where: Path, rank: int, size: int, store: Path, show: Annotated[bool, typer.Option("--show")] = False
 ) -> None:
     """Run one rank of a run; started by `quorate run --workers`."""
-    from quorate.engines.processes.launcher import die_with_parent, report
+    from quorate.engines.processes.launcher import die_with_parent, report_error
     from quorate.runs import process_worker as workers
     from quorate.runs import run_folder
 
@@ -150,7 +150,7 @@ def worker(
         with progress_bar(run_folder.recipe_of(where).steps, show) as progress:
             workers.local(where, rank, size, store, progress if rank == 0 else None)
     except QuorateError as error:
-        report(rank, error)
+        report_error(rank, error)
         raise typer.Exit(1) from error
     except KeyboardInterrupt:
         raise typer.Exit(130) from None

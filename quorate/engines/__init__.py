@@ -71,11 +71,11 @@ class PeerError(RunError):
     """Another rank is late or has failed; this rank is correct."""
 
 
-def after(seconds: float) -> str:
+def describe_wait(seconds: float) -> str:
     """Return "after N s" for how long a call waited before it failed, or "at once" for under 0.1 s."""
     return f"after {seconds:.1f} s" if seconds >= 0.1 else "at once"
 
 
-def stopped(rank: int, step: int, error: QuorateError) -> RunError:
+def make_stop_error(rank: int, step: int, error: QuorateError) -> RunError:
     """Wrap an error in a `RunError` that names the rank and the step (counted from 1) at which the run stopped."""
     return RunError(f"rank {rank}, step {step}: {error.problem}", error.hint)

@@ -108,11 +108,11 @@ class FaultSchedule:
         for event in self.events:
             _require_ranks(event, size)
         self.partitions = tuple(
-            Partition(event.at, event.until, (frozenset(event.ranks), _others(event, size)))
+            Partition(event.at, event.until, (frozenset(event.ranks), _other_side(event, size)))
             for event in sorted(self.events, key=lambda each: each.at)
             if event.kind == "cut"
         )
-        self._slowdowns = {rank: Slowdown(changes) for rank, changes in _changes(self.events).items()}
+        self._slowdowns = {rank: Slowdown(changes) for rank, changes in _speed_changes(self.events).items()}
         self.absences = tuple(_absences(self.events, self.detection))
         self._require_present()
         self._add_partitioned()
@@ -199,7 +199,7 @@ def describe_event(event: Event) -> str:
     return f"{text} at {event.at:g} s" + (f" for {event.lasts:g} s" if event.lasts is not None else "")
 
 
-def _others(event: Event, size: int) -> frozenset[int]:
+def _other_side(event: Event, size: int) -> frozenset[int]:
     """Return the other side of a partition."""
     others = range(size) if event.others is None else event.others
     return frozenset(others) - frozenset(event.ranks)
@@ -213,11 +213,11 @@ def _require_ranks(event: Event, size: int) -> None:
             f"{describe_event(event)}, but of {size} workers the last is rank {size - 1}",
             f"ranks = [{size - 1}], or --simulate {max(unknown) + 1}",
         )
-    if event.kind == "cut" and not _others(event, size):
+    if event.kind == "cut" and not _other_side(event, size):
         raise RecipeError(f"{describe_event(event)}, but there are no other ranks", "leave out a rank")
 
 
-def _changes(events: Sequence[Event]) -> dict[int, list[tuple[float, float, float]]]:
+def _speed_changes(events: Sequence[Event]) -> dict[int, list[tuple[float, float, float]]]:
     """Return (start, end, factor) of the pauses and slowdowns of each machine."""
     changes: dict[int, list[tuple[float, float, float]]] = {}
     for kind in ("pause", "slow"):

@@ -86,7 +86,7 @@ class Trace:
         """Bytes sent by all workers."""
         return sum(self.sent_bytes) + self.size * self.ring[0]
 
-    def sent(self, src: int, dst: int, count: int, start: float, end: float, messages: int = 1) -> None:
+    def record_send(self, src: int, dst: int, count: int, start: float, end: float, messages: int = 1) -> None:
         """Record a message of `count` bytes, or several `messages` with that many bytes in total."""
         self.sent_bytes[src] += count
         self.received_bytes[dst] += count
@@ -107,7 +107,7 @@ class Trace:
         """
         if ranks is not None:
             for place, rank in enumerate(ranks if len(ranks) > 1 else ()):
-                self.sent(rank, ranks[(place + 1) % len(ranks)], count, start, end, messages)
+                self.record_send(rank, ranks[(place + 1) % len(ranks)], count, start, end, messages)
             return
         if self.size == 1:
             return
@@ -137,7 +137,7 @@ class Trace:
             if self.transfers is not None:
                 self.transfers.extend(Transfer(rank, dst, size, start, end) for dst in members if dst != rank)
 
-    def computed(self, rank: int, samples: float) -> None:
+    def record_samples(self, rank: int, samples: float) -> None:
         """Add to the number of samples for which a worker has computed gradients; see `samples`."""
         self.samples[rank] += samples
 
@@ -157,9 +157,9 @@ class Trace:
             self.sending_seconds[rank] += end - start
             self._add_overlap(rank, start, end)
         if rank < _TIMELINE_RANKS:
-            self._draw(rank, kind, start, end)
+            self._add_interval(rank, kind, start, end)
 
-    def passed(self, rank: int, which: PipelinePass[Any], start: float, end: float) -> None:
+    def record_pass(self, rank: int, which: PipelinePass[Any], start: float, end: float) -> None:
         """Record the start and end of a pipeline pass on a worker; only the first few steps are kept."""
         key = (rank, which.kind, which.part, which.micro_batch)
         before = self._passed.get(key, 0)
@@ -180,9 +180,9 @@ class Trace:
                 for rank in range(self.size):
                     self._add_overlap(rank, start, end)
             for rank in range(min(self.size, _TIMELINE_RANKS)):
-                self._draw(rank, "sending", start, end)
+                self._add_interval(rank, "sending", start, end)
 
-    def _draw(self, rank: int, kind: str, start: float, end: float) -> None:
+    def _add_interval(self, rank: int, kind: str, start: float, end: float) -> None:
         """Append an interval to the timeline, unless the timeline is full."""
         if start < self.until:
             if len(self.intervals) < _TIMELINE_INTERVALS:
@@ -190,7 +190,7 @@ class Trace:
             else:
                 self.until = start
 
-    def truncated_at(self, rank: int, now: float) -> None:
+    def truncate_computations(self, rank: int, now: float) -> None:
         """Cut off the recorded computations of a worker at `now`, the time at which it has stopped."""
         unfinished = [(start, end) for start, end in self._computed[rank] if end > now]
         if not unfinished:
@@ -211,7 +211,7 @@ class Trace:
         if end > start:
             self.away_seconds[rank] += end - start
             if rank < _TIMELINE_RANKS:
-                self._draw(rank, "away", start, end)
+                self._add_interval(rank, "away", start, end)
             self.ended[rank] = max(self.ended[rank], end)
 
     def end(self, rank: int, now: float) -> None:
@@ -252,14 +252,14 @@ class Trace:
                 "computing_seconds": self.computing_seconds[rank],
                 "samples": self.samples[rank],
                 "sending_seconds": self.sending_seconds[rank] + self.ring_seconds,
-                "waiting_seconds": max(0.0, self.ended[rank] - self._occupied(rank)),
+                "waiting_seconds": max(0.0, self.ended[rank] - self._occupied_seconds(rank)),
                 "away_seconds": self.away_seconds[rank],
                 **({} if (joules := self.measured_joules[rank]) is None else {"measured_joules": joules}),
             }
             for rank in range(self.size)
         ]
         until = min(self.until, self.seconds)
-        intervals = [[rank, kind, a, b] for rank, kind, a, b in self._with_waiting() if a < until]
+        intervals = [[rank, kind, a, b] for rank, kind, a, b in self._intervals_with_waiting() if a < until]
         timeline: dict[str, Any] = {"until": until, "intervals": intervals}
         if self.passes:
             timeline["passes"] = [list(each) for each in self.passes]
@@ -271,12 +271,12 @@ class Trace:
             "timeline": timeline,
         }
 
-    def _occupied(self, rank: int) -> float:
+    def _occupied_seconds(self, rank: int) -> float:
         """Return the seconds in which a worker was computing, sending or absent, counting overlap once."""
         sending = self.sending_seconds[rank] + self.ring_seconds
         return self.computing_seconds[rank] + sending - self.both_seconds[rank] + self.away_seconds[rank]
 
-    def _with_waiting(self) -> list[tuple[int, str, float, float]]:
+    def _intervals_with_waiting(self) -> list[tuple[int, str, float, float]]:
         """Return the timeline's intervals, plus "waiting" intervals for the gaps between a worker's computations."""
         gaps, free = [], dict(enumerate(self.began[:_TIMELINE_RANKS]))
         for rank, kind, start, end in sorted(self.intervals, key=lambda interval: interval[2]):
@@ -308,7 +308,7 @@ class Trace:
         self.began = list(self.ended)
 
 
-def as_another(state: Mapping[str, Any], worker: int, other: int) -> dict[str, Any]:
+def reassign_trace_state(state: Mapping[str, Any], worker: int, other: int) -> dict[str, Any]:
     """Return a `Trace.state` in which the sums of `worker` are attributed to `other`, which has done the same work."""
     size = len(state["arrays"]["ended"])
     arrays = {name: [held[worker] * (each == other) for each in range(size)] for name, held in state["arrays"].items()}
@@ -316,7 +316,7 @@ def as_another(state: Mapping[str, Any], worker: int, other: int) -> dict[str, A
     return {**state, "arrays": arrays, "links": links}
 
 
-def resized(state: Mapping[str, Any], size: int) -> dict[str, Any]:
+def resize_trace_state(state: Mapping[str, Any], size: int) -> dict[str, Any]:
     """Adapt a `Trace.state` to another number of workers; the traffic of removed workers is added to rank 0's."""
     arrays = {name: list(values) for name, values in state["arrays"].items()}
     for name, number in zip(("sent_bytes", "sent_messages"), state["ring"], strict=True):

@@ -22,7 +22,7 @@ from quorate.core.device_time import mark, seconds_between
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.messages import require, size_in_bytes
 from quorate.core.prng import Rand
-from quorate.engines.processes.link_benchmark import gather_numbers, maximum, measure_link
+from quorate.engines.processes.link_benchmark import gather_numbers, all_reduce_max, measure_link
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.codec_candidates import DENSE, build_candidate, measure_codec_cost
 from quorate.exchange.codec_choice import Choice, CodecCost, LinkModel, Way, choose
@@ -137,7 +137,7 @@ def for_measured(recipe: Recipe, node: ProcessNode, training: PreparedTask, reco
         began = mark(node.device)
         _, gradient = training.gradient(parameters, samples)
         taken.append(seconds_between(began, mark(node.device)))
-    compute = _steps_between(recipe) * maximum(node, min(taken))
+    compute = _steps_between(recipe) * all_reduce_max(node, min(taken))
     costs = _costs(recipe, node.size, gradient, training.layout)
     found = _agreed(node, adaptive, choose(costs, link, compute, adaptive.fraction))
     assert found is not None

@@ -18,7 +18,7 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.core.files import write_atomically
 from quorate.core.mesh import Mesh
 from quorate.core.trees import Tree
-from quorate.engines.trace import resized
+from quorate.engines.trace import resize_trace_state
 from quorate.programs.pipeline import divide_model
 from quorate.runs import run_folder
 from quorate.runs.lost_checkpoints import lacking, lost_writers
@@ -53,7 +53,7 @@ def resize_divided(where: Path, recipe: Recipe, size: int, one_process: bool) ->
         for writer in range(writers):
             held = saved.facts[writer % len(saved.facts)]
             part = own if one_process else {writer: own[writer]}
-            held = {**held, "trace": resized(held["trace"], size)}
+            held = {**held, "trace": resize_trace_state(held["trace"], size)}
             checkpoint.write(folder, saved.step, writer, writers, saved.shared, part, held)
     write_atomically(where / "recipe.toml", changed.to_toml().encode())
     run_folder.update(where, {"workers": size})

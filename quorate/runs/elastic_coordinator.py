@@ -37,7 +37,7 @@ from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.files import quote_path
 from quorate.core.jsonl import append_line, read_lines
 from quorate.engines.elastic.membership import Coordinator
-from quorate.engines.processes.links import explanation
+from quorate.engines.processes.links import describe_excluded_workers
 from quorate.runs import run_folder
 from quorate.runs.recorder import Progress
 
@@ -229,7 +229,7 @@ class _Workers:
             self.epoch = event
             return True
         if "left_out" in event:
-            self.options.log(explanation(event["links"], event["left_out"]))
+            self.options.log(describe_excluded_workers(event["links"], event["left_out"]))
             return True
         if event["in"] != self.epoch.get("epoch") or event["name"] != next(iter(self.epoch["stayed"]), None):
             return False  # the stall of a worker that was disconnected itself is longer than that of the run

@@ -23,7 +23,7 @@ from quorate.core.trees import Tree
 from quorate.engines import NullRecorder, Recorder
 from quorate.engines.fault_schedule import FaultSchedule
 from quorate.engines.simulator.batching import Batching
-from quorate.engines.simulator.membership_epochs import ElasticSimulator, EpochRecorder, EpochState, epoch_of
+from quorate.engines.simulator.membership_epochs import ElasticSimulator, EpochRecorder, EpochState, epoch_from_checkpoint
 from quorate.engines.simulator.node import SimulatedNode
 from quorate.engines.trace import Trace
 from quorate.runs import run_folder
@@ -232,7 +232,7 @@ def simulate(run: OpenRun, schedule: FaultSchedule, batching: Batching) -> dict[
     """
     trace, resumed = Trace(schedule.size), checkpoint.latest(run.where / "checkpoints", 1)
     try:
-        epoch = epoch_of(resumed.step, resumed.shared, resumed.own) if resumed is not None else None
+        epoch = epoch_from_checkpoint(resumed.step, resumed.shared, resumed.own) if resumed is not None else None
     except KeyError as error:
         raise QuorateError(
             f"the checkpoint in `{run.where}` does not come from an elastic simulation: it lacks {error}"

@@ -12,7 +12,7 @@ from quorate.core import checkpoint
 from quorate.core.errors import RunError
 from quorate.core.files import quote_path
 from quorate.core.torchrun import ON_CLUSTER
-from quorate.engines.trace import as_another
+from quorate.engines.trace import reassign_trace_state
 from quorate.runs.recipe.recipe import Recipe
 
 
@@ -48,7 +48,7 @@ def replace_lost(where: Path, recipe: Recipe, size: int, lost: Collection[int]) 
     if saved is not None and alike and not any(saved.own.values()):
         present, facts = min(held[1] for held in files if held[0] == saved.step), saved.facts[0]
         for rank in lost:
-            trace = as_another(facts["trace"], present, rank)
+            trace = reassign_trace_state(facts["trace"], present, rank)
             checkpoint.write(folder, saved.step, rank, size, saved.shared, {rank: {}}, {**facts, "trace": trace})
     elif len({step for step, _ in files}) > 1:
         own = sorted({name for tree in (saved.own.values() if saved else ()) for name in tree})

@@ -137,7 +137,7 @@ def _run(run: OpenRun, store: Store, device: str) -> None:
             recorder=records.recorder, trace=trace, store=store, device=device, timeout=timeout, on_lost=on_lost
         )
         if node.heartbeats is not None:
-            peers.lost = node.heartbeats.failed
+            peers.lost = node.heartbeats.failed_ranks
         stopping = recipe.early_stopping.metric is not None
 
         def nodes() -> list[ProcessNode]:
@@ -147,7 +147,7 @@ def _run(run: OpenRun, store: Store, device: str) -> None:
         records.train(lambda program: [_until_stopped(nodes, program, store, stopping)])
     with _peer_errors(rank, "gather the traces"):
         if recipe.plan(size).fault_tolerant or not dist.is_initialized():  # no collectives, which wait for failed ranks
-            summary = collect_trace(trace, rank, store, lambda: node.heartbeats.failed() if node.heartbeats else ())
+            summary = collect_trace(trace, rank, store, lambda: node.heartbeats.failed_ranks() if node.heartbeats else ())
         else:
             summary = gather_trace(trace)
     if rank == 0:

@@ -15,7 +15,7 @@ from torch import Tensor
 from quorate.core import checkpoint, state_names
 from quorate.core.errors import RunError
 from quorate.core.trees import Tree, branch, leaves
-from quorate.engines.trace import resized
+from quorate.engines.trace import resize_trace_state
 from quorate.runs import run_folder, workloads
 from quorate.runs.lost_checkpoints import lacking, lost_writers
 from quorate.runs.recipe.recipe import Recipe
@@ -72,7 +72,7 @@ def resize_replicated(where: Path, recipe: Recipe, size: int, one_process: bool)
         writers = 1 if one_process else size
         for writer in range(writers):
             facts = saved.facts[writer % len(saved.facts)]
-            trace = resized(facts["trace"], size)
+            trace = resize_trace_state(facts["trace"], size)
             part = own if one_process else {rank: tree for rank, tree in own.items() if rank == writer}
             checkpoint.write(folder, saved.step, writer, writers, saved.shared, part, {**facts, "trace": trace})
     run_folder.update(where, {"workers": size})

@@ -18,7 +18,7 @@ messages = st.lists(st.tuples(st.integers(0, 3), st.integers(0, 3), st.integers(
 def test_senders_links_and_receivers_have_the_same_total(sent, collectives):
     trace = Trace(4, transfers=True)
     for src, dst, count in sent:
-        trace.sent(src, dst, count, 0.0, 1.0)
+        trace.record_send(src, dst, count, 0.0, 1.0)
     for count in collectives:
         trace.collective(count, 6, 0.0, 1.0)
     total = sum(count for _, _, count in sent) + 4 * sum(collectives)
@@ -34,8 +34,8 @@ def test_senders_links_and_receivers_have_the_same_total(sent, collectives):
 
 def test_an_adversary_sees_the_transfers_it_took_part_in():
     trace = Trace(3, transfers=True)
-    trace.sent(0, 1, 8, 0.0, 1.0)
-    trace.sent(1, 2, 4, 1.0, 2.0)
+    trace.record_send(0, 1, 8, 0.0, 1.0)
+    trace.record_send(1, 2, 4, 1.0, 2.0)
     assert trace.seen_by(0) == [Transfer(0, 1, 8, 0.0, 1.0)]
     assert trace.seen_by(1) == trace.seen_by("wire") == trace.transfers
     assert trace.seen_by(2) == [Transfer(1, 2, 4, 1.0, 2.0)]
@@ -120,7 +120,7 @@ def test_the_timeline_ends_where_it_is_full():
 
 def test_a_trace_continues_from_a_checkpoint():
     trace = Trace(2)
-    trace.sent(0, 1, 8, 0.0, 1.0)
+    trace.record_send(0, 1, 8, 0.0, 1.0)
     trace.collective(6, 2, 1.0, 2.0)
     trace.busy(0, "computing", 0.0, 2.0)
     trace.all_busy(1.0, 2.0)
@@ -138,15 +138,15 @@ def test_a_trace_continues_from_a_checkpoint():
 
 def test_samples_are_unknown_after_a_checkpoint_that_did_not_count_them():
     trace = Trace(1)
-    trace.computed(0, 32)
+    trace.record_samples(0, 32)
     state = trace.state()
     resumed = Trace(1)
     resumed.load(state)
-    resumed.computed(0, 0.5)
+    resumed.record_samples(0, 0.5)
     assert resumed.summary()["workers"][0]["samples"] == 32.5
     del state["arrays"]["samples"]
     resumed.load(state)
-    resumed.computed(0, 32)
+    resumed.record_samples(0, 32)
     assert json.loads(to_json(resumed.summary()))["workers"][0]["samples"] is None
 
 
@@ -156,7 +156,7 @@ def test_computations_after_a_crash_are_removed():
         trace.busy(rank, "computing", 0.0, 1.0)
         trace.busy(rank, "computing", 1.0, 4.0)
         trace.busy(rank, "computing", 5.0, 6.0)
-    trace.truncated_at(1, 2.5)
+    trace.truncate_computations(1, 2.5)
     trace.end(1, 2.5)
     assert trace.computing_seconds == [5.0, 2.5]
     assert [each for each in trace.intervals if each[0] == 1] == [
@@ -165,7 +165,7 @@ def test_computations_after_a_crash_are_removed():
     ]
     trace.busy(1, "sending", 2.0, 3.0)
     assert trace.both_seconds == [0.0, 0.5]
-    trace.truncated_at(1, 2.5)
+    trace.truncate_computations(1, 2.5)
     assert trace.computing_seconds == [5.0, 2.5]
 
 
@@ -188,7 +188,7 @@ def test_an_absent_worker_does_not_wait():
 
 def test_several_messages_may_be_recorded_at_once():
     trace = Trace(2)
-    trace.sent(0, 1, 12, 0.0, 1.0, 3)
+    trace.record_send(0, 1, 12, 0.0, 1.0, 3)
     assert (trace.sent_bytes, trace.sent_messages, trace.links) == ([12, 0], [3, 0], {(0, 1): [12, 3]})
 
 
@@ -196,5 +196,5 @@ def test_passes_of_the_first_steps_of_a_pipeline_are_kept():
     trace = Trace(2)
     assert "passes" not in trace.summary()["timeline"]
     for step in range(9):
-        trace.passed(1, PipelinePass(float, "forward", 2, 0), step, step + 0.5)
+        trace.record_pass(1, PipelinePass(float, "forward", 2, 0), step, step + 0.5)
     assert trace.summary()["timeline"]["passes"] == [[1, "forward", 2, 0, step, step + 0.5] for step in range(3)]

@@ -9,7 +9,7 @@ from quorate.core.settings import FederationSettings
 from quorate.engines.grpc import renewal
 from quorate.engines.grpc.client import FederationClient
 from quorate.engines.grpc.client_runtime import ClientRuntime
-from quorate.engines.grpc.connection import reason_of
+from quorate.engines.grpc.connection import describe_connection_error
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.questions import Answer, Question, ask
 from quorate.engines.grpc.relay.client import RelayClient
@@ -151,4 +151,4 @@ def test_clients_connect_to_each_other_without_the_proxy():
     proxy.use_proxy("proxy.example:3128")
     assert dict(channel_options(SETTINGS))["grpc.http_proxy"] == "http://proxy.example:3128"
     assert dict(channel_options(SETTINGS, direct=True))["grpc.enable_http_proxy"] == 0
-    assert reason_of(OSError("another reason")) == "another reason"
+    assert describe_connection_error(OSError("another reason")) == "another reason"

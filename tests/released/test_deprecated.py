@@ -141,7 +141,7 @@ def test_a_convolutional_network_trains_a_client_as_its_optimizer_would(module, 
     objective, (work,) = made.gradient.objective, planned(made, [10], epochs=2, **settings)
     network = released(f"{module}.{function}")(objective, made.layout)
     assert isinstance(network, released(f"{module}.{kind}"))
-    rule, loss = UpdateRule.of([work], objective.l2), BatchedLoss(objective.loss, made.train.y)
+    rule, loss = UpdateRule.from_works([work], objective.l2), BatchedLoss(objective.loss, made.train.y)
     parameters, history = network.train(work, rule, made.train, loss)
     torch.testing.assert_close(parameters, train(made.gradient, made.layout, work).parameters)
     assert len(history) == 6

@@ -75,7 +75,7 @@ class MembershipView:
         return self.unchanged.get(name, 0) * HEARTBEAT_INTERVAL >= self.failure_timeout
 
 
-def sending_heartbeats(store: Store, names: Iterable[str]) -> set[str]:
+def find_live_workers(store: Store, names: Iterable[str]) -> set[str]:
     """Return the named workers that are sending heartbeats; if some are not, this takes a few seconds."""
     silent = {name: store.get(f"beat/{name}") for name in names if store.check([f"beat/{name}"])}
     alive, until = set[str](), time.monotonic() + 4 * FAILURE_TIMEOUT
@@ -207,7 +207,7 @@ class FailureDetector:
             if self._last_view is not None:
                 self._read_heartbeats(self._last_view)
             if store.check(["epoch"]):
-                self._announce(store.get("epoch").decode())
+                self._request_to_join(store.get("epoch").decode())
             return
         if view.epoch.rank == 0:
             store.set("step", str(view.progress()[0]))
@@ -224,7 +224,7 @@ class FailureDetector:
             if store.check([f"{key}/at/{rank}" for rank in ranks]):
                 view.last_step = max(int(store.get(f"{key}/at/{rank}")) for rank in ranks)
 
-    def _announce(self, epoch: str) -> None:
+    def _request_to_join(self, epoch: str) -> None:
         """Ask the members of an epoch to end it, so that this worker can join the next one.
 
         Nothing is asked before this worker is ready, as that would only interrupt them. If a request does not make it a

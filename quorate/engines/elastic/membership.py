@@ -102,7 +102,7 @@ class Coordinator:
     """
 
     def __init__(self, host: str, minimum: int) -> None:
-        server = _torchft().LighthouseServer
+        server = _import_torchft().LighthouseServer
         try:
             self._lighthouse = server(
                 bind=f"{host}:0",
@@ -164,7 +164,7 @@ class Membership:
             number = self.store.add("born", 1)
             lighthouse = self.store.get("lighthouse").decode()
             self.ports = {int(each.rpartition(":")[2]) for each in (address, lighthouse)}
-            client = _torchft().LighthouseClient
+            client = _import_torchft().LighthouseClient
             self._client = with_timeout(3 * REPLY_TIMEOUT, lambda: client(lighthouse, duration(REPLY_TIMEOUT)))
             self.name = f"{'a' if writes else 'b'}{number:05d}-{self.host}"
             self.links = Links(connect(address), self.name, self.host, log)
@@ -191,11 +191,11 @@ class Membership:
                     self._refused = "refused" in str(error)
             self._stop.wait(max(0.0, HEARTBEAT_INTERVAL - (time.monotonic() - sent)))
 
-    def stay_away(self) -> None:
+    def pause_heartbeats(self) -> None:
         """Stop sending heartbeats, so that the other workers don't wait for this one."""
         self._present = False
 
-    def return_to_others(self) -> None:
+    def resume_heartbeats(self) -> None:
         """Send heartbeats again.
 
         Raises:
@@ -208,7 +208,7 @@ class Membership:
             raise Unreachable(self.address, "refused" in str(error)) from error
         self._acknowledged, self._present = sent, True
 
-    def observed(self) -> None:
+    def mark_observed(self) -> None:
         """Record that this worker has just polled the other members; from now on, heartbeats stop if that stops."""
         self._observed = time.monotonic()
 
@@ -271,7 +271,7 @@ class Membership:
                     world_size=1,
                     data={"host": self.host, "batch": self.batch, "address": self.links.own.address},
                 )
-                return self._epoch(quorum)
+                return self._parse_quorum(quorum)
             except TimeoutError:
                 self.require_lease()
             except (OSError, RuntimeError) as error:
@@ -286,7 +286,7 @@ class Membership:
                     "`quorate resume RUN` continues from the last checkpoint, with other `--workers` if necessary",
                 )
 
-    def _epoch(self, quorum: Any) -> Epoch:
+    def _parse_quorum(self, quorum: Any) -> Epoch:
         """Validate the lighthouse's reply, in which members' data may be forged, and convert it to an `Epoch`."""
         try:
             members = tuple(
@@ -307,7 +307,7 @@ class Membership:
             raise RunError(f"the lighthouse at {self.address} sent a member with a negative batch size")
         return Epoch(int(quorum.quorum_id), int(stamp), members, rank)
 
-    def finished(self) -> bool:
+    def is_run_finished(self) -> bool:
         """Return whether the run is finished, so that a late worker must not start it again.
 
         Raises:
@@ -325,7 +325,7 @@ class Membership:
         self._thread.join(timeout=2 * REPLY_TIMEOUT)
 
 
-def _torchft() -> Any:
+def _import_torchft() -> Any:
     """Import torchft's coordination module; raise `RunError` if it is not installed."""
     os.environ.setdefault("RUST_LOG", "error")
     try:

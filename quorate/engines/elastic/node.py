@@ -14,7 +14,7 @@ from quorate.core.errors import RunError
 from quorate.core.state_names import find_state_mismatch
 from quorate.core.stop_signals import defer_signals
 from quorate.core.trees import Tree, map_tree
-from quorate.engines import PeerError, Recorder, after
+from quorate.engines import PeerError, Recorder, describe_wait
 from quorate.engines.elastic.failure_detector import FailureDetector, MembershipView
 from quorate.engines.elastic.membership import HEARTBEAT_INTERVAL, Epoch, Membership
 from quorate.engines.elastic.store_client import duration
@@ -61,7 +61,7 @@ class CommittedState:
 
     def update(self, version: StateVersion, position: int, shared: Tree, own: Tree) -> None:
         """Copy a newer state, into the same memory if it fits."""
-        self.shared, self.own = _copied(shared, self.shared), _copied(own, self.own)
+        self.shared, self.own = _copy_tree_into(shared, self.shared), _copy_tree_into(own, self.own)
         self.version, self.position = version, position
 
 
@@ -140,12 +140,12 @@ class ElasticNode(ProcessNode):
         record: Callable[[float], None] | None = None,
         members: Sequence[int] | None = None,
     ) -> Work[T]:
-        def begin_timed() -> _Timed:
+        def begin_timed() -> _TimedWork:
             """Start the call, recording its waiting time for the failure detector."""
             self.check_epoch()
             self._waiting_since = time.monotonic()  # a group's first call waits for its other members
             try:
-                return _Timed(begin(), self)
+                return _TimedWork(begin(), self)
             finally:
                 self._waiting_since = 0.0
 
@@ -206,7 +206,7 @@ class ElasticNode(ProcessNode):
         if isinstance(error, EpochEnded):
             return error
         text = str(error).splitlines()[0][:160] if str(error) else type(error).__name__
-        reason = f"rank {self.rank} ({self.host}), step {step}: {what} failed {after(self.now() - start)} [{text}]"
+        reason = f"rank {self.rank} ({self.host}), step {step}: {what} failed {describe_wait(self.now() - start)} [{text}]"
         self._detector.end_epoch(reason)
         return EpochEnded(reason)
 
@@ -256,7 +256,7 @@ class ElasticNode(ProcessNode):
         self.check_epoch()
 
 
-class _Timed:
+class _TimedWork:
     """A wrapper of a torch `Work` that records when the node starts waiting for it, for the failure detector."""
 
     def __init__(self, work: Any, node: ElasticNode) -> None:
@@ -271,13 +271,13 @@ class _Timed:
             self._node._waiting_since = 0.0
 
 
-def _copied(tree: Tree, into: Tree) -> dict[str, Tensor | Tree]:
+def _copy_tree_into(tree: Tree, into: Tree) -> dict[str, Tensor | Tree]:
     """Copy a tree, into the memory of an older copy where dtypes and shapes agree."""
     copy: dict[str, Tensor | Tree] = {}
     for name, value in tree.items():
         before = into.get(name)
         if not isinstance(value, Tensor):
-            copy[name] = _copied(value, before if before is not None and not isinstance(before, Tensor) else {})
+            copy[name] = _copy_tree_into(value, before if before is not None and not isinstance(before, Tensor) else {})
         elif isinstance(before, Tensor) and before.shape == value.shape and before.dtype == value.dtype:
             copy[name] = before.copy_(value)
         else:

@@ -47,20 +47,20 @@ def synchronize_state(node: ElasticNode, max_bytes: int) -> CommittedState:
     for number, rank in enumerate(behind):
         source = sources[number % len(sources)]
         if node.rank == source:
-            _send(node, rank, mine)
+            _send_state(node, rank, mine)
         elif node.rank == rank:
-            return _receive(node, source, StateVersion(*newest[:3]), newest[3], max_bytes)
+            return _receive_state(node, source, StateVersion(*newest[:3]), newest[3], max_bytes)
     return mine
 
 
-def _send(node: ElasticNode, rank: int, state: CommittedState) -> None:
+def _send_state(node: ElasticNode, rank: int, state: CommittedState) -> None:
     """Send a committed state to a rank as safetensors bytes, preceded by their length."""
     packed = torch.frombuffer(bytearray(save(flatten({"shared": state.shared, "own": state.own}))), dtype=torch.uint8)
     node.send(rank, (torch.tensor([len(packed)]),)).wait()
     node.send(rank, (packed,)).wait()
 
 
-def _receive(node: ElasticNode, source: int, version: StateVersion, position: int, max_bytes: int) -> CommittedState:
+def _receive_state(node: ElasticNode, source: int, version: StateVersion, position: int, max_bytes: int) -> CommittedState:
     """Receive a committed state of at most `max_bytes` from a rank, and adapt its own part to this newcomer."""
     _, (length,) = node.recv(source, (torch.empty(1, dtype=torch.int64),)).wait()
     if not 0 < int(length) <= max_bytes:

@@ -25,7 +25,7 @@ from torch.distributed.distributed_c10d import PrefixStore
 
 from quorate.core.errors import RunError
 from quorate.engines import Recorder
-from quorate.engines.elastic.failure_detector import FailureDetector, MembershipView, sending_heartbeats
+from quorate.engines.elastic.failure_detector import FailureDetector, MembershipView, find_live_workers
 from quorate.engines.elastic.membership import HEARTBEAT_INTERVAL, Epoch, Membership, QuorumLost
 from quorate.engines.elastic.node import CommittedState, DataCursor, ElasticNode, EpochEnded, remap_trace
 from quorate.engines.elastic.state_transfer import synchronize_state
@@ -151,7 +151,7 @@ class ElasticWorker:
             self._detector = FailureDetector(
                 self._membership.detector_store,
                 self._membership.name,
-                self._membership.observed,
+                self._membership.mark_observed,
                 self._membership.requests_to_join,
             )
         except RuntimeError as error:
@@ -184,7 +184,7 @@ class ElasticWorker:
         except (QuorumLost, Unreachable) as error:
             self._recorder.save(self.committed)
             step = self.committed.version.step
-            raise RunError(f"after step {step}: {error.problem}{self._missing()}", error.hint) from error
+            raise RunError(f"after step {step}: {error.problem}{self._describe_failed_members()}", error.hint) from error
         finally:
             self._detector.close()
             self._membership.close()
@@ -195,12 +195,12 @@ class ElasticWorker:
         """
         self._return_to_members()
         previous = self._view.epoch if self._view is not None else None
-        epoch = self._membership.rendezvous(self.committed.version.step, self._settings.patience, self._waiting)
-        self._view = self._view_of(epoch)
+        epoch = self._membership.rendezvous(self.committed.version.step, self._settings.patience, self._on_rendezvous_wait)
+        self._view = self._make_view(epoch)
         self._detector.begin(self._view)
         if self._detector.disconnected:
             raise Unreachable(self._settings.address, refused=False)
-        if self._membership.finished():
+        if self._membership.is_run_finished():
             raise _Finished
         self._count_failed_epochs(epoch, previous)
         self._require_links(epoch)
@@ -210,7 +210,7 @@ class ElasticWorker:
         self._data.divide(step, self.committed.position, [member.batch for member in epoch.members])
         if epoch.rank == 0:
             self._detector.write("epoch", epoch.key)
-            self._detector.log_event(_event(epoch, self.committed))
+            self._detector.log_event(_epoch_event(epoch, self.committed))
         with self._recorder.record_epoch(epoch, self.committed, node.trace) as recorder:
             node.begin(self.committed, recorder, self._on_commit)
             parameters = node.run(program(node))
@@ -222,17 +222,17 @@ class ElasticWorker:
                 node.check_epoch()
                 time.sleep(HEARTBEAT_INTERVAL / 4)
 
-    def _view_of(self, epoch: Epoch) -> MembershipView:
+    def _make_view(self, epoch: Epoch) -> MembershipView:
         """Build this worker's `MembershipView` of an epoch, with its progress, abort and link test callbacks."""
         endpoints, links = [member.endpoint for member in epoch.members], self._membership.links
         view = MembershipView(epoch, self._wait_state, self._abort, self._settings.stall_timeout)
 
-        def end(reason: str) -> None:
+        def end_if_current(reason: str) -> None:
             """End the epoch on all members, unless this worker has already moved on to another one."""
             if self._view is view:
                 self._detector.end_epoch(reason)
 
-        view.test_links = lambda: links.test_while_busy(endpoints, end)
+        view.test_links = lambda: links.test_while_busy(endpoints, end_if_current)
         return view
 
     def _return_to_members(self) -> None:
@@ -249,17 +249,17 @@ class ElasticWorker:
                 while time.monotonic() < until:
                     self._require_running()
                     time.sleep(HEARTBEAT_INTERVAL)
-            broken = self._broken_to_members()
+            broken = self._find_broken_links()
             if broken:
                 if not self._absences:
                     self._log_left_out(broken, [self._membership.name])
-                self._stay_away()
+                self._step_aside()
                 self._membership.links.log(broken, [self._membership.name])
             else:
-                self._membership.return_to_others()
+                self._membership.resume_heartbeats()
                 self._outside, self._returned = False, time.monotonic()
 
-    def _broken_to_members(self) -> list[BrokenLink]:
+    def _find_broken_links(self) -> list[BrokenLink]:
         """Return the failing connections between this worker and the live members of the current epoch."""
         store, name = self._membership.store, self._membership.name
         try:
@@ -267,9 +267,9 @@ class ElasticWorker:
             members = [
                 Endpoint(str(each["name"]), str(each["host"]), require_valid(each["address"])) for each in listed
             ]
-            broken = self._membership.links.broken_to([each for each in members if each.name != name])
+            broken = self._membership.links.find_broken_links_to([each for each in members if each.name != name])
             others = {end.name for link in broken for end in (link.source, link.target)} - {name}
-            alive = sending_heartbeats(store, others) if broken else set()
+            alive = find_live_workers(store, others) if broken else set()
         except (ValueError, KeyError, TypeError) as error:
             raise RunError(f"the coordinator at {self._settings.address} sent invalid members: {error}") from error
         except RuntimeError as error:
@@ -291,7 +291,7 @@ class ElasticWorker:
                 raise EpochEnded(view.ended)
 
         try:
-            broken = self._membership.links.broken_in(epoch.key, endpoints, check)
+            broken = self._membership.links.find_broken_links(epoch.key, endpoints, check)
         except EpochEnded:
             raise
         except RuntimeError as error:
@@ -306,13 +306,13 @@ class ElasticWorker:
         if epoch.rank == group[0]:
             self._log_left_out(broken, left_out)
         if epoch.rank not in group:
-            self._stay_away()
+            self._step_aside()
         self._membership.links.log(broken, left_out)
         raise EpochEnded("; ".join(map(str, broken)))
 
-    def _stay_away(self) -> None:
+    def _step_aside(self) -> None:
         """Pause heartbeats so that the others continue without this worker, and count the absence for the back-off."""
-        self._membership.stay_away()
+        self._membership.pause_heartbeats()
         if self._returned and time.monotonic() - self._returned > _STABLE:
             self._absences = 0
         self._absences, self._outside, self._returned = self._absences + 1, True, 0.0
@@ -405,7 +405,7 @@ class ElasticWorker:
                 "check that all machines reach one another, not only the coordinator",
             )
 
-    def _waiting(self, seconds: float) -> None:
+    def _on_rendezvous_wait(self, seconds: float) -> None:
         """Log that the run is paused, if a rendezvous takes long.
 
         Raises:
@@ -415,7 +415,7 @@ class ElasticWorker:
         self._require_running()
         if seconds >= _PAUSE_LOGGED and not self._paused and self.committed.version.step:
             self._paused = True
-            self._recorder.log(f"paused after step {self.committed.version.step}{self._missing()}")
+            self._recorder.log(f"paused after step {self.committed.version.step}{self._describe_failed_members()}")
 
     def _require_running(self) -> None:
         """Raise `Unreachable` if the coordinator is disconnected, or `_Finished` if the run is over."""
@@ -424,7 +424,7 @@ class ElasticWorker:
         if self._detector.finished:
             raise _Finished
 
-    def _missing(self) -> str:
+    def _describe_failed_members(self) -> str:
         """Return a message suffix that names the last epoch's members without heartbeats; "" if there are none."""
         if self._view is None:
             return ""
@@ -453,7 +453,7 @@ class ElasticWorker:
             time.sleep(_RETRY_INTERVAL)
 
 
-def _event(epoch: Epoch, committed: CommittedState) -> dict[str, Any]:
+def _epoch_event(epoch: Epoch, committed: CommittedState) -> dict[str, Any]:
     """Return the entry of a new epoch in the run's log of events."""
     return {
         "epoch": epoch.key,

@@ -61,13 +61,13 @@ class ClientAvailability:
         others = tuple(event for event in cluster.event if event.kind != "cut")
         self._schedule = FaultSchedule(cluster.model_copy(update={"event": others}), size + 1)
         self._absences: dict[int, list[Absence]] = {}
-        for absence in (*self._schedule.absences, *self._partitioned(cluster.detection)):
+        for absence in (*self._schedule.absences, *self._partition_absences(cluster.detection)):
             self._absences.setdefault(absence.rank, []).append(absence)
         self._is_available = bytearray(size)
         self._changes: list[tuple[float, int]] | None = None
         """A heap of (next change, client)."""
 
-    def _partitioned(self, detection: float) -> list[Absence]:
+    def _partition_absences(self, detection: float) -> list[Absence]:
         """Return the absences of clients that are cut off from the server for long enough that it detects this."""
         absences = []
         for partition in self.partitions:
@@ -110,15 +110,15 @@ class ClientAvailability:
 
     def _update_client(self, client: int, now: float) -> float:
         """Update whether a client is available, and return when that changes next."""
-        time, available = now, self._available_at(client, now)
+        time, available = now, self._is_available_at(client, now)
         self._is_available[client] = available
         while time < inf:
             time = self._next_event(client, time)
-            if time == inf or self._available_at(client, time) != available:
+            if time == inf or self._is_available_at(client, time) != available:
                 break
         return time
 
-    def _available_at(self, client: int, time: float) -> bool:
+    def _is_available_at(self, client: int, time: float) -> bool:
         absent = any(each.detected <= time < each.end for each in self._absences.get(client, ()))
         return not absent and (self._presences is None or self._presences[client].present(time))
 

@@ -125,15 +125,15 @@ class RequestSimulator:
         pending = InFlightRequest(client, request, self._sent, disconnection, self.clock)
         self.requests[pending.number] = self.busy[client] = pending
         if disconnection.at < inf:
-            self._at(disconnection.at, _LOSS, pending.number)
+            self._schedule_event(disconnection.at, _LOSS, pending.number)
         if disconnection.at > self.clock:
-            self._network.transfer(self._server, client, request.bytes, self.clock, self._transferred(client))
+            self._network.transfer(self._server, client, request.bytes, self.clock, self._transfer_callback(client))
 
     def cancel(self, client: int) -> None:
         """Cancel the request that a client works on."""
         del self.requests[self.busy.pop(client).number]
         self._network.drop(client)
-        self._trace.truncated_at(client, self.clock)
+        self._trace.truncate_computations(client, self.clock)
 
     def take(self) -> InFlightRequest:
         """Take the first request out of the inbox; its result is there, unless its client has disconnected."""
@@ -157,14 +157,14 @@ class RequestSimulator:
             return True
         _, _, kind, number = heapq.heappop(self._events)
         if kind == _CUT:
-            self._network.cut(self._cuts())
+            self._network.cut(self._active_partitions())
         elif kind == _LOSS:
             self._disconnect(self.requests[number])
         else:
             self._end_phase(self.requests[number])
         return True
 
-    def _cuts(self) -> list[Sides]:
+    def _active_partitions(self) -> list[Sides]:
         """Return the two sides of each network partition that is in effect now."""
         return [each.sides for each in self._availability.partitions if each.start <= self.clock < each.end]
 
@@ -175,7 +175,7 @@ class RequestSimulator:
             return kind == _CUT
         return pending.phase < Phase.ARRIVING if kind == _LOSS else pending.order == order
 
-    def _at(self, time: float, kind: int, number: int) -> int:
+    def _schedule_event(self, time: float, kind: int, number: int) -> int:
         """Schedule an event for a request, and return its sequence number."""
         self._scheduled += 1
         heapq.heappush(self._events, (time, self._scheduled, kind, number))
@@ -184,28 +184,28 @@ class RequestSimulator:
     def _begin_phase(self, pending: InFlightRequest, phase: Phase, due: float) -> None:
         """Move a request into a phase, and schedule the phase's end at time `due`."""
         pending.phase, pending.since, pending.due = phase, self.clock, due
-        pending.order = self._at(due, _STEP, pending.number)
+        pending.order = self._schedule_event(due, _STEP, pending.number)
 
-    def _transferred(self, client: int) -> Callable[[], None]:
+    def _transfer_callback(self, client: int) -> Callable[[], None]:
         """Return the callback for the end of a transfer from or to a client."""
 
-        def transferred() -> None:
+        def on_transfer_end() -> None:
             """Start the client's computation after a request's transfer, or schedule the arrival after a reply's."""
             pending = self.busy[client]
-            (self._start_computing if pending.phase == Phase.REQUESTING else self._has_replied)(pending)
+            (self._start_computing if pending.phase == Phase.REQUESTING else self._schedule_reply_arrival)(pending)
 
-        return transferred
+        return on_transfer_end
 
     def _start_computing(self, pending: InFlightRequest) -> None:
         """Schedule a client's computation, now that the request has left the server."""
         client, request = pending.client, pending.request
         arrival = self.clock + self._latency[self._server] + self._latency[client]
-        self._trace.sent(self._server, client, request.bytes, pending.since, arrival)
+        self._trace.record_send(self._server, client, request.bytes, pending.since, arrival)
         self._trace.busy(self._server, "sending", pending.since, self.clock)
         if client not in self._speeds:
             self._speeds[client] = self._cluster.speed(client, self._rand)
         samples = self._cost(pending)
-        self._trace.computed(client, samples)
+        self._trace.record_samples(client, samples)
         seconds = self._speeds[client](request.round, 0) * samples
         if self._coding is not None and self._encoding[client]:
             seconds += self._encoding[client] * self._coding(request)
@@ -215,19 +215,19 @@ class RequestSimulator:
             self._trace.busy(client, "computing", start, end)
         self._begin_phase(pending, Phase.COMPUTING, spans[-1][1])
 
-    def _has_replied(self, pending: InFlightRequest) -> None:
+    def _schedule_reply_arrival(self, pending: InFlightRequest) -> None:
         """Schedule the arrival of a reply, now that it has left the client."""
         assert isinstance(pending.result, tuple)
         client, size = pending.client, pending.result[1].bytes
         arrival = self.clock + self._latency[client] + self._latency[self._server]
-        self._trace.sent(client, self._server, size, pending.since, arrival)
+        self._trace.record_send(client, self._server, size, pending.since, arrival)
         self._trace.busy(client, "sending", pending.since, self.clock)
         self._begin_phase(pending, Phase.ARRIVING, arrival)
 
     def _disconnect(self, pending: InFlightRequest) -> None:
         """Drop a disconnected client's transfers, and mark its request as lost until the server detects that."""
         self._network.drop(pending.client)
-        self._trace.truncated_at(pending.client, self.clock)
+        self._trace.truncate_computations(pending.client, self.clock)
         self._begin_phase(pending, Phase.LOST, pending.disconnection.detected)
 
     def _end_phase(self, pending: InFlightRequest) -> None:
@@ -244,7 +244,7 @@ class RequestSimulator:
         if isinstance(pending.result, tuple):
             pending.phase, pending.since, pending.due, pending.order = Phase.REPLYING, self.clock, inf, 0
             size = pending.result[1].bytes
-            self._network.transfer(client, self._server, size, self.clock, self._transferred(client))
+            self._network.transfer(client, self._server, size, self.clock, self._transfer_callback(client))
         else:
             arrival = self.clock + self._latency[client] + self._latency[self._server]
             self._begin_phase(pending, Phase.ARRIVING, arrival)
@@ -254,18 +254,18 @@ class RequestSimulator:
         *flows, ports = self._network.state()
         losses = [[time, order, number] for time, order, kind, number in self._events if kind == _LOSS]
         return {
-            "errands": saved(self.requests.values()),
+            "errands": requests_to_tree(self.requests.values()),
             "count": torch.tensor([self._sent, self._scheduled]),
             "inbox": torch.tensor([each.number for each in self.inbox], dtype=torch.int64),
-            "losses": _table(losses, 3),
-            "flows": _table(flows, 7),
+            "losses": _rows_to_tensor(losses, 3),
+            "flows": _rows_to_tensor(flows, 7),
             "ports": torch.tensor(ports, dtype=torch.float64),
         }
 
     def load(self, state: Tree) -> None:
         """Restore the simulator from what `state` returned, so that it continues bit for bit."""
         self._sent, self._scheduled = (int(count) for count in leaf(state, "count").tolist())
-        self.requests = {pending.number: pending for pending in loaded(branch(state, "errands"))}
+        self.requests = {pending.number: pending for pending in requests_from_tree(branch(state, "errands"))}
         self.inbox = deque(self.requests[int(number)] for number in leaf(state, "inbox").tolist())
         arrived = {pending.number for pending in self.inbox}
         self.busy = {each.client: each for each in self.requests.values() if each.number not in arrived}
@@ -275,21 +275,21 @@ class RequestSimulator:
         for time, order, number in leaf(state, "losses").tolist():
             heapq.heappush(self._events, (time, int(order), _LOSS, int(number)))
         flows, ports = leaf(state, "flows").tolist(), leaf(state, "ports").tolist()
-        self._network.load([*flows, ports], self._cuts(), lambda a, b: self._transferred(min(a, b)))
+        self._network.load([*flows, ports], self._active_partitions(), lambda a, b: self._transfer_callback(min(a, b)))
 
 
-def _table(rows: Sequence[Sequence[float]], width: int) -> Tensor:
+def _rows_to_tensor(rows: Sequence[Sequence[float]], width: int) -> Tensor:
     return torch.tensor(rows, dtype=torch.float64).reshape(-1, width)
 
 
-def saved(requests: Iterable[InFlightRequest]) -> Tree:
+def requests_to_tree(requests: Iterable[InFlightRequest]) -> Tree:
     """Serialize in-flight requests as a tree of tensors; each round's broadcast is stored only once."""
     each: dict[str, Tree] = {}
     broadcasts: dict[str, Tree] = {}
     for pending in requests:
         request, disconnection = pending.request, pending.disconnection
-        broadcasts[_key(request.kind, request.round)] = {
-            name: _packed(message) for name, message in request.tensors.items()
+        broadcasts[_broadcast_key(request.kind, request.round)] = {
+            name: _message_to_tree(message) for name, message in request.tensors.items()
         }
         facts = [pending.client, request.round, pending.phase, _KINDS.index(request.kind), pending.order]
         times = [pending.since, pending.due, disconnection.at, disconnection.detected]
@@ -297,26 +297,26 @@ def saved(requests: Iterable[InFlightRequest]) -> Tree:
             "facts": torch.tensor([float(fact) for fact in facts], dtype=torch.float64),
             "times": torch.tensor(times, dtype=torch.float64),
             "why": torch.tensor(list(disconnection.why.encode()), dtype=torch.uint8),
-            "numbers": _numbers(request.numbers),
+            "numbers": _numbers_to_tree(request.numbers),
         }
         if isinstance(pending.result, tuple):
             memory, reply = pending.result
-            messages = {name: _packed(message) for name, message in reply.messages.items()}
+            messages = {name: _message_to_tree(message) for name, message in reply.messages.items()}
             one["result"] = {
                 "is": torch.ones(1),
                 "memory": memory,
                 "messages": messages,
-                "numbers": _numbers(reply.numbers),
+                "numbers": _numbers_to_tree(reply.numbers),
             }
         each[str(pending.number)] = one
     return {"each": each, "requests": broadcasts}
 
 
-def loaded(tree: Tree) -> list[InFlightRequest]:
+def requests_from_tree(tree: Tree) -> list[InFlightRequest]:
     """Restore the requests that `requests_to_tree` stored, in order of number; a failed computation is repeated."""
     each, broadcasts = branch(tree, "each"), branch(tree, "requests")
     tensors = {
-        key: {name: _unpacked(branch(branch(broadcasts, key), name)) for name in branch(broadcasts, key)}
+        key: {name: _message_from_tree(branch(branch(broadcasts, key), name)) for name in branch(broadcasts, key)}
         for key in broadcasts
     }
     requests = []
@@ -324,38 +324,38 @@ def loaded(tree: Tree) -> list[InFlightRequest]:
         one = branch(each, number)
         client, round, phase, kind, order = (int(fact) for fact in leaf(one, "facts").tolist())
         since, due, at, detected = leaf(one, "times").tolist()
-        numbers = _values(branch(one, "numbers"))
-        request = Request(round, tensors.get(_key(_KINDS[kind], round), {}), numbers, _KINDS[kind])
+        numbers = _numbers_from_tree(branch(one, "numbers"))
+        request = Request(round, tensors.get(_broadcast_key(_KINDS[kind], round), {}), numbers, _KINDS[kind])
         disconnection = Disconnection(at, detected, bytes(leaf(one, "why").tolist()).decode())
         result = None
         if "result" in one:
             held = branch(one, "result")
-            messages = {name: _unpacked(branch(branch(held, "messages"), name)) for name in branch(held, "messages")}
-            reply = InMemoryReply(client, round, messages, _values(branch(held, "numbers")), request.kind)
+            messages = {name: _message_from_tree(branch(branch(held, "messages"), name)) for name in branch(held, "messages")}
+            reply = InMemoryReply(client, round, messages, _numbers_from_tree(branch(held, "numbers")), request.kind)
             result = branch(held, "memory"), reply
         pending = InFlightRequest(client, request, int(number), disconnection, since, Phase(phase), due, order, result)
         requests.append(pending)
     return requests
 
 
-def _key(kind: str, round: int) -> str:
+def _broadcast_key(kind: str, round: int) -> str:
     return f"{kind}-{round}"
 
 
-def _packed(message: Message) -> Tree:
+def _message_to_tree(message: Message) -> Tree:
     parts: dict[str, Tensor | Tree] = {str(place): tensor for place, tensor in enumerate(message)}
     return parts | {"ragged": torch.ones(1)} if isinstance(message, Ragged) else parts
 
 
-def _unpacked(tree: Tree) -> Message:
+def _message_from_tree(tree: Tree) -> Message:
     names = sorted((name for name in tree if name != "ragged"), key=int)
     parts = tuple(leaf(tree, name).clone() for name in names)  # sums depend on where in memory a tensor begins
     return Ragged(parts) if "ragged" in tree else parts
 
 
-def _numbers(numbers: Mapping[str, float]) -> Tree:
+def _numbers_to_tree(numbers: Mapping[str, float]) -> Tree:
     return {name: torch.tensor([value], dtype=torch.float64) for name, value in numbers.items()}
 
 
-def _values(tree: Tree) -> dict[str, float]:
+def _numbers_from_tree(tree: Tree) -> dict[str, float]:
     return {name: float(leaf(tree, name).item()) for name in tree}

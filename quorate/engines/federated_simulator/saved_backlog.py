@@ -12,7 +12,7 @@ from torch import Tensor
 
 from quorate.core.trees import Tree, branch, leaf
 from quorate.engines.federated_simulator.availability import Disconnection
-from quorate.engines.federated_simulator.requests import InFlightRequest, loaded, saved
+from quorate.engines.federated_simulator.requests import InFlightRequest, requests_from_tree, requests_to_tree
 from quorate.federated import ClientFailure, InMemoryReply, Request
 from quorate.federated.backlog import Backlog
 
@@ -33,7 +33,7 @@ def save_backlog(backlog: Backlog, undecided: Undecided) -> Tree:
         key = reply.client, reply.round, reply.kind
         memory, request = undecided.get(key, ({}, Request(reply.round, {}, {}, reply.kind)))
         never = Disconnection(inf, inf, "")
-        replies[str(place)] = saved([InFlightRequest(reply.client, request, 1, never, 0.0, result=(memory, reply))])
+        replies[str(place)] = requests_to_tree([InFlightRequest(reply.client, request, 1, never, 0.0, result=(memory, reply))])
         entries.append({"undecided": key in undecided})
     facts = {"entries": entries, "settled": list(backlog.settled.items()), "uncertain": backlog.uncertain}
     return {"facts": encode_json(facts), "replies": replies}
@@ -46,7 +46,7 @@ def load_backlog(tree: Tree, backlog: Backlog, undecided: Undecided) -> None:
         if "failure" in entry:
             backlog.replies.append(ClientFailure(*entry["failure"]))
             continue
-        (arrived,) = loaded(branch(branch(tree, "replies"), str(place)))
+        (arrived,) = requests_from_tree(branch(branch(tree, "replies"), str(place)))
         assert isinstance(arrived.result, tuple)
         memory, reply = arrived.result
         backlog.replies.append(reply)

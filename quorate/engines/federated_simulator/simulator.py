@@ -96,8 +96,8 @@ class FederationSimulator:
             rand,
             self._availability,
             self._trace,
-            lambda pending: clients.cost(self._task(pending)),
-            self._compute,
+            lambda pending: clients.cost(self._build_client_task(pending)),
+            self._compute_results,
             clients.coding_seconds,
         )
         self._round = 0
@@ -203,20 +203,20 @@ class FederationSimulator:
         self._rounds.replied(reply.bytes)
         return reply
 
-    def _task(self, pending: InFlightRequest) -> ClientTask:
+    def _build_client_task(self, pending: InFlightRequest) -> ClientTask:
         client = pending.client
         return ClientTask(client, self.memory(client), pending.request, self._shards[client])
 
-    def _compute(self, first: InFlightRequest) -> None:
+    def _compute_results(self, first: InFlightRequest) -> None:
         """Compute the result of request `first`, batched with all other in-flight requests that have no result yet."""
         if first.result is not None:
             return
         batch = [each for each in self._requests.busy.values() if each.result is None and each.phase < Phase.REPLYING]
         batch = batch if first in batch else [first]
-        tasks = [self._task(each) for each in batch]
-        before = _versions(tasks) if self._check_aliasing else []
+        tasks = [self._build_client_task(each) for each in batch]
+        before = _tensor_versions(tasks) if self._check_aliasing else []
         results = self._clients.run_batch(tasks, self._train)
-        if self._check_aliasing and before != _versions(tasks):
+        if self._check_aliasing and before != _tensor_versions(tasks):
             raise RunError(
                 "the algorithm or a codec has modified a client's memory or the broadcast in place", "clone it first"
             )
@@ -344,7 +344,7 @@ class FederationSimulator:
         return self._recorder.should_checkpoint(round)
 
 
-def _versions(tasks: Sequence[ClientTask]) -> list[int]:
+def _tensor_versions(tasks: Sequence[ClientTask]) -> list[int]:
     """Return the in-place modification counter of each tensor in the clients' state and requests."""
     versions = [tensor._version for task in tasks for _, tensor in leaves(task.memory)]
     return versions + [part._version for task in tasks for message in task.request.tensors.values() for part in message]

@@ -22,7 +22,7 @@ from quorate.engines.flower.messages import (
     TaskHeader,
     read_record,
     read_tensors,
-    require_fitting,
+    validate_tensors,
     to_record,
 )
 from quorate.engines.grpc.client_runtime import ClientRuntime, compute_reply
@@ -76,14 +76,14 @@ class FlowerClient:
         header = cast(TaskHeader, message)
         with _locked_store(self.home / header.run / str(self.number)) as store:
             try:
-                reply = self._reply(header, tensors, store)
+                reply = self._get_or_compute_reply(header, tensors, store)
             except QuorateError as error:
                 if error.public_problem is not None:
                     logging.getLogger(__name__).error("%s", error)
                 return to_record(Failed(id=header.id, why=(error.public_problem or str(error))[:_REASON]))
             return to_record(reply, store.content.read_bytes())
 
-    def _reply(self, header: TaskHeader, tensors: bytes, store: ClientStore) -> ReplyHeader:
+    def _get_or_compute_reply(self, header: TaskHeader, tensors: bytes, store: ClientStore) -> ReplyHeader:
         """Return the stored reply if the request is a repeat; otherwise validate the request and compute a new
         reply.
         """
@@ -91,10 +91,10 @@ class FlowerClient:
         if stored is not None and stored.id == header.id:
             return stored
         if stored is not None and stored.id == header.last:
-            store.reply_accepted()
+            store.commit_reply()
         try:
             limits = self.runtime.select_limits(header.what, header.tensors)
-            require_fitting(header.tensors, header.bytes, tensors, limits)
+            validate_tensors(header.tensors, header.bytes, tensors, limits)
         except MalformedMessage as error:
             raise MalformedMessage(
                 f"the server has sent {error.problem}", "start server and clients with the same recipe"

@@ -88,7 +88,7 @@ def read_record(content: Any, expected: Sequence[type[MessageHeader]]) -> tuple[
     return header, b"" if array is None else bytes(array.data)
 
 
-def require_fitting(specs: Specs, declared: int, content: bytes, limits: Mapping[str, Message]) -> None:
+def validate_tensors(specs: Specs, declared: int, content: bytes, limits: Mapping[str, Message]) -> None:
     """Check that received tensors have shapes, dtypes and a byte count that the recipe's components can produce.
 
     Args:

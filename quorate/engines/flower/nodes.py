@@ -19,7 +19,7 @@ from quorate.engines.flower.messages import (
     IdentityRequest,
     TaskHeader,
     read_record,
-    require_fitting,
+    validate_tensors,
     to_record,
 )
 from quorate.engines.grpc.admission import UNCHECKED_BASE, base_model_problem, is_base_unchecked, without_fingerprints
@@ -98,9 +98,9 @@ class Nodes:
 
     def present(self) -> list[int]:
         """Return the connected clients without a request, ascending."""
-        return sorted(client for client in self._node if self._connected(client) and client not in self.requests)
+        return sorted(client for client in self._node if self._is_connected(client) and client not in self.requests)
 
-    def _connected(self, client: int) -> bool:
+    def _is_connected(self, client: int) -> bool:
         node = self._node.get(client)
         return node is not None and self._last_seen.get(node, -1.0) >= self._polled
 
@@ -109,7 +109,7 @@ class Nodes:
         for request in requests:
             request.since = time.monotonic()
             self.requests[request.client] = request
-        self._push()
+        self._push_unsent_requests()
 
     def cancel(self, client: int, round: int) -> bool:
         """Drop a client's request of a round; return False if there is none."""
@@ -125,19 +125,19 @@ class Nodes:
         if now - self._polled >= _POLL_SECONDS:
             self._polled = now
             self._last_seen |= dict.fromkeys(self._grid.get_node_ids(), now)
-            self._identify(now)
-        self._push()
+            self._request_identities(now)
+        self._push_unsent_requests()
         sent = {each.message: each for each in self.requests.values() if each.message is not None and not each.settled}
         if sent or self._identifying:
             for message in self._grid.pull_messages([*sent, *self._identifying]):
                 id = message.metadata.reply_to_message_id
                 if id in self._identifying:
-                    self._identified(self._identifying.pop(id), message, now)
+                    self._handle_identity_reply(self._identifying.pop(id), message, now)
                 elif id in sent:
-                    self._replied(sent.pop(id), message)
+                    self._handle_reply(sent.pop(id), message)
         self._enforce_timeouts(now)
 
-    def _identify(self, now: float) -> None:
+    def _request_identities(self, now: float) -> None:
         """Send an `IdentityRequest` to each connected node whose client number is not known yet."""
         known = {*self._node.values(), *self._identifying.values()}
         new = [
@@ -154,12 +154,12 @@ class Nodes:
             if id:
                 self._identifying[id] = node
 
-    def _identified(self, node: int, message: Any, now: float) -> None:
+    def _handle_identity_reply(self, node: int, message: Any, now: float) -> None:
         """Register a node as the client that its identity reply names, or reject the node and retry later."""
         error: str | None = None
         try:
             if message.has_error():
-                error = f"it could not identify itself: {_reason(message)}"
+                error = f"it could not identify itself: {_describe_flower_error(message)}"
             else:
                 header = cast(IdentityReply, read_record(message.content, (IdentityReply,))[0])
                 error = self._identity_error(node, header)
@@ -186,15 +186,15 @@ class Nodes:
             return problem
         if header.number >= self._size:
             return f"its number is {header.number}, but there are {self._size} clients"
-        if header.number in self._node and self._node[header.number] != node and self._connected(header.number):
+        if header.number in self._node and self._node[header.number] != node and self._is_connected(header.number):
             return f"its client number {header.number} is already used by node {self._node[header.number]}"
         return None
 
-    def _push(self) -> None:
+    def _push_unsent_requests(self) -> None:
         unsent = [
             each
             for each in self.requests.values()
-            if each.message is None and not each.settled and self._connected(each.client)
+            if each.message is None and not each.settled and self._is_connected(each.client)
         ]
         if not unsent:
             return
@@ -214,10 +214,10 @@ class Nodes:
             if not request.message:
                 self._fail(request, "Flower did not accept the message for this client")
 
-    def _replied(self, request: PendingRequest, message: Any) -> None:
+    def _handle_reply(self, request: PendingRequest, message: Any) -> None:
         """Validate a client's reply, write its tensors to disk and queue it; queue a failure if it is invalid."""
         if message.has_error():
-            self._fail(request, _reason(message))
+            self._fail(request, _describe_flower_error(message))
             return
         expected = request.header
         try:
@@ -228,7 +228,7 @@ class Nodes:
             reply = cast(ReplyHeader, header)
             if (reply.id, reply.round, reply.what) != (expected.id, expected.round, expected.what):
                 raise MalformedMessage(f"a reply to another request, of round {reply.round + 1}")
-            require_fitting(reply.tensors, reply.bytes, content, self._limits.limits(expected.what))
+            validate_tensors(reply.tensors, reply.bytes, content, self._limits.limits(expected.what))
         except MalformedMessage as error:
             self._fail(request, f"it has sent {error.problem}", malicious=True)
             return
@@ -258,5 +258,5 @@ class Nodes:
         self.replies.append(ClientFailure(request.client, request.header.round, why[:_REASON], malicious, sent_nothing))
 
 
-def _reason(message: Any) -> str:
+def _describe_flower_error(message: Any) -> str:
     return f"Flower reports: {str(message.error.reason or message.error.code)[-_REASON:]}"

@@ -13,7 +13,7 @@ from math import inf
 from typing import Any, TypeVar, cast
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.engines import Recorder, stopped
+from quorate.engines import Recorder, make_stop_error
 from quorate.engines.flower.messages import TaskHeader, request_id
 from quorate.engines.flower.nodes import NodeLimits, Nodes, PendingRequest
 from quorate.engines.grpc.server_storage import ServerStore, StoredReply
@@ -61,7 +61,7 @@ class FlowerServer(StoredRounds):
     ) -> None:
         super().__init__(size, store, recorder, trace, round_log, facts, clock)
         self.nodes, self._poll = Nodes(grid, limits, size, store.reply_path, log), poll
-        self._last_accepted, self._excluded = store.last_accepted(), set(store.excluded())
+        self._last_accepted, self._excluded = store.last_accepted(), set(store.excluded_clients())
         self._requests = dict[int, Request]()
         self._last_broadcast: tuple[Request, TaskHeader, bytes] | None = None
         self._present: list[int] = []
@@ -81,7 +81,7 @@ class FlowerServer(StoredRounds):
         except RunError:
             raise
         except QuorateError as error:
-            raise stopped(self.size, self._done + 1, error) from error
+            raise make_stop_error(self.size, self._done + 1, error) from error
         finally:
             with contextlib.suppress(Exception):
                 coroutine.close()
@@ -91,10 +91,10 @@ class FlowerServer(StoredRounds):
 
     def present(self) -> Sequence[int]:
         self.nodes.poll()
-        self._present = self._available()
+        self._present = self._available_clients()
         return list(self._present)
 
-    def _available(self) -> list[int]:
+    def _available_clients(self) -> list[int]:
         """Return the clients that are connected, idle and not excluded."""
         return [client for client in self.nodes.present() if client not in self._excluded]
 
@@ -105,24 +105,24 @@ class FlowerServer(StoredRounds):
         return self.nodes.facts.get(client, {})
 
     async def arrivals(self, until: float) -> bool:
-        while self._available() == self._present:
+        while self._available_clients() == self._present:
             if self.now() >= until:
                 return False
-            self._wait(until)
+            self._sleep_and_poll(until)
         return True
 
-    def _wait(self, until: float) -> None:
+    def _sleep_and_poll(self, until: float) -> None:
         time.sleep(max(0.0, min(self._poll, until - self.now())))
         self.nodes.poll()
 
     def ask(self, clients: Sequence[int], request: Request) -> None:
-        header, content = self._broadcast(request)
+        header, content = self._serialize_request(request)
         new = self._store.add_requests(clients, request.round, request.kind, header.id)
         self._round_log.asked(new, request.bytes, request.kind)
         self._requests |= dict.fromkeys(new, request)
         now = self.now()
         for client in new:
-            self._trace.sent(self.size, client, request.bytes, now, now)
+            self._trace.record_send(self.size, client, request.bytes, now, now)
         self.nodes.send(
             [
                 PendingRequest(client, header.model_copy(update={"last": self._last_accepted.get(client)}), content)
@@ -130,7 +130,7 @@ class FlowerServer(StoredRounds):
             ]
         )
 
-    def _broadcast(self, request: Request) -> tuple[TaskHeader, bytes]:
+    def _serialize_request(self, request: Request) -> tuple[TaskHeader, bytes]:
         """Return a request's header and serialized tensors, which are the same for all clients."""
         if self._last_broadcast is None or self._last_broadcast[0] is not request:
             blob = Blob(request.tensors, _CHUNK)
@@ -153,7 +153,7 @@ class FlowerServer(StoredRounds):
         while not replies:
             if not self.nodes.requests or self.now() >= until:
                 return None
-            self._wait(until)
+            self._sleep_and_poll(until)
         reply = replies.popleft()
         self.nodes.requests.pop(reply.client, None)
         if isinstance(reply, ClientFailure):
@@ -161,7 +161,7 @@ class FlowerServer(StoredRounds):
             self._round_log.failed(reply.client, reply.why, reply.malicious)
         else:
             now = self.now()
-            self._trace.sent(reply.client, self.size, reply.bytes, now, now)
+            self._trace.record_send(reply.client, self.size, reply.bytes, now, now)
             self._round_log.replied(reply.bytes)
         return reply
 

@@ -19,7 +19,7 @@ from quorate.engines.grpc.protocol import (
     PROTOCOL,
     SETTING,
     Hello,
-    differing,
+    differing_keys,
 )
 
 UNCHECKED_BASE = (
@@ -45,11 +45,11 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
         configuration: hashes of the server's tables, by key; for clients of version 0.1.
         fingerprints: the server's fingerprints, keyed like the facts in `Hello`; compared instead for later clients.
     """
-    ours, theirs = _only(fingerprints, SETTING), _only(hello.facts, SETTING)
+    ours, theirs = _select_by_prefix(fingerprints, SETTING), _select_by_prefix(hello.facts, SETTING)
     both = (ours, theirs) if ours and theirs else (configuration, hello.configuration)
-    limits, own = _only(fingerprints, LIMIT), _only(hello.facts, LIMIT)
+    limits, own = _select_by_prefix(fingerprints, LIMIT), _select_by_prefix(hello.facts, LIMIT)
     looser = [
-        f"`{name}` is {_text(own[name])} there, but {'at least' if _is_minimum(name) else 'at most'} {limit:g} here"
+        f"`{name}` is {_format_limit(own[name])} there, but {'at least' if _is_minimum(name) else 'at most'} {limit:g} here"
         for name, limit in limits.items()
         if name in own and (own[name] < limit if _is_minimum(name) else own[name] > limit)
     ]
@@ -58,7 +58,7 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
     allowed = {" ".join(name.split()[:1]) for name in own.keys() & limits.keys()}
     if BASE_WEIGHTS in fingerprints and BASE_WEIGHTS in hello.facts:
         allowed.add("task.model")  # the weights identify it, wherever a client has them
-    if differ := [key for key in differing(*both) if key not in allowed]:
+    if differ := [key for key in differing_keys(*both) if key not in allowed]:
         hint = _OLD_IMAGES if "task.preprocessing" in differ else ""
         return f"its recipe differs from the server's in {', '.join(f'`{key}`' for key in differ)}{hint}"[:1000]
     if (problem := base_model_problem(hello.facts, fingerprints)) is not None:
@@ -84,7 +84,7 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
 def base_model_problem(facts: Mapping[str, float], fingerprints: Mapping[str, float]) -> str | None:
     """Return how the base model of a client with these facts differs from the server's; None if it does not."""
     differ = {key for key in fingerprints.keys() & facts.keys() if facts[key] != fingerprints[key]}
-    source = next(iter(_only(fingerprints, BASE_REVISION)), None)
+    source = next(iter(_select_by_prefix(fingerprints, BASE_REVISION)), None)
     hint = f"set QUORATE_BASE_MODEL={source}" if source else "copy the server's model folder, and name it as `model`"
     if BASE_WEIGHTS in differ:
         return f"its base model has other weights than the server's: {hint}"
@@ -108,7 +108,7 @@ def _is_minimum(name: str) -> bool:
     return "max_" not in name
 
 
-def _text(limit: float) -> str:
+def _format_limit(limit: float) -> str:
     return "without limit" if limit == sys.float_info.max else f"{limit:g}"
 
 
@@ -121,14 +121,14 @@ def columns_problem(hello: Hello, fingerprints: Mapping[str, float]) -> str | No
     return None
 
 
-def other_code(hello: Hello, fingerprints: Mapping[str, float]) -> list[str]:
+def differing_code_files(hello: Hello, fingerprints: Mapping[str, float]) -> list[str]:
     """Return the task's source files whose contents differ between a client and the server."""
-    ours, theirs = _only(fingerprints, FILE), _only(hello.facts, FILE)
+    ours, theirs = _select_by_prefix(fingerprints, FILE), _select_by_prefix(hello.facts, FILE)
     common = ours.keys() & theirs.keys()
-    return differing(*({key: each[key] for key in common} for each in (ours, theirs)))
+    return differing_keys(*({key: each[key] for key in common} for each in (ours, theirs)))
 
 
-def facts_of(hello: Hello) -> dict[str, float]:
+def client_facts(hello: Hello) -> dict[str, float]:
     """Return the facts about a client, such as its number of `samples`, without fingerprints."""
     return without_fingerprints(hello.facts)
 
@@ -140,6 +140,6 @@ def without_fingerprints(facts: Mapping[str, float]) -> dict[str, float]:
     }
 
 
-def _only(facts: Mapping[str, float], prefix: str) -> dict[str, float]:
+def _select_by_prefix(facts: Mapping[str, float], prefix: str) -> dict[str, float]:
     """Return the entries whose keys start with `prefix`, with the prefix removed."""
     return {key.removeprefix(prefix): value for key, value in facts.items() if key.startswith(prefix)}

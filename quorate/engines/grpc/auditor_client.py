@@ -16,7 +16,7 @@ from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.auditor_protocol import METHOD, AnnouncedTask, AuditChunk, AuditorHello, AuditRequest, Verdict
-from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, not_valid, read_message, reason_of
+from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, invalid_certificate_error, read_message, describe_connection_error
 from quorate.engines.grpc.protocol import SERVICE, End, Hello, Refusal, Welcome
 from quorate.engines.grpc.renewal import keep_valid
 from quorate.federated import InMemoryReply, Reply, Request
@@ -95,11 +95,11 @@ class AuditorClient:
                     try:
                         return await self._connect(address)
                     except _LOST as error:
-                        reason = reason_of(error)
+                        reason = describe_connection_error(error)
                         is_idle = reason.startswith(grpc.StatusCode.UNIMPLEMENTED.name)
                         reasons.append(f"{address}: {'no training with auditors runs now' if is_idle else reason}")
                 if not self._has_connected and all(map(is_certificate_mismatch, reasons)):
-                    raise not_valid(self._identity, reasons[-1])
+                    raise invalid_certificate_error(self._identity, reasons[-1])
                 attempt = 0 if self._last_contact > contact_before else attempt + 1
                 outages.record_failure(reasons[-1], self._last_contact, give_up)
                 if give_up is not None and (seconds := time.monotonic() - self._last_contact) >= give_up:

@@ -134,7 +134,7 @@ class AuditorSessions:
         try:
             number, auditor = self._authenticate(pem)
             await self._admit(number, auditor, context)
-            await self._pass_audits(auditor, pem, context)
+            await self._forward_audits(auditor, pem, context)
         except (QuorateError, OSError) as error:
             why = error.problem if isinstance(error, QuorateError) else "the server can't read its list of clients"
             why = f"it has sent {why}" if isinstance(error, MalformedMessage) else why
@@ -183,11 +183,11 @@ class AuditorSessions:
         self._server.sessions.changed.set()
         rules.log(f"auditor `{auditor.name}` is connected")
 
-    async def _pass_audits(self, auditor: AuditorSettings, pem: bytes, context: Any) -> None:
+    async def _forward_audits(self, auditor: AuditorSettings, pem: bytes, context: Any) -> None:
         """Send an auditor the uploads selected for audit, and record its verdicts, until the run is finished."""
         sessions = self._server.sessions
 
-        def find_open() -> _Audit | None:
+        def find_pending_audit() -> _Audit | None:
             audit = self._audit
             return audit if audit is not None and audit.auditor is auditor and audit.confirmed is None else None
 
@@ -196,14 +196,14 @@ class AuditorSessions:
             return self._streams.get(auditor.name) is not context or self._closed
 
         while True:
-            await wait_until(sessions, lambda: self._finished or is_replaced() or find_open() is not None, float("inf"))
+            await wait_until(sessions, lambda: self._finished or is_replaced() or find_pending_audit() is not None, float("inf"))
             if self._closed:
                 return
             if self._finished or is_replaced():
                 other = Refusal(why="another process has connected with the same certificate", final=True)
                 await context.write(frame(End(measures={}) if self._finished else other))
                 return
-            if (audit := find_open()) is None:
+            if (audit := find_pending_audit()) is None:
                 continue
             self._authenticate(pem)  # it may have been revoked
             await context.write(frame(audit.header))

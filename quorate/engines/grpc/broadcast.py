@@ -42,7 +42,7 @@ class Broadcast:
     numbers: dict[str, int]
 
     @classmethod
-    def of(cls, request: Request, blob: Blob) -> Broadcast:
+    def from_request(cls, request: Request, blob: Blob) -> Broadcast:
         """Build the broadcast of a request, with an id that is a digest of its content.
 
         Args:
@@ -148,7 +148,7 @@ class PartialRequest:
                 cached[sha256].path.with_suffix(_JOURNAL).unlink()
                 raise CorruptedChunk("a cached chunk is damaged")
             if cached[sha256].path != self._path:
-                self._write(sha256, content)
+                self._write_chunk(sha256, content)
         cache.keep_only(name)
 
     @property
@@ -163,7 +163,7 @@ class PartialRequest:
         start = self._starts[sha256][0]
         return ChunkLocation(self._path, start, min(self.header.chunk, self.header.bytes - start))
 
-    def _write(self, sha256: str, content: bytes | memoryview) -> None:
+    def _write_chunk(self, sha256: str, content: bytes | memoryview) -> None:
         """Write a chunk at each of its offsets in the request's file, and record it in the journal."""
         starts = self._starts[sha256]
         if any(len(content) != min(self.header.chunk, self.header.bytes - start) for start in starts):
@@ -184,5 +184,5 @@ class PartialRequest:
         if sha256 in self.missing:
             if hashlib.sha256(content).hexdigest() != sha256:
                 raise MalformedMessage("a chunk that does not match its SHA-256")
-            self._write(sha256, content)
+            self._write_chunk(sha256, content)
             self.missing.discard(sha256)

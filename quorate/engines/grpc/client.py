@@ -26,8 +26,8 @@ from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.broadcast import CorruptedChunk, PartialRequest
 from quorate.engines.grpc.client_runtime import ClientRuntime, run_request
 from quorate.engines.grpc.client_storage import ClientStore
-from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, not_valid, read_message, reason_of
-from quorate.engines.grpc.data_comparison import first_message
+from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, invalid_certificate_error, read_message, describe_connection_error
+from quorate.engines.grpc.data_comparison import await_welcome
 from quorate.engines.grpc.peers.exchange import PeerExchange
 from quorate.engines.grpc.protocol import (
     ALIVE,
@@ -48,7 +48,7 @@ from quorate.engines.grpc.protocol import (
     RequestHeader,
     RequestState,
     Welcome,
-    fitting,
+    trim_facts,
 )
 from quorate.engines.grpc.renewal import keep_valid
 from quorate.network.background import start_task
@@ -120,7 +120,7 @@ class FederationClient:
             self._log(Problem(f"{self._problem.problem}; this client will notify the server and exit"))
         try:
             while True:
-                await self._until_hours()
+                await self._wait_for_active_hours()
                 contact_before, reasons = self._last_contact, list[str]()
                 for address in self._identity.addresses:
                     try:
@@ -134,15 +134,15 @@ class FederationClient:
                         grpc.aio.BaseError,
                         TimeoutError,
                     ) as error:
-                        reasons.append(f"{address}: {reason_of(error)}")
+                        reasons.append(f"{address}: {describe_connection_error(error)}")
                     finally:
-                        self._disconnected()
+                        self._reset_connection_state()
                     if self._problem is not None and (self._ended or time.monotonic() - began > _INFORM_SECONDS):
                         raise self._problem
                 if self._seconds_left() == 0:
                     continue
                 if not self._run and all(map(is_certificate_mismatch, reasons)):
-                    raise not_valid(self._identity, reasons[-1])
+                    raise invalid_certificate_error(self._identity, reasons[-1])
                 reason = reasons[-1]
                 attempt = 0 if self._last_contact > contact_before else attempt + 1
                 unreachable = time.monotonic() - self._last_contact
@@ -173,7 +173,7 @@ class FederationClient:
         now = datetime.now()
         return 0.0 if self._hours.until_start(now) else self._hours.until_end(now)
 
-    async def _until_hours(self) -> None:
+    async def _wait_for_active_hours(self) -> None:
         """Sleep until the client's active `hours` begin; return at once if they have begun or are not set."""
         if self._seconds_left() == 0:
             self._log(
@@ -184,19 +184,19 @@ class FederationClient:
             await asyncio.sleep(min(seconds, _CLOCK_SECONDS))
             self._last_contact = time.monotonic()
 
-    def _disconnected(self) -> None:
+    def _reset_connection_state(self) -> None:
         self._call, self._partial, self._uploading = None, None, None
         self._peers.stop()
 
     async def _connect(self, address: str) -> dict[str, float | None]:
         """Open a stream, and process messages until the run is finished."""
         identity, settings, runtime = self._identity, self._settings, self._runtime
-        facts = fitting({**runtime.facts, **await self._peers.facts(address)})
+        facts = trim_facts({**runtime.facts, **await self._peers.open_port(address)})
         async with open_channel(identity, address, [*channel_options(settings), *FIXED_WINDOW]) as channel:
             call = channel.stream_stream(f"/{SERVICE}/{METHOD}")()
             hello = Hello(protocol=PROTOCOL, configuration=dict(runtime.configuration), facts=facts)
             await call.write(frame(hello))
-            welcome = self._accepted(await first_message(call, runtime.compare, self._log, settings.stall))
+            welcome = self._raise_if_refused(await await_welcome(call, runtime.compare, self._log, settings.stall))
             if not isinstance(welcome, Welcome):
                 raise MalformedMessage(f"`{welcome.kind}` instead of `{Welcome.kind}`")
             if welcome.number != identity.number:
@@ -205,23 +205,23 @@ class FederationClient:
                 )
             self._call = call
             store = self._enter_run(welcome)
-            self._peers.enter(store.chunks)
+            self._peers.serve_cached_chunks(store.chunks)
             await self._send(Ready(held=tuple(store.chunks.locations())[:14_000], busy=self._request or None))
             if self._problem is not None:
-                await self._end(self._problem)
-            signs = start_task(self._show_life(call), "heartbeat", self._log)
+                await self._report_exit(self._problem)
+            signs = start_task(self._send_heartbeats(call), "heartbeat", self._log)
             try:
                 while True:
                     header, content = await self._receive(call)
                     if isinstance(header, End):
-                        store.run_finished(header.measures)
+                        store.mark_run_finished(header.measures)
                         call.cancel()
                         return header.measures
-                    await self._handle(header, content)
+                    await self._dispatch_message(header, content)
             finally:
                 signs.cancel()
 
-    async def _show_life(self, call: Any) -> None:
+    async def _send_heartbeats(self, call: Any) -> None:
         """Send periodic heartbeats, so that the server can detect a frozen process whose connection is still open."""
         interval = self._settings.keepalive
         with suppress(ServerUnreachable):
@@ -231,9 +231,9 @@ class FederationClient:
 
     async def _receive(self, call: Any, timeout: float | None = None) -> tuple[MessageHeader, memoryview]:
         header, content = await read_message(call, (*FROM_SERVERS, *self._peers.expected), timeout)
-        return self._accepted(header), content
+        return self._raise_if_refused(header), content
 
-    def _accepted(self, header: MessageHeader) -> MessageHeader:
+    def _raise_if_refused(self, header: MessageHeader) -> MessageHeader:
         """Raise if the message is the server's refusal; otherwise record the time of contact and return the message."""
         if isinstance(header, Refusal):
             if header.final:
@@ -252,13 +252,13 @@ class FederationClient:
         self._log(f"connected to federation `{welcome.federation}` as `{welcome.name}`, client {welcome.number}")
         return self._store
 
-    async def _handle(self, header: MessageHeader, content: memoryview) -> None:
+    async def _dispatch_message(self, header: MessageHeader, content: memoryview) -> None:
         assert self._store is not None
         if isinstance(header, RequestHeader):
-            await self._requested(header)
+            await self._begin_request(header)
         elif isinstance(header, Chunk) and self._partial is not None:
             self._partial.add(header.sha256, content)
-            await self._pause_after(len(content))
+            await self._throttle(len(content))
             self._peers.chunk_arrived(header.sha256)
             self._start_if_complete()
         elif isinstance(header, RequestState) and header.id == NO_REQUEST:
@@ -268,24 +268,24 @@ class FederationClient:
                 self._upload_reply(header.start)
                 return
             if self._reply is not None:
-                self._store.reply_accepted() if header.state == "accepted" else self._store.drop_reply()
+                self._store.commit_reply() if header.state == "accepted" else self._store.drop_reply()
                 if header.state == "accepted" and self._reply.what == "train":
                     self._runtime.accepted(self._reply.numbers)
             if header.state == "dropped" and header.why != ENOUGH_REPLIES:
                 self._log(f"the server has dropped a reply: {header.why}")
-            self._settled()
+            self._finish_request()
         elif isinstance(header, RequestState) and self._partial is not None and self._partial.header.id == header.id:
             self._partial = None
             self._peers.stop()
         else:
             self._peers.handle(header)
 
-    def _settled(self) -> None:
+    def _finish_request(self) -> None:
         """Forget the current request, which the server has accepted or dropped, and start the next one."""
         self._request, self._reply, self._uploading = "", None, None
         self._start_if_complete()
 
-    async def _requested(self, header: RequestHeader) -> None:
+    async def _begin_request(self, header: RequestHeader) -> None:
         """Validate the tensors that a request header declares, and start receiving them."""
         assert self._store is not None
         if header.id == self._request:
@@ -300,7 +300,7 @@ class FederationClient:
                 f"the server's request does not fit this client's task: {problem}",
                 "use the same task file as the other participants, on data with the same columns and categories",
             )
-            await self._failed(header.id, unfit, final=True)
+            await self._report_failure(header.id, unfit, final=True)
             return
         if byte_ranges(header.tensors)[1] != header.bytes:
             problem = f"its tensors have {byte_ranges(header.tensors)[1]} bytes, not {header.bytes}"
@@ -310,7 +310,7 @@ class FederationClient:
             raise MalformedMessage(f"an invalid request: {problem}")
         if self._reply is not None:
             self._store.drop_reply()
-        self._settled()
+        self._finish_request()
         self._partial = PartialRequest(header, self._store.chunks)
         self._peers.receive(self._partial)
         self._start_if_complete()
@@ -321,9 +321,9 @@ class FederationClient:
             return
         received, self._partial = self._partial, None
         self._request = received.header.id
-        self._processing = start_task(self._process(received.header, received.content), "request processing", self._log)
+        self._processing = start_task(self._process_request(received.header, received.content), "request processing", self._log)
 
-    async def _process(self, header: RequestHeader, content: Tensor) -> None:
+    async def _process_request(self, header: RequestHeader, content: Tensor) -> None:
         """Compute the reply to a request in the worker thread and start its upload; report a failure to the server."""
         assert self._store is not None
         try:
@@ -340,12 +340,12 @@ class FederationClient:
             self._failures += not isinstance(error, Refused)  # a refusal is not this client's fault
             if self._request == header.id:
                 self._request = ""
-            await self._failed(header.id, problem, final=self._failures >= _FAILURES or not _may_pass(error))
+            await self._report_failure(header.id, problem, final=self._failures >= _FAILURES or not _is_transient(error))
         finally:
             self._processing = None
             self._start_if_complete()
 
-    async def _failed(self, id: str, error: QuorateError, final: bool) -> None:
+    async def _report_failure(self, id: str, error: QuorateError, final: bool) -> None:
         """Inform the server that a request failed.
 
         Args:
@@ -356,9 +356,9 @@ class FederationClient:
         with suppress(ServerUnreachable):
             await self._send(Failed(id=id, why=self._runtime.explain(error)[:2000]))
             if final:
-                await self._end(error)
+                await self._report_exit(error)
 
-    async def _end(self, error: QuorateError) -> None:
+    async def _report_exit(self, error: QuorateError) -> None:
         """Send the server the error that makes this client exit; the server then closes the stream."""
         await self._send(Failed(id=NO_REQUEST, why=self._runtime.explain(error)[:2000]))
         self._ended = True
@@ -387,9 +387,9 @@ class FederationClient:
                 if self._uploading is not asyncio.current_task():
                     return
                 await self._send(Piece(id=reply.id, offset=offset), content[offset : offset + self._chunk])
-                await self._pause_after(min(self._chunk, reply.bytes - offset))
+                await self._throttle(min(self._chunk, reply.bytes - offset))
 
-    async def _pause_after(self, size: int) -> None:
+    async def _throttle(self, size: int) -> None:
         """Sleep for as long as `size` bytes take at the bandwidth limit `line`, if one is set."""
         if self._settings.line is not None:
             await asyncio.sleep(size / self._settings.line)
@@ -414,10 +414,10 @@ class FederationClient:
             try:
                 await self._call.write(frame(header, content))
             except (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError) as error:
-                raise ServerUnreachable(reason_of(error)) from error
+                raise ServerUnreachable(describe_connection_error(error)) from error
 
 
-def _may_pass(error: Exception) -> bool:
+def _is_transient(error: Exception) -> bool:
     """Return whether the next request may succeed: the error stems from this machine's state or the server's model."""
     if not isinstance(error, QuorateError):
         return isinstance(error, _MAY_PASS)

@@ -91,7 +91,7 @@ class ClientStore:
             return None
         return header
 
-    def reply_accepted(self) -> None:
+    def commit_reply(self) -> None:
         """Apply the stored reply once it is accepted: log its commitment, and adopt the client state saved with it."""
         if self._next_memory.exists():
             if self._commitment.exists():  # after a crash, the line may be written twice
@@ -106,7 +106,7 @@ class ClientStore:
         for path in (self._next_memory, self._header, self.content, self._commitment):
             path.unlink(missing_ok=True)
 
-    def run_finished(self, measures: Mapping[str, float | None]) -> None:
+    def mark_run_finished(self, measures: Mapping[str, float | None]) -> None:
         """Record that the run is finished by writing its final metrics to `end.json`."""
         replace_file(self._end, json.dumps(dict(measures)).encode())
 

@@ -52,7 +52,7 @@ async def read_message(
     return unframe(data, expected)
 
 
-def not_valid(identity: ClientIdentity, reason: str) -> RunError:
+def invalid_certificate_error(identity: ClientIdentity, reason: str) -> RunError:
     """Build the error for a server certificate that is expired or invalid, given gRPC's failure reason."""
     if "has expired" in reason:
         return RunError(
@@ -65,7 +65,7 @@ def not_valid(identity: ClientIdentity, reason: str) -> RunError:
     )
 
 
-def reason_of(error: BaseException) -> str:
+def describe_connection_error(error: BaseException) -> str:
     """Return a human-readable reason for a failed connection."""
     if isinstance(error, MalformedMessage):
         return f"the server has sent {error.problem}"

@@ -167,12 +167,12 @@ def status(operator: ClientIdentity, address: str | None = None) -> Status:
         AccessDenied: if the server does not accept the operator.
         RunError: if no server is reached.
     """
-    return from_json(_call(operator, address, "Status"))
+    return from_json(_call_control_method(operator, address, "Status"))
 
 
 def stop(operator: ClientIdentity, address: str | None = None) -> None:
     """Ask a running server to stop; see `status` for arguments and errors."""
-    _call(operator, address, "Stop")
+    _call_control_method(operator, address, "Stop")
 
 
 def to_json(status: Status) -> bytes:
@@ -197,7 +197,7 @@ def from_json(text: bytes) -> Status:
         ) from error
 
 
-def _call(operator: ClientIdentity, address: str | None, method: str) -> bytes:
+def _call_control_method(operator: ClientIdentity, address: str | None, method: str) -> bytes:
     """Call a method of the control service, trying each address in turn, and return the raw reply."""
     options = [("grpc.max_receive_message_length", _REPLY_BYTES), ("grpc.enable_http_proxy", 0)]
     deadline, failures = time.monotonic() + _TIMEOUT, []
@@ -211,14 +211,14 @@ def _call(operator: ClientIdentity, address: str | None, method: str) -> bytes:
                 code, details = error.code(), str(error.details())
                 if code == grpc.StatusCode.PERMISSION_DENIED:
                     raise AccessDenied(f"the server rejects operator `{operator.name}`: {details}") from error
-                failures.append(f"{target} ({_explained(code, details)})")
+                failures.append(f"{target} ({_explain_failure(code, details)})")
     raise RunError(
         f"can't reach the server of federation `{operator.federation}` at {', '.join(failures)}",
         "is it running? `quorate resume RUN` starts it again; --control HOST:PORT names another control port",
     )
 
 
-def _explained(code: Any, details: str) -> str:
+def _explain_failure(code: Any, details: str) -> str:
     """Return the likely cause of a failed connection."""
     if is_certificate_mismatch(details):
         return "its certificate does not belong to this federation"

@@ -23,7 +23,7 @@ Compare = Callable[[Description], Sequence[Difference]]
 _ALLOW = "; if the data are correct, set `compare_data = false` in [federation] of this client's recipe"
 
 
-async def compared(stream: ClientStream, hello: Hello, rules: SessionRules) -> Compared | None:
+async def request_comparison(stream: ClientStream, hello: Hello, rules: SessionRules) -> Compared | None:
     """Ask a client to compare its data with the server's, and return its reply; None if it has disconnected."""
     if rules.data is None or COMPARES not in hello.facts:
         problem = columns_problem(hello, rules.fingerprints)
@@ -33,7 +33,7 @@ async def compared(stream: ClientStream, hello: Hello, rules: SessionRules) -> C
     return reply if isinstance(reply, Compared) else None
 
 
-async def first_message(call: Any, compare: Compare, log: Callable[[str], None], seconds: float) -> MessageHeader:
+async def await_welcome(call: Any, compare: Compare, log: Callable[[str], None], seconds: float) -> MessageHeader:
     """Return the server's `Welcome` or `Refusal`, after comparing the client's data if the server asks for that.
 
     Args:
@@ -49,19 +49,19 @@ async def first_message(call: Any, compare: Compare, log: Callable[[str], None],
     if not isinstance(header, DataDescription):
         return header
     found = compare(header.data)
-    await call.write(frame(reply_of(found)))
+    await call.write(frame(comparison_reply(found)))
     reply, _ = await read_message(call, expected, seconds)
-    report(found, "the server's", log)
+    report_differences(found, "the server's", log)
     return reply
 
 
-def reply_of(found: Sequence[Difference]) -> Compared:
+def comparison_reply(found: Sequence[Difference]) -> Compared:
     """Build the reply that tells the server which differences were found, without revealing data values."""
     wrong = [each for each in found if each.how != "odd"]
     return Compared(why="; ".join(each.public for each in wrong or found)[:2000], ends=bool(wrong))
 
 
-def report(found: Sequence[Difference], whose: str, log: Callable[[str], None]) -> None:
+def report_differences(found: Sequence[Difference], whose: str, log: Callable[[str], None]) -> None:
     """Log minor differences between this client's data and the reference data, and raise on serious ones.
 
     Args:

@@ -45,7 +45,7 @@ class _SharedPort(grpc.GenericRpcHandler):  # type: ignore[misc]
         if service != SERVICE:
             return None
         if method == METHOD and method not in self._current:
-            return grpc.stream_stream_rpc_method_handler(_unavailable)
+            return grpc.stream_stream_rpc_method_handler(_abort_unavailable)
         return self._always.get(method) or self._current.get(method)
 
     @asynccontextmanager
@@ -53,7 +53,7 @@ class _SharedPort(grpc.GenericRpcHandler):  # type: ignore[misc]
         """Serve clients' streams, and other methods, while the context lasts; then end the streams that are open."""
         streams, over = set[asyncio.Task[None]](), asyncio.Event()
 
-        async def ending(requests: object, context: Any) -> None:
+        async def serve_until_shutdown(requests: object, context: Any) -> None:
             """Serve one client stream, and abort it with UNAVAILABLE when the enclosing context exits."""
             stream, ends = asyncio.ensure_future(serve(requests, context)), asyncio.create_task(over.wait())
             streams.add(stream)
@@ -68,7 +68,7 @@ class _SharedPort(grpc.GenericRpcHandler):  # type: ignore[misc]
                 stream.cancel()
                 ends.cancel()
 
-        self._current = {METHOD: grpc.stream_stream_rpc_method_handler(ending), **others}
+        self._current = {METHOD: grpc.stream_stream_rpc_method_handler(serve_until_shutdown), **others}
         try:
             yield self.port
         finally:
@@ -78,7 +78,7 @@ class _SharedPort(grpc.GenericRpcHandler):  # type: ignore[misc]
             over.set()
 
 
-async def _unavailable(_: object, context: Any) -> None:
+async def _abort_unavailable(_: object, context: Any) -> None:
     """Abort a client's stream because no training run is active; the client retries later."""
     await context.abort(grpc.StatusCode.UNAVAILABLE, "no training run is active now")
 
@@ -99,7 +99,7 @@ async def shared_port(
         RunError: if it is not possible to listen at the address.
     """
     shared = _SharedPort(always)
-    async with _started(shared, _MOST_SHARED, identity, settings, address) as shared.port:
+    async with _open_server(shared, _MOST_SHARED, identity, settings, address) as shared.port:
         before = _SHARED.set(shared)
         try:
             yield shared.port
@@ -136,11 +136,11 @@ async def listening(
         return
     handlers = {METHOD: grpc.stream_stream_rpc_method_handler(serve), **others}
     own = grpc.method_handlers_generic_handler(SERVICE, handlers)
-    async with _started(own, (2 + len(streams or {})) * clients + 16, identity, settings, address) as port:
+    async with _open_server(own, (2 + len(streams or {})) * clients + 16, identity, settings, address) as port:
         yield port
 
 
-def _started(
+def _open_server(
     handler: Any, calls: int, identity: ServerIdentity, settings: FederationSettings, address: str
 ) -> AbstractAsyncContextManager[int]:
     """Return a context manager that runs a gRPC server for up to `calls` concurrent calls, and yields its port."""

@@ -38,7 +38,7 @@ class Places:
         Clients that never contributed or are excluded come first, then those that left earliest.
         """
 
-        def value(session: ClientSession) -> tuple[bool, float]:
+        def retention_priority(session: ClientSession) -> tuple[bool, float]:
             """Return a sort key that is lowest for the client that should be replaced first."""
             contributes = session.last_accepted is not None and not self._sessions.is_excluded(session)
             return contributes, session.disconnected_at
@@ -46,7 +46,7 @@ class Places:
         until = time.monotonic() - absence
         idle = (session for session in self._sessions.clients if session.stream is None and session.request is None)
         away = [session for session in idle if session.disconnected_at <= until]
-        return [session.number for session in sorted(away, key=value)]
+        return [session.number for session in sorted(away, key=retention_priority)]
 
     def hand_over(self, registration: int) -> None:
         """Assign a newcomer the client number in its registration, replacing the previous holder."""

@@ -185,7 +185,7 @@ FROM_CLIENTS = (Hello, Ready, ReplyHeader, Piece, Failed)
 FROM_SERVERS = (Welcome, Refusal, RequestHeader, Chunk, RequestState, End)
 
 
-def fitting(facts: Mapping[str, float]) -> dict[str, float]:
+def trim_facts(facts: Mapping[str, float]) -> dict[str, float]:
     """Drop facts until the rest fit into a `Hello`, starting with code fingerprints, whose mismatch is only logged."""
     excess = max(0, len(facts) - MOST_NUMBERS)
     less_needed = [name for prefix in (FILE, COMPARES, COLUMNS) for name in facts if name.startswith(prefix)]
@@ -193,6 +193,6 @@ def fitting(facts: Mapping[str, float]) -> dict[str, float]:
     return {name: value for name, value in facts.items() if name not in left_out}
 
 
-def differing(ours: Mapping[str, object], theirs: Mapping[str, object]) -> list[str]:
+def differing_keys(ours: Mapping[str, object], theirs: Mapping[str, object]) -> list[str]:
     """Return the sorted keys whose values differ between two mappings, or that only one of them has."""
     return [key for key in sorted({*ours, *theirs}) if ours.get(key) != theirs.get(key)]

@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.connection import not_valid
+from quorate.engines.grpc.connection import invalid_certificate_error
 from quorate.engines.grpc.protocol import SERVICE, Compared
 from quorate.network.channels import call_once, is_certificate_mismatch
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
@@ -39,7 +39,7 @@ class Question(BaseModel):
     comparison: int = 0
     compared: Compared | None = None
 
-    def answering(self, comparison: int, compared: Compared) -> Question:
+    def with_comparison(self, comparison: int, compared: Compared) -> Question:
         """Return a copy of this question that includes the result of a data comparison."""
         return self.model_copy(update={"comparison": comparison, "compared": compared})
 
@@ -98,5 +98,5 @@ async def ask(identity: ClientIdentity, question: Question, settings: Federation
             raise RunError("the server's answer is invalid", "install the server's version of quorate") from error
         except grpc.aio.AioRpcError as error:
             if is_certificate_mismatch(str(error.details())):
-                raise not_valid(identity, str(error.details())[:300]) from error
+                raise invalid_certificate_error(identity, str(error.details())[:300]) from error
     return None

@@ -27,7 +27,7 @@ from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
 from quorate.core.trees import Tree
-from quorate.engines import Recorder, stopped
+from quorate.engines import Recorder, make_stop_error
 from quorate.engines.grpc.broadcast import Broadcast
 from quorate.engines.grpc.contributions import Contributions
 from quorate.engines.grpc.control_plane import Status
@@ -196,24 +196,24 @@ class FederationServer(StoredRounds):
         return {**session.facts, **own} if session.facts else {}
 
     async def arrivals(self, until: float) -> bool:
-        return bool(await Await(lambda: self._arrivals(until)))
+        return bool(await Await(lambda: self._wait_for_arrivals(until)))
 
-    async def _arrivals(self, until: float) -> bool:
+    async def _wait_for_arrivals(self, until: float) -> bool:
         """Wait until the set of present clients changes; return False if the time `until` passes first."""
-        reminding = start_task(self._remind(), "reminder of missing clients", self._rules.log)
+        reminding = start_task(self._log_missing_clients(), "reminder of missing clients", self._rules.log)
         try:
             return await self._wait(lambda: self.sessions.present() != self._present, until)
         finally:
             reminding.cancel()
 
-    async def _remind(self) -> None:
+    async def _log_missing_clients(self) -> None:
         """Periodically log which clients are missing while the program waits for them."""
         while True:
             await asyncio.sleep(max(_MISSED_SECONDS, self._reminded + _REMIND_SECONDS - time.monotonic()))
             self._reminded = time.monotonic()
-            self._rules.log("; ".join([f"round {self._done + 1} waits for clients", *self._absent()]))
+            self._rules.log("; ".join([f"round {self._done + 1} waits for clients", *self._describe_absent_clients()]))
 
-    def _absent(self) -> list[str]:
+    def _describe_absent_clients(self) -> list[str]:
         """Return log fragments that list the clients which can't be selected, grouped by reason."""
         absent: dict[str, list[str]] = {}
         for each in self.sessions.clients:
@@ -232,22 +232,22 @@ class FederationServer(StoredRounds):
         return reasons
 
     def ask(self, clients: Sequence[int], request: Request) -> None:
-        broadcast = self._broadcast(request)
+        broadcast = self._build_broadcast(request)
         available = self.on_loop(lambda: self.sessions.available(clients, broadcast))
         new = self._store.add_requests(available, request.round, request.kind, broadcast.header.id)
         self._round_log.asked(new, request.bytes, request.kind)
         now = self.now()
         for client in new:
-            self._trace.sent(self.size, client, request.bytes, now, now)
-        self.on_loop(lambda: self._send(new, set(available).difference(new), broadcast))
+            self._trace.record_send(self.size, client, request.bytes, now, now)
+        self.on_loop(lambda: self._dispatch_request(new, set(available).difference(new), broadcast))
 
-    def _broadcast(self, request: Request) -> Broadcast:
+    def _build_broadcast(self, request: Request) -> Broadcast:
         """Return a request with its tensors serialized, once for all requests that share them."""
         if self._last_broadcast is None or self._last_broadcast[0] is not request.tensors:
             self._last_broadcast = request.tensors, Blob(request.tensors, self._rules.settings.chunk)
-        return Broadcast.of(request, self._last_broadcast[1])
+        return Broadcast.from_request(request, self._last_broadcast[1])
 
-    def _send(self, clients: Sequence[int], replied: Collection[int], broadcast: Broadcast) -> None:
+    def _dispatch_request(self, clients: Sequence[int], replied: Collection[int], broadcast: Broadcast) -> None:
         """Send a request to `clients`, and queue a failure for each client that has already `replied` in this round."""
         self.sessions.send_requests(clients, broadcast)
         for client in sorted(replied):  # the program would wait for them in vain
@@ -261,7 +261,7 @@ class FederationServer(StoredRounds):
             self._round_log.failed(reply.client, reply.why, reply.malicious)
         elif reply is not None:
             now = self.now()
-            self._trace.sent(reply.client, self.size, reply.bytes, now, now)
+            self._trace.record_send(reply.client, self.size, reply.bytes, now, now)
             self._round_log.replied(reply.bytes)
         return reply
 
@@ -275,7 +275,7 @@ class FederationServer(StoredRounds):
         self._store.accept(stored)
         self._contributions.accept(stored)
         self._round_log.accepted(reply.client)
-        self.on_loop(lambda: self.sessions.reply_accepted(stored))
+        self.on_loop(lambda: self.sessions.notify_accepted(stored))
 
     def refuse(self, reply: Reply, why: str, malicious: bool = False, final: bool = False) -> None:
         stored = cast(StoredReply, reply)
@@ -285,16 +285,16 @@ class FederationServer(StoredRounds):
         self._store.refuse(stored.registration, reply.round, reply.kind)
         self._contributions.refuse(reply)
         self._round_log.refused(reply.client, why, malicious, final)
-        self.on_loop(lambda: self.sessions.reply_refused(stored, why, malicious, final))
+        self.on_loop(lambda: self.sessions.notify_refused(stored, why, malicious, final))
         stored.path.unlink(missing_ok=True)
         if final and (participant := self.participant(stored.registration)) is not None:
-            self._exclude(participant, f"client {reply.client} belongs to the same volunteer: {why}")
+            self._exclude_participant(participant, f"client {reply.client} belongs to the same volunteer: {why}")
 
     def leave_out(self, reply: Reply, why: str) -> None:
         super().leave_out(reply, why)
         self._rules.log(Problem(f"round {self._done + 1}: the update of client {reply.client} is not used: {why}"))
 
-    def _exclude(self, participant: int, why: str) -> None:
+    def _exclude_participant(self, participant: int, why: str) -> None:
         """Exclude all clients of a participant that are not excluded yet, connected or not."""
         for session in self.sessions.clients:
             if session.excluded is None and self.participant(session.registration) == participant:
@@ -309,7 +309,7 @@ class FederationServer(StoredRounds):
         self._round_log.acknowledged(reply)
         if is_query(reply.kind):
             self._store.mark_last(stored)
-        self.on_loop(lambda: self.sessions.reply_accepted(stored))
+        self.on_loop(lambda: self.sessions.notify_accepted(stored))
         stored.path.unlink(missing_ok=True)
 
     def forget(self, round: int) -> None:
@@ -324,9 +324,9 @@ class FederationServer(StoredRounds):
     def release(self, clients: Sequence[int], round: int) -> None:
         self._last_broadcast = None
         self._store.close_requests(clients, round, None, "over")
-        self._round_log.late(self.on_loop(lambda: [client for client in clients if self._release(client, round)]))
+        self._round_log.late(self.on_loop(lambda: [client for client in clients if self._release_client(client, round)]))
 
-    def _release(self, client: int, round: int) -> bool:
+    def _release_client(self, client: int, round: int) -> bool:
         """Drop a client's open request of a round; return whether it counts as late (secure aggregation's don't)."""
         request = self.sessions.clients[client].request
         if request is None or request.round != round:
@@ -335,7 +335,7 @@ class FederationServer(StoredRounds):
         why = ENOUGH_REPLIES if secure else f"round {round + 1} has ended without it"
         self.sessions.drop_request(client, why, round)
         if request.kind == "train" and self.sessions.clients[client].stream is not None:
-            self.sessions.missed_round(client, round)
+            self.sessions.count_missed_round(client, round)
         return not secure
 
     def restore(self, state: Tree, open_clients: Collection[int] = ()) -> tuple[int, Tree]:
@@ -400,7 +400,7 @@ class FederationServer(StoredRounds):
         self._stop = error
         self.sessions.changed.set()
 
-    def evaluated(self, measures: Mapping[str, float]) -> None:
+    def record_accuracy(self, measures: Mapping[str, float]) -> None:
         """Remember an evaluation's accuracy for the status report."""
         self._accuracy = measures.get("accuracy", self._accuracy)
 
@@ -430,7 +430,7 @@ class FederationServer(StoredRounds):
         """
         timeouts = start_task(self.sessions.enforce_timeouts(), "client timeouts", self._rules.log)
         future = asyncio.wrap_future(
-            start_program(program(self), self._loop, lambda error: stopped(self.size, self._done + 1, error))
+            start_program(program(self), self._loop, lambda error: make_stop_error(self.size, self._done + 1, error))
         )
         try:
             await asyncio.wait({future})
@@ -493,10 +493,10 @@ async def broadcast_end(
         informed: clients that are not waited for; None: those that the store names.
     """
     began = time.monotonic()
-    informed = set(store.informed() if informed is None else informed)
+    informed = set(store.informed_clients() if informed is None else informed)
     sent, took_part = set[int](), store.last_accepted().keys()
 
-    def expected(client: ClientSession, now: float) -> bool:
+    def is_awaited(client: ClientSession, now: float) -> bool:
         """Return whether the server should keep waiting for a client to learn that the run has ended."""
         if client.stream is not None:
             return now < began + _DELIVERY_SECONDS
@@ -518,7 +518,7 @@ async def broadcast_end(
             store.mark_informed(new)
             informed |= new
         now = time.monotonic()
-        if not any(expected(client, now) for client in sessions.clients):
+        if not any(is_awaited(client, now) for client in sessions.clients):
             break
         await asyncio.sleep(_POLL_SECONDS)
     for client in sessions.clients:
@@ -549,14 +549,14 @@ async def inform_absent_clients(
         started_again: also listen for clients that were already informed, since they may have been restarted.
     """
     with closing(ServerStore(folder, identity.registry.registrations)) as store:
-        last, informed = store.last_accepted(), set[int]() if started_again else store.informed()
+        last, informed = store.last_accepted(), set[int]() if started_again else store.informed_clients()
         if not last.keys() - informed:
             return
         rules = replace(rules, run=store.run)
         sessions = ClientSessions(size, rules, store.reply_path)
         for client, id in last.items():
             sessions.clients[client].last_accepted = id
-        for client, why in store.excluded().items():
+        for client, why in store.excluded_clients().items():
             sessions.clients[client].excluded = why
         async with grpc_server(sessions, identity, rules, address) as port:
             on_listening(port)

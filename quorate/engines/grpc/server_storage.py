@@ -187,13 +187,13 @@ class PartialReply:
         if self.received + len(content) > self.header.bytes:
             raise MalformedMessage(f"more than the declared {self.header.bytes} bytes of a reply")
         self.received, self.last_progress = self.received + len(content), now
-        await self._written()
+        await self._await_pending_write()
         if len(content) < _SMALL:
             self._append(content)
         else:
             self._writing = asyncio.get_running_loop().run_in_executor(None, self._append, content)
 
-    async def _written(self) -> None:
+    async def _await_pending_write(self) -> None:
         writing, self._writing = self._writing, None
         if writing is not None:
             await writing
@@ -214,7 +214,7 @@ class PartialReply:
             MalformedMessage: if they do not match the declared SHA-256; they are discarded.
         """
         try:
-            await self._written()
+            await self._await_pending_write()
         finally:
             self.close()
         if self._digest.hexdigest() != self.header.sha256:
@@ -257,7 +257,7 @@ class ServerCheckpoint:
     state: Tree
     facts: Mapping[str, Any]
 
-    def of_run(self) -> Checkpoint:
+    def to_run_checkpoint(self) -> Checkpoint:
         """Convert this commit into the `Checkpoint` from which a run's records are resumed."""
         return Checkpoint(self.round, self.state, {0: {}}, [self.facts])
 
@@ -294,7 +294,7 @@ class BackgroundWriter:
         """Queue a write function for the background thread."""
         if self._error is not None:
             raise self._error
-        self._last = self._pool.submit(self._do, write)
+        self._last = self._pool.submit(self._run_write, write)
 
     def write(self, write: Callable[[], None]) -> None:
         """Run a write function synchronously if no write is pending; otherwise queue it for the background thread."""
@@ -319,7 +319,7 @@ class BackgroundWriter:
         finally:
             self._pool.shutdown()
 
-    def _do(self, write: Callable[[], None]) -> None:
+    def _run_write(self, write: Callable[[], None]) -> None:
         """Run a write function unless an earlier one has failed, and remember its error."""
         try:
             if self._error is None:
@@ -339,7 +339,7 @@ def newest_commit(folder: Path) -> Checkpoint | None:
         fields = row
         commit = json.loads(row[0])
         with suppress(RunError):  # the next commit has replaced it meanwhile
-            return ServerCheckpoint(commit["round"], load_tree(folder / commit["state"]), commit["facts"]).of_run()
+            return ServerCheckpoint(commit["round"], load_tree(folder / commit["state"]), commit["facts"]).to_run_checkpoint()
     return None
 
 
@@ -367,7 +367,7 @@ class ServerStore:
             self._db.executescript(_SCHEMA)
             with self._db:
                 self._db.execute("INSERT OR IGNORE INTO facts VALUES ('run', ?)", (token_hex(16),))
-            self.run = str(self._fact("run"))
+            self.run = str(self._read_fact("run"))
         except sqlite3.DatabaseError as error:
             if database is not None:
                 database.close()
@@ -404,7 +404,7 @@ class ServerStore:
         finally:
             self._db.close()
 
-    def _flushed(self) -> sqlite3.Connection:
+    def _flush_and_get_db(self) -> sqlite3.Connection:
         self.flush()
         return self._db
 
@@ -416,7 +416,7 @@ class ServerStore:
         """Assign a client number to a new registration; may be called from any thread."""
         self._registrations[client] = registration
 
-    def _by_number(self, rows: Iterable[tuple[int, T]]) -> dict[int, T]:
+    def _key_by_client_number(self, rows: Iterable[tuple[int, T]]) -> dict[int, T]:
         """Re-key (registration, value) rows by client number, dropping clients whose number has been reassigned."""
         found = dict[int, T]()
         for key, value in rows:
@@ -425,23 +425,23 @@ class ServerStore:
                 found[client] = value
         return found
 
-    def _fact(self, name: str) -> str | None:
+    def _read_fact(self, name: str) -> str | None:
         """Return a value from the `facts` table by name, or None."""
         row = self._db.execute("SELECT value FROM facts WHERE name = ?", (name,)).fetchone()
         return None if row is None else str(row[0])
 
     def note(self, name: str, text: str) -> None:
         """Store a named text for the program; it is on disk when this returns."""
-        self._flushed().execute("REPLACE INTO facts VALUES (?, ?)", (f"note {name}", text))
+        self._flush_and_get_db().execute("REPLACE INTO facts VALUES (?, ?)", (f"note {name}", text))
 
     def noted(self, name: str) -> str | None:
         """Return the text that `note` stored under a name; None if there is none."""
         self.flush()
-        return self._fact(f"note {name}")
+        return self._read_fact(f"note {name}")
 
     def erase_notes(self, prefix: str) -> None:
         """Delete the texts whose names begin with a prefix, and overwrite their bytes in the database's files."""
-        database, pattern = self._flushed(), f"note {prefix}*"
+        database, pattern = self._flush_and_get_db(), f"note {prefix}*"
         if database.execute("DELETE FROM facts WHERE name GLOB ?", (pattern,)).rowcount:
             database.execute("VACUUM")
             database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -472,12 +472,12 @@ class ServerStore:
 
     def _read_prepared(self) -> dict[str, Any]:
         """Return the fields of a prepared commit; {} if there is none, or a server of 0.3 has continued without it."""
-        fields: dict[str, Any] = json.loads(self._fact("prepared") or "{}")
+        fields: dict[str, Any] = json.loads(self._read_fact("prepared") or "{}")
         return fields if fields and (self._folder / fields["state"]).exists() else {}
 
     def _state_file(self) -> str | None:
         """Return the file name of the last commit's state; None if there is no commit."""
-        commit = self._fact("commit")
+        commit = self._read_fact("commit")
         return None if commit is None else str(json.loads(commit)["state"])
 
     def reply_path(self, client: int, id: str) -> Path:
@@ -494,7 +494,7 @@ class ServerStore:
             RunError: if its file is damaged.
         """
         self.flush()
-        commit = self._fact("commit")
+        commit = self._read_fact("commit")
         if commit is None:
             return None
         fields = json.loads(commit)
@@ -508,35 +508,35 @@ class ServerStore:
 
     def last_accepted(self) -> dict[int, str]:
         """Return, for each client, the id of its last request whose reply was accepted."""
-        return self._by_number(self._flushed().execute("SELECT client, id FROM last"))
+        return self._key_by_client_number(self._flush_and_get_db().execute("SELECT client, id FROM last"))
 
     def mark_last(self, reply: StoredReply) -> None:
         """Record a reply as its client's latest without storing it, so that the client is notified when the run
         ends.
         """
-        self._flushed().execute("REPLACE INTO last VALUES (?, ?)", (reply.registration, reply.id))
+        self._flush_and_get_db().execute("REPLACE INTO last VALUES (?, ?)", (reply.registration, reply.id))
 
-    def informed(self) -> set[int]:
+    def informed_clients(self) -> set[int]:
         """Return the clients that know of the run's end."""
-        return set(self._by_number(self._flushed().execute("SELECT client, NULL FROM told")))
+        return set(self._key_by_client_number(self._flush_and_get_db().execute("SELECT client, NULL FROM told")))
 
     def mark_informed(self, clients: Iterable[int]) -> None:
         """Record that clients know of the run's end."""
-        self._flushed().execute("BEGIN")
+        self._flush_and_get_db().execute("BEGIN")
         with self._db:
             self._db.executemany("REPLACE INTO told VALUES (?)", [(self.registration(client),) for client in clients])
 
-    def excluded(self) -> dict[int, str]:
+    def excluded_clients(self) -> dict[int, str]:
         """Return the clients that are excluded from the run, with the reason."""
-        return self._by_number(self.exclusions().items())
+        return self._key_by_client_number(self.exclusions().items())
 
     def exclusions(self) -> dict[int, str]:
         """Return the registrations that are excluded from the run, with the reason."""
-        return {int(client): str(why) for client, why in self._flushed().execute("SELECT * FROM shut_out")}
+        return {int(client): str(why) for client, why in self._flush_and_get_db().execute("SELECT * FROM shut_out")}
 
     def exclude(self, registration: int, why: str) -> None:
         """Exclude a client from the run, and refuse its open request; this is on the disk when the call returns."""
-        self._flushed().execute("BEGIN")
+        self._flush_and_get_db().execute("BEGIN")
         with self._db:
             self._db.execute("REPLACE INTO shut_out VALUES (?, ?)", (registration, why))
             self._db.execute("UPDATE asked SET state = 'refused' WHERE client = ? AND state = 'open'", (registration,))
@@ -559,12 +559,12 @@ class ServerStore:
     def open_requests(self) -> list[OpenRequest]:
         """Return the requests without a reply, at most one of each client."""
         query = "SELECT client, round, kind, id FROM asked WHERE state = 'open' ORDER BY client, round"
-        rows = self._by_number((client, request) for client, *request in self._flushed().execute(query))
+        rows = self._key_by_client_number((client, request) for client, *request in self._flush_and_get_db().execute(query))
         return [OpenRequest(client, *request) for client, request in rows.items()]
 
-    def requested(self, round: int) -> list[int]:
+    def requested_clients(self, round: int) -> list[int]:
         """Return the clients that were sent a request to train in a round, whatever its state."""
-        rows = self._flushed().execute("SELECT client FROM asked WHERE round = ? AND kind = 'train'", (round,))
+        rows = self._flush_and_get_db().execute("SELECT client FROM asked WHERE round = ? AND kind = 'train'", (round,))
         return sorted({number_and_predecessors(registration)[0] for (registration,) in rows})
 
     def add_requests(self, clients: Sequence[int], round: int, kind: str, id: str) -> list[int]:
@@ -602,7 +602,7 @@ class ServerStore:
 
     def refuse(self, registration: int, round: int, kind: str) -> None:
         """Record that a client's reply was refused, perhaps after its acceptance: it is not sent the request again."""
-        self._flushed().execute(
+        self._flush_and_get_db().execute(
             "DELETE FROM replies WHERE client = ? AND round = ? AND kind = ?", (registration, round, kind)
         )
         self._replied.add((registration, round, kind))
@@ -617,7 +617,7 @@ class ServerStore:
         numbers = json.dumps(dict(reply.numbers))
         specs = _SPECS.dump_json(reply.specs).decode()
         key = (reply.registration, reply.round, reply.kind)
-        self._flushed().execute("BEGIN")
+        self._flush_and_get_db().execute("BEGIN")
         try:
             with self._db:
                 self._db.execute("INSERT INTO replies VALUES (?, ?, ?, ?, ?, ?)", (*key, reply.id, numbers, specs))
@@ -632,7 +632,7 @@ class ServerStore:
     def accepted(self) -> list[StoredReply]:
         """Return the accepted replies that no commit has used, ordered by round and client."""
         replies = list[StoredReply]()
-        for key, round, kind, id, numbers, specs in self._flushed().execute("SELECT * FROM replies ORDER BY client"):
+        for key, round, kind, id, numbers, specs in self._flush_and_get_db().execute("SELECT * FROM replies ORDER BY client"):
             client, predecessors = number_and_predecessors(key)
             sent, path = _SPECS.validate_json(specs), self._path(key, id)
             replies.append(StoredReply(client, round, kind, id, json.loads(numbers), sent, path, predecessors))
@@ -648,7 +648,7 @@ class ServerStore:
         self._db.execute("REPLACE INTO facts VALUES ('prepared', ?)", (json.dumps(fields),))
         self._prepared = fields
 
-    def prepared(self) -> PreparedCommit | None:
+    def load_prepared_commit(self) -> PreparedCommit | None:
         """Return the result of a round that is prepared, but not committed; None if there is none.
 
         Raises:

@@ -15,13 +15,13 @@ from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
 from quorate.engines.grpc.admission import (
     UNCHECKED_BASE,
-    facts_of,
+    client_facts,
     is_base_unchecked,
-    other_code,
+    differing_code_files,
     recipe_problem,
     version_problem,
 )
-from quorate.engines.grpc.data_comparison import compared
+from quorate.engines.grpc.data_comparison import request_comparison
 from quorate.engines.grpc.listener import Serve, listening
 from quorate.engines.grpc.protocol import (
     ALIVE,
@@ -61,16 +61,16 @@ class Servicer:
         """Serve one stream; gRPC calls this."""
         session: ClientSession | None = None
 
-        def count(sent: int) -> None:
+        def count_sent_bytes(sent: int) -> None:
             if session is not None:
                 session.bytes_down += sent
 
-        stream = ClientStream(context, count)
+        stream = ClientStream(context, count_sent_bytes)
         writer = start_task(stream.write(), "stream writer", self._rules.log)
         try:
             session = await self._admit(context, stream)
             while session is not None and (data := await stream.receive()) is not None:
-                await self._handle(session, stream, data)
+                await self._dispatch_message(session, stream, data)
         except MalformedMessage as error:
             if session is not None and session.stream is stream:
                 self._sessions.record_violation(session, error.problem)
@@ -99,11 +99,11 @@ class Servicer:
             if number < len(self._sessions.clients):
                 self._sessions.record_violation(self._sessions.clients[number], error.problem, close=False)
             raise
-        problem = self._problem(number, name, hello) if isinstance(hello, Hello) else "it has not sent `hello`"
+        problem = self._admission_problem(number, name, hello) if isinstance(hello, Hello) else "it has not sent `hello`"
         if problem is not None or not isinstance(hello, Hello):
             self._refuse(number, name, stream, str(problem))
             return None
-        data = await compared(stream, hello, self._rules)
+        data = await request_comparison(stream, hello, self._rules)
         if data is None or data.ends:
             if data is not None:
                 self._refuse(number, name, stream, data.why)
@@ -130,12 +130,12 @@ class Servicer:
         if session.stream is not None:
             session.stream.close(Refusal(why="another process has connected with the same certificate", final=True))
             session.stop_receiving()
-        session.name, session.facts, session.stream = name, facts_of(hello), stream
+        session.name, session.facts, session.stream = name, client_facts(hello), stream
         session.last_seen, session.interval, session.ended = time.monotonic(), None, False
         session.refused, session.connections = "", session.connections + 1
         if data.why:
             self._sessions.report_problem(session, "may have other data than the server", data.why)
-        self._compare_code(session, stream, hello)
+        self._warn_about_code_differences(session, stream, hello)
         self._sessions.peers.connect(number, stream, hello.facts, context.peer(), pem)
         self._resume(session, stream, ready)
         self._sessions.changed.set()
@@ -162,7 +162,7 @@ class Servicer:
             stream.close(Refusal(why="it can't read its list of clients", final=False))
         return None
 
-    def _problem(self, number: int, name: str, hello: Hello) -> str | None:
+    def _admission_problem(self, number: int, name: str, hello: Hello) -> str | None:
         """Return why a client can't take part in this run; None if it can."""
         if (problem := version_problem(hello)) is not None:
             return problem
@@ -176,13 +176,13 @@ class Servicer:
             return f"`{name}` is excluded from this run after {session.violations} protocol violations"
         return recipe_problem(hello, self._rules.configuration, self._rules.fingerprints)
 
-    def _compare_code(self, session: ClientSession, stream: ClientStream, hello: Hello) -> None:
+    def _warn_about_code_differences(self, session: ClientSession, stream: ClientStream, hello: Hello) -> None:
         """Warn if a client's base model is unchecked, or its task code differs from the server's; it may be
         deliberate.
         """
         if is_base_unchecked(hello.facts, self._rules.fingerprints):
             self._sessions.report_problem(session, "may have another base model", UNCHECKED_BASE)
-        for name in other_code(hello, self._rules.fingerprints):
+        for name in differing_code_files(hello, self._rules.fingerprints):
             self._sessions.report_problem(session, "trains with different code", f"its `{name}` is not the server's")
             why = (
                 f"`{name}` differs between this client and the server; use the same version, unless it differs on"
@@ -207,16 +207,16 @@ class Servicer:
             stream.send(RequestState(id=ready.busy, state="dropped", why=_NOT_NEEDED))
         if request is not None and not request.replied and request.id != ready.busy:
             if request.broadcast is None:
-                self._sessions.client_failed(session, "it has lost the request while the server was down")
+                self._sessions.fail_request(session, "it has lost the request while the server was down")
             else:  # the new process computes a new reply, so discard any part of the old one
                 self._sessions.partial_path(session.number, request.id).unlink(missing_ok=True)
                 session.working_on = request.id
                 self._sessions.peers.send(request.broadcast, {session.number: stream})
 
-    async def _handle(self, session: ClientSession, stream: ClientStream, data: bytes) -> None:
+    async def _dispatch_message(self, session: ClientSession, stream: ClientStream, data: bytes) -> None:
         """Process a client's message; a reply is passed to the program when it is complete and on the disk."""
         peers = self._sessions.peers
-        header, content = unframe(data, (*FROM_CLIENTS[2:], *peers.expected(session.number)))
+        header, content = unframe(data, (*FROM_CLIENTS[2:], *peers.allowed_messages(session.number)))
         session.last_seen = time.monotonic()
         session.bytes_up += len(content)
         request = session.request
@@ -228,15 +228,15 @@ class Servicer:
             elif header.id not in session.settled and not (request and request.replied and request.id == header.id):
                 raise MalformedMessage("bytes of a reply that was not requested")
         elif isinstance(header, Failed) and header.id == ALIVE:
-            session.interval = _seconds(header.why)
+            session.interval = _parse_interval(header.why)
         elif isinstance(header, Failed) and header.id == NO_REQUEST:
             self._sessions.report_problem(session, "has ended", header.why)
             session.ended = True
-            self._sessions.client_failed(session, f"it has ended: {header.why}")
+            self._sessions.fail_request(session, f"it has ended: {header.why}")
         elif isinstance(header, Failed) and request is not None and request.id == header.id:
             self._sessions.report_problem(session, f"failed in round {request.round + 1}", header.why)
-            self._sessions.client_failed(session, f"it failed: {header.why}", sent_nothing=session.reply is None)
-        elif isinstance(header, peers.expected(session.number)):
+            self._sessions.fail_request(session, f"it failed: {header.why}", sent_nothing=session.reply is None)
+        elif isinstance(header, peers.allowed_messages(session.number)):
             session.bytes_from_peers += peers.handle(session.number, header, self._identity.ca)
         reply = session.reply
         if session.stream is stream and reply is not None and reply.complete:
@@ -268,7 +268,7 @@ class Servicer:
             session.reply = PartialReply(header, part, time.monotonic())
 
 
-def _seconds(text: str) -> float:
+def _parse_interval(text: str) -> float:
     """Parse the heartbeat interval, in seconds, that a client has sent; raise `MalformedMessage` if it is invalid."""
     try:
         return float(text)
@@ -295,13 +295,13 @@ async def grpc_server(
     serve, answer = Servicer(sessions, identity, rules).serve, rules.answer
     reply = None if answer is None else (lambda number, question: answer)
     async with (
-        sessions.peers.refusing(lambda: _excluded(sessions, identity)),
+        sessions.peers.publishing_blocklist(lambda: _excluded_certificates(sessions, identity)),
         listening(serve, len(sessions.clients), identity, rules.settings, address, reply, streams) as port,
     ):
         yield port
 
 
-def _excluded(sessions: ClientSessions, identity: ServerIdentity) -> list[str]:
+def _excluded_certificates(sessions: ClientSessions, identity: ServerIdentity) -> list[str]:
     """Return the SHA-256 of the certificates of clients that are revoked, or excluded from the run."""
     excluded = {session.number for session in sessions.clients if sessions.is_excluded(session)}
     clients = enumerate(identity.registry.clients)

@@ -138,7 +138,7 @@ class SessionRules:
     answer: Answer | None = None
 
 
-async def pause(seconds: float) -> float:
+async def sleep_and_measure_stall(seconds: float) -> float:
     """Sleep, and return the extra seconds for which this process was suspended; 0 if at most `_PAUSE`."""
     before = time.monotonic()
     await asyncio.sleep(seconds)
@@ -216,10 +216,10 @@ class ClientSessions:
 
     def send_requests(self, clients: Sequence[int], broadcast: Broadcast) -> None:
         """Make a request the clients' pending one, and send it to those that are connected and don't have it yet."""
-        streams = {client: self._to_send(client, broadcast) for client in clients}
+        streams = {client: self._assign_request(client, broadcast) for client in clients}
         self.peers.send(broadcast, {client: stream for client, stream in streams.items() if stream is not None})
 
-    def _to_send(self, client: int, broadcast: Broadcast) -> ClientStream | None:
+    def _assign_request(self, client: int, broadcast: Broadcast) -> ClientStream | None:
         """Set a client's pending request, and return its stream if the request should be sent now, else None."""
         session, header = self.clients[client], broadcast.header
         if session.request is None:
@@ -248,7 +248,7 @@ class ClientSessions:
                 reply.path.unlink(missing_ok=True)
         self._settle(session, RequestState(id=request.id, state="dropped", why=why[:500]))
 
-    def reply_accepted(self, reply: StoredReply) -> None:
+    def notify_accepted(self, reply: StoredReply) -> None:
         """Inform a client that its reply was accepted."""
         session = self.clients[reply.client]
         if session.registration != reply.registration:
@@ -259,7 +259,7 @@ class ClientSessions:
             session.missed = 0
         self._settle(session, RequestState(id=reply.id, state="accepted"))
 
-    def missed_round(self, client: int, round: int) -> None:
+    def count_missed_round(self, client: int, round: int) -> None:
         """Count a round that has ended without a client's reply, and log a warning after repeated misses."""
         session = self.clients[client]
         session.missed += 1
@@ -272,7 +272,7 @@ class ClientSessions:
                 )
             )
 
-    def reply_refused(self, reply: StoredReply, why: str, violation: bool, final: bool = False) -> None:
+    def notify_refused(self, reply: StoredReply, why: str, violation: bool, final: bool = False) -> None:
         """Inform a client that its reply was refused.
 
         Args:
@@ -317,7 +317,7 @@ class ClientSessions:
     def replace(self, client: int, predecessors: int) -> None:
         """Reassign a client number to a new client, which starts with a fresh session."""
         before, why = self.clients[client], "another client has taken its place"
-        self.client_failed(before, why)
+        self.fail_request(before, why)
         self.drop_request(client, why)
         self.clients[client] = ClientSession(client, time.monotonic(), predecessors)
         if before.stream is not None:  # it has returned at the last moment
@@ -325,7 +325,7 @@ class ClientSessions:
             before.stop_receiving()
         self.changed.set()
 
-    def client_failed(
+    def fail_request(
         self, session: ClientSession, why: str, violation: bool = False, sent_nothing: bool = False
     ) -> None:
         """Drop a client's unanswered request, and queue a `ClientFailure` for the program."""
@@ -355,7 +355,7 @@ class ClientSessions:
         )
         self._rules.log(Problem(text))
         if session.request is not None and not session.request.replied:
-            self.client_failed(session, f"it has sent {what}", violation=True)
+            self.fail_request(session, f"it has sent {what}", violation=True)
         elif not recorded:
             self._violations.append((session.number, f"it has sent {what}"))
         if session.stream is not None and (close or final):
@@ -369,7 +369,7 @@ class ClientSessions:
     async def enforce_timeouts(self) -> None:
         """Fail the requests of clients that are disconnected, stalled or too slow; runs until it is cancelled."""
         while True:
-            if stopped := await pause(_TICK):
+            if stopped := await sleep_and_measure_stall(_TICK):
                 for session in self.clients:
                     session.disconnected_at += stopped
                     session.last_seen = None if session.last_seen is None else session.last_seen + stopped
@@ -381,20 +381,20 @@ class ClientSessions:
         settings = self._rules.settings
         for session in self.clients:
             request, reply = session.request, session.reply
-            if self._is_silent(session, now) or request is None or request.replied:
+            if self._disconnect_if_silent(session, now) or request is None or request.replied:
                 continue
             grace = settings.reconnect_grace if session.last_seen is None else settings.absence
             if session.ended:
-                self.client_failed(session, f"it has ended: {session.problem}")
+                self.fail_request(session, f"it has ended: {session.problem}")
             elif session.stream is None and now - max(session.disconnected_at, request.since) > grace:
-                self.client_failed(session, f"it was disconnected for {grace:g} seconds")
+                self.fail_request(session, f"it was disconnected for {grace:g} seconds")
             elif reply is not None and session.stream is not None and now - reply.last_progress > settings.stall:
                 part = f"{reply.received} of {reply.header.bytes} bytes of a reply, and then nothing"
                 self.record_violation(session, f"{part} for {settings.stall:g} seconds")
             elif now - request.since > settings.answer:
-                self.client_failed(session, f"it has not replied within {settings.answer:g} seconds")
+                self.fail_request(session, f"it has not replied within {settings.answer:g} seconds")
 
-    def _is_silent(self, session: ClientSession, now: float) -> bool:
+    def _disconnect_if_silent(self, session: ClientSession, now: float) -> bool:
         """Close the stream of a client whose heartbeats have stopped, and return whether it was closed."""
         if session.stream is None or session.interval is None or session.last_seen is None:
             return False
@@ -430,7 +430,7 @@ class ClientSessions:
             ClientStatus(
                 session.number,
                 session.name,
-                self._state(session),
+                self._status_label(session),
                 None if session.last_seen is None else now - session.last_seen,
                 session.rounds,
                 session.bytes_up,
@@ -451,7 +451,7 @@ class ClientSessions:
         """Return whether a client is excluded from the run."""
         return session.excluded is not None or session.violations >= self.max_violations
 
-    def _state(self, session: ClientSession) -> str:
+    def _status_label(self, session: ClientSession) -> str:
         """Return the label of a client's state for `ClientStatus`, such as "waiting" or "away"."""
         if self.is_excluded(session):
             return "shut out"

@@ -47,7 +47,7 @@ class StoredRounds:
         return self._store.noted(name)
 
     def asked(self, round: int) -> Sequence[int]:
-        return self._store.requested(round)
+        return self._store.requested_clients(round)
 
     def accepted(self) -> Sequence[Reply]:
         return self._store.accepted()
@@ -57,11 +57,11 @@ class StoredRounds:
 
     def restore(self, state: Tree, open_clients: Collection[int] = ()) -> tuple[int, Tree]:
         self._done, state, _ = self._recorder.restore(0, state, {})
-        self._round_log.asked([client for client in self._store.requested(self._done) if client not in open_clients], 0)
-        self._round_log.resumed(self._store.excluded())
+        self._round_log.asked([client for client in self._store.requested_clients(self._done) if client not in open_clients], 0)
+        self._round_log.resumed(self._store.excluded_clients())
         for reply in self._store.accepted():
             self._round_log.accepted(reply.client)
-        if (prepared := self._store.prepared()) is not None:
+        if (prepared := self._store.load_prepared_commit()) is not None:
             self._round_log.load_events(prepared.records["events"])
             state = prepared.state
             self._record_and_commit(prepared, self.end_round(prepared.used))

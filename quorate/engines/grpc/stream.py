@@ -49,11 +49,11 @@ class ClientStream:
         self._messages.append(data)
         self._wake.set()
 
-    def missing(self, broadcast: Broadcast) -> list[str]:
+    def missing_chunks(self, broadcast: Broadcast) -> list[str]:
         """Return the SHA-256 of a request's chunks that the client lacks."""
         return [sha256 for sha256 in broadcast.numbers if sha256 not in self.cached]
 
-    def held(self, broadcast: Broadcast) -> set[str]:
+    def held_chunks(self, broadcast: Broadcast) -> set[str]:
         """Return the SHA-256 of a request's chunks that the client has, or is being sent."""
         return broadcast.numbers.keys() & {*self.cached, *self._chunks}
 
@@ -65,7 +65,7 @@ class ClientStream:
         """
         self.cached &= broadcast.numbers.keys()
         self._broadcast = broadcast
-        self._chunks = deque(self.missing(broadcast) if chunks is None else chunks)
+        self._chunks = deque(self.missing_chunks(broadcast) if chunks is None else chunks)
         self.send(broadcast.header)
 
     def send_chunks(self, id: str, numbers: Sequence[int]) -> None:
@@ -75,20 +75,20 @@ class ClientStream:
             MalformedMessage: if an index is out of range.
         """
         queued = set(self._chunks)
-        self._chunks.extend(each for each in self._numbered(id, numbers) if each not in queued)
+        self._chunks.extend(each for each in self._missing_chunk_sizes(id, numbers) if each not in queued)
         self._wake.set()
 
-    def chunks_received(self, id: str, numbers: Sequence[int]) -> int:
+    def mark_chunks_received(self, id: str, numbers: Sequence[int]) -> int:
         """Mark chunks of the current request as received from peers, and return the total bytes of the new ones.
 
         Raises:
             MalformedMessage: if an index is out of range.
         """
-        received = self._numbered(id, numbers)
+        received = self._missing_chunk_sizes(id, numbers)
         self.cached |= received.keys()
         return sum(received.values())
 
-    def _numbered(self, id: str, numbers: Sequence[int]) -> dict[str, int]:
+    def _missing_chunk_sizes(self, id: str, numbers: Sequence[int]) -> dict[str, int]:
         """Return the sizes, by SHA-256, of the indexed chunks that the client lacks; {} if `id` is not the current
         request.
         """
@@ -117,7 +117,7 @@ class ClientStream:
         Raises:
             StreamClosed: if the server has closed the stream.
         """
-        data = await self._unless_closed(self._context.read())
+        data = await self._await_unless_closed(self._context.read())
         return None if data is grpc.aio.EOF else data
 
     async def expect(self, kind: type[MessageHeader], seconds: float) -> MessageHeader | None:
@@ -129,7 +129,7 @@ class ClientStream:
             return None
         return None if data is None else unframe(data, (kind,))[0]
 
-    async def _unless_closed(self, awaitable: Awaitable[T]) -> T:
+    async def _await_unless_closed(self, awaitable: Awaitable[T]) -> T:
         """Await a read; raise `StreamClosed` if the server closes the stream first."""
         reading: asyncio.Future[Any] = asyncio.ensure_future(awaitable)
         try:
@@ -153,13 +153,13 @@ class ClientStream:
                     sha256 = self._chunks.popleft()
                     if sha256 in self.cached:  # another client has sent it meanwhile
                         continue
-                    await self._context.write(self._chunk(self._broadcast, sha256))
+                    await self._context.write(self._frame_chunk(self._broadcast, sha256))
                     self.cached.add(sha256)
                 else:
                     self._wake.clear()
                     await self._wake.wait()
 
-    def _chunk(self, broadcast: Broadcast, sha256: str) -> bytes:
+    def _frame_chunk(self, broadcast: Broadcast, sha256: str) -> bytes:
         """Return one chunk of a broadcast as a framed message, and report its size to `on_sent`."""
         content = broadcast.blob.chunk_at(broadcast.numbers[sha256])
         self._on_sent(sum(len(piece) for piece in content))

@@ -84,12 +84,12 @@ class Host:
         self._errors: list[str] = []
         self._into: Path | None = None
         self._failure: RunError | None = None
-        self._readers = [threading.Thread(target=each, daemon=True) for each in (self._read, self._read_errors)]
+        self._readers = [threading.Thread(target=each, daemon=True) for each in (self._read_output, self._read_errors)]
         for each in self._readers:
             each.start()
         self.facts: dict[str, Any] = {}
 
-    def _read(self) -> None:
+    def _read_output(self) -> None:
         """Read the remote process's output: queue its JSON messages, and write the files that it sends to disk."""
         output = self._process.stdout
         assert output is not None
@@ -100,7 +100,7 @@ class Host:
                 if found is None or not (greeted := greeted or {"versions", "token"} <= found.keys()):
                     continue
                 if "file" in found and self._into is not None:
-                    self._write(self._into, str(found["file"]), int(found["size"]))
+                    self._receive_file(self._into, str(found["file"]), int(found["size"]))
                 else:
                     self._lines.put(found)
         except (ValueError, OSError) as error:
@@ -108,7 +108,7 @@ class Host:
         finally:
             self._lines.put(None)
 
-    def _write(self, folder: Path, name: str, size: int) -> None:
+    def _receive_file(self, folder: Path, name: str, size: int) -> None:
         """Receive a file, verify its SHA-256, and move it into `folder` atomically."""
         path, source, digest = (folder / name).resolve(), self._process.stdout, hashlib.sha256()
         if not path.is_relative_to(folder.resolve()) or not 0 <= size < _SIZE:
@@ -136,14 +136,14 @@ class Host:
             text = line.decode(errors="replace").rstrip()
             self._errors = [] if text.endswith(_BEGINS) else [*self._errors[-20:], text]
 
-    def ask(self, **request: Any) -> None:
+    def send_request(self, **request: Any) -> None:
         """Send the remote process a request as one line of JSON, without waiting for a reply."""
         assert self._process.stdin is not None
         with suppress(OSError):  # the lost connection shows where an answer is awaited
             self._process.stdin.write(json.dumps(request).encode() + b"\n")
             self._process.stdin.flush()
 
-    def answer(self, timeout: float | None) -> dict[str, Any]:
+    def read_message(self, timeout: float | None) -> dict[str, Any]:
         """Return the next JSON message from the remote process.
 
         Raises:
@@ -155,7 +155,7 @@ class Host:
             raise RunError(f"`{self.name}` does not answer within {timeout:g} seconds", self._hint) from None
         if found is None:
             self._lines.put(None)  # for later calls
-            raise self._failure or self._lost()
+            raise self._failure or self._lost_connection_error()
         return found
 
     @property
@@ -163,7 +163,7 @@ class Host:
         """The hint on passwordless ssh that is shown with connection errors."""
         return f"`ssh {self.name}` has to work without a password; `ssh-copy-id {self.name}` sets that up"
 
-    def _lost(self) -> RunError:
+    def _lost_connection_error(self) -> RunError:
         """Build the error for a lost connection from the remote process's last line on standard error."""
         self._readers[1].join(1.0)
         said = next((line for line in reversed(self._errors) if line.strip()), "the connection is lost")
@@ -178,8 +178,8 @@ class Host:
         """Send a request, and return the next message that has one of the keys in `reply`; raises like
         `read_message`.
         """
-        self.ask(**request)
-        while not (found := self.answer(timeout)).keys() & reply:
+        self.send_request(**request)
+        while not (found := self.read_message(timeout)).keys() & reply:
             pass
         return found
 
@@ -224,7 +224,7 @@ class Host:
 
 
 @contextmanager
-def connected(names: Sequence[str], log: Log) -> Iterator[list[Host]]:
+def connect_hosts(names: Sequence[str], log: Log) -> Iterator[list[Host]]:
     """Connect to machines, compare their versions and clocks, and check that they can reach each other.
 
     Yields:
@@ -245,11 +245,11 @@ def connected(names: Sequence[str], log: Log) -> Iterator[list[Host]]:
         hosts.extend(map(Host, names))
         until = time.monotonic() + _STARTS
         for host in hosts:
-            host.facts = host.answer(max(0.1, until - time.monotonic()))
+            host.facts = host.read_message(max(0.1, until - time.monotonic()))
             host.facts["ahead"] = host.facts["seconds"] - time.time()
-        _compare(hosts, log)
-        hosts = _met(hosts)
-        _make_detours(hosts, log)
+        _check_versions_and_clocks(hosts, log)
+        hosts = _choose_addresses(hosts)
+        _start_relays(hosts, log)
         yield hosts
     finally:
         threads = [threading.Thread(target=host.close) for host in hosts]
@@ -259,7 +259,7 @@ def connected(names: Sequence[str], log: Log) -> Iterator[list[Host]]:
             thread.join()
 
 
-def _compare(hosts: Sequence[Host], log: Log) -> None:
+def _check_versions_and_clocks(hosts: Sequence[Host], log: Log) -> None:
     """Raise if a machine has a different Quorate version; log differences in torch versions and clocks."""
     for host in hosts:
         found = host.facts["versions"]
@@ -277,7 +277,7 @@ def _compare(hosts: Sequence[Host], log: Log) -> None:
         log(f"the clocks differ, so timestamps in the logs will too: {text}")
 
 
-def _met(hosts: list[Host]) -> list[Host]:
+def _choose_addresses(hosts: list[Host]) -> list[Host]:
     """Test the connections between all machines, and choose for each the address that most others can reach.
 
     Returns:
@@ -296,23 +296,23 @@ def _met(hosts: list[Host]) -> list[Host]:
         if not host.facts["addresses"]:
             raise RunError(f"`{host.name}` has no network with an IPv4 address")
         peers = {key: (at, to.facts) for key, (to, _, at) in places.items() if to is not host}
-        host.ask(peers={key: [at, facts["port"], facts["token"]] for key, (at, facts) in peers.items()})
-    errors = {host.name: host.answer(_ANSWERS)["errors"] for host in hosts}
+        host.send_request(peers={key: [at, facts["port"], facts["token"]] for key, (at, facts) in peers.items()})
+    errors = {host.name: host.read_message(_ANSWERS)["errors"] for host in hosts}
     broken: list[str] = []
     for host in hosts:
         others = [other for other in hosts if other is not host]
 
-        def missed(key: str, others: Sequence[Host] = others) -> list[Host]:
+        def hosts_that_failed(key: str, others: Sequence[Host] = others) -> list[Host]:
             """Return the other hosts that could not connect to the address with this key."""
             return [other for other in others if errors[other.name][key] is not None]
 
         own = [key for key, (of, _, _) in places.items() if of is host]
-        best = min(own, key=lambda key: len(missed(key)))
+        best = min(own, key=lambda key: len(hosts_that_failed(key)))
         _, host.facts["interface"], host.facts["address"] = places[best]
-        host.facts["unreachable"] = missed(best)
+        host.facts["unreachable"] = hosts_that_failed(best)
         broken += [
             f"`{other.name}` can't connect to `{host.name}` ({host.facts['address']}): {errors[other.name][best]}"
-            for other in missed(best)
+            for other in hosts_that_failed(best)
         ]
     for host in hosts:
         host.facts["unreachable"] += [
@@ -326,14 +326,14 @@ def _met(hosts: list[Host]) -> list[Host]:
     return [first, *(host for host in hosts if host is not first)] if broken else hosts
 
 
-def _make_detours(hosts: Sequence[Host], log: Log) -> None:
+def _start_relays(hosts: Sequence[Host], log: Log) -> None:
     """Start relays, so that machines which can't connect directly communicate through the first machine."""
     first, token = hosts[0], token_hex(16)
     concerned = [host for host in hosts if host.facts["unreachable"]]
     addresses, third = [host.facts["address"] for host in hosts], None
     for host in hosts if concerned else ():  # also those without detours, as all ranks test their connections or none
-        host.ask(relay={"token": token, "machines": addresses, "third": third})
-        port = host.answer(_ANSWERS)["relay"]
+        host.send_request(relay={"token": token, "machines": addresses, "third": third})
+        port = host.read_message(_ANSWERS)["relay"]
         third = third or [first.facts["address"], port]
         unreachable = [each.facts["address"] for each in host.facts["unreachable"]]
         host.facts["detours"] = {
@@ -386,8 +386,8 @@ def run(
             **({VARIABLE: json.dumps(host.facts["detours"])} if "detours" in host.facts else {}),
         }
         texts = {key: str(value) for key, value in environment.items()}
-        host.ask(start={**recipe, "environment": texts})
-    said, stop = _until_ended(hosts, steps)
+        host.send_request(start={**recipe, "environment": texts})
+    said, stop = _wait_for_ranks(hosts, steps)
     failed = {name: lines for name, (status, lines) in said.items() if status and not _is_stopped(status)}
     if not failed:
         for line in said[first.name][1]:
@@ -413,7 +413,7 @@ def _is_stopped(status: int) -> bool:
     return status in EXIT_STATUSES or 128 - status in EXIT_STATUSES
 
 
-def _until_ended(
+def _wait_for_ranks(
     hosts: Sequence[Host], steps: Callable[[int], None]
 ) -> tuple[dict[str, tuple[int, list[str]]], BaseException | None]:
     """Wait for all ranks to exit; a signal to this process asks them to stop.
@@ -424,11 +424,11 @@ def _until_ended(
     said = {host.name: list[str]() for host in hosts}
     ended = dict[str, int]()
 
-    def follow(host: Host) -> None:
+    def follow_host(host: Host) -> None:
         """Collect one host's log lines and progress until its rank exits."""
         try:
             while host.name not in ended:
-                line = host.answer(None)
+                line = host.read_message(None)
                 if "log" in line:
                     said[host.name].append(str(line["log"]))
                 elif "steps" in line and host is hosts[0]:
@@ -440,7 +440,7 @@ def _until_ended(
             said[host.name].append(error.problem)
             ended[host.name] = 1
 
-    threads = [threading.Thread(target=follow, args=(host,), daemon=True) for host in hosts]
+    threads = [threading.Thread(target=follow_host, args=(host,), daemon=True) for host in hosts]
     for thread in threads:
         thread.start()
     stop: BaseException | None = None
@@ -454,4 +454,4 @@ def _until_ended(
                 raise
             stop = error
             for host in hosts:
-                host.ask(stop=True)
+                host.send_request(stop=True)

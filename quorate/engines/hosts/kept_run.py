@@ -54,10 +54,10 @@ class KeptRun:
             "folder": str(self.folder),
             "runs": sorted(each.parent.parent.name for each in root.glob("*/run/run.json")),
             "finished": facts.get("result") is not None,
-            "running": self._running(),
+            "running": self._running_workers(),
         }
 
-    def hold(self, rank: int) -> AbstractContextManager[None]:
+    def lock_worker(self, rank: int) -> AbstractContextManager[None]:
         """Return the file lock that is held while the worker of a rank is running."""
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         return locks.lock_file(self.folder / f"worker-{rank}")
@@ -66,7 +66,7 @@ class KeptRun:
         """Write a description of a rank's process into its lock file, for anyone who finds the lock held."""
         (self.folder / f"worker-{rank}").write_text(worker)
 
-    def _running(self) -> list[str]:
+    def _running_workers(self) -> list[str]:
         """Return the descriptions of the workers whose locks are currently held."""
         found = []
         for path in sorted(self.folder.glob("worker-*")):
@@ -82,7 +82,7 @@ class KeptRun:
     def remove_if_empty(self) -> None:
         """Remove the folder if it holds neither a checkpoint nor a model, and no worker runs."""
         with suppress(OSError):
-            if not self._running() and not any(self.run.rglob("*.safetensors")):
+            if not self._running_workers() and not any(self.run.rglob("*.safetensors")):
                 shutil.rmtree(self.folder, ignore_errors=True)
 
     def remove(self, copied: Collection[str]) -> list[str]:

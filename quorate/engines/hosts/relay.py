@@ -44,39 +44,39 @@ class Relay:
     ) -> None:
         self._token, self._machines, self._third = token, frozenset(machines), third
         self._sockets: list[socket.socket] = []
-        self._serve(listening, self._answer)
+        self._serve(listening, self._handle_connection)
 
     def _serve(self, listening: socket.socket, answer: Callable[[socket.socket], None]) -> None:
         """Accept connections on a socket in a background thread, and pass each to `answer`."""
         self._sockets.append(listening)
         threading.Thread(target=_accept, args=(listening, answer), daemon=True).start()
 
-    def _answer(self, connection: socket.socket) -> None:
+    def _handle_connection(self, connection: socket.socket) -> None:
         """Check the token in a connection's first line, then forward the connection or open a local port, as
         requested.
         """
         connection.settimeout(_TIMEOUT)
-        asked = json.loads(_line(connection))
+        asked = json.loads(_receive_line(connection))
         if not compare_digest(str(asked["token"]), self._token):
             return
         address, port = asked.get("to") or asked["open"]
         if address not in self._machines:
             return
         if "to" in asked:
-            _join(connection, socket.create_connection((address, int(port)), _TIMEOUT))
+            _bridge_sockets(connection, socket.create_connection((address, int(port)), _TIMEOUT))
             return
         local = socket.create_server(("127.0.0.1", 0))
-        self._serve(local, lambda mine: self._through_third(mine, (address, int(port))))
+        self._serve(local, lambda mine: self._forward_via_third(mine, (address, int(port))))
         connection.sendall(b"%d\n" % local.getsockname()[1])
 
-    def _through_third(self, connection: socket.socket, to: Address) -> None:
+    def _forward_via_third(self, connection: socket.socket, to: Address) -> None:
         """Forward a connection to an address through the third machine's relay, or directly on that machine."""
         if self._third is None:
-            _join(connection, socket.create_connection(to, _TIMEOUT))
+            _bridge_sockets(connection, socket.create_connection(to, _TIMEOUT))
             return
         other = socket.create_connection(self._third, _TIMEOUT)
         other.sendall(json.dumps({"token": self._token, "to": to}).encode() + b"\n")
-        _join(connection, other)
+        _bridge_sockets(connection, other)
 
     def close(self) -> None:
         """Accept no more connections."""
@@ -86,11 +86,11 @@ class Relay:
             each.close()
 
 
-def opened(relay: Address, token: str, to: Address) -> int:
+def open_tunnel(relay: Address, token: str, to: Address) -> int:
     """Ask this machine's relay to forward a local port to the address `to`, and return that port."""
     with socket.create_connection(relay, _TIMEOUT) as connection:
         connection.sendall(json.dumps({"token": token, "open": to}).encode() + b"\n")
-        return int(_line(connection))
+        return int(_receive_line(connection))
 
 
 def _accept(listening: socket.socket, answer: Callable[[socket.socket], None]) -> None:
@@ -105,7 +105,7 @@ def _accept(listening: socket.socket, answer: Callable[[socket.socket], None]) -
             threading.Thread(target=run, args=(listening.accept()[0],), daemon=True).start()
 
 
-def _line(connection: socket.socket) -> bytes:
+def _receive_line(connection: socket.socket) -> bytes:
     """Receive one line, without consuming any bytes after it."""
     line = b""
     while not line.endswith(b"\n") and len(line) < _LINE and (part := connection.recv(1)):
@@ -113,7 +113,7 @@ def _line(connection: socket.socket) -> bytes:
     return line
 
 
-def _join(one: socket.socket, other: socket.socket) -> None:
+def _bridge_sockets(one: socket.socket, other: socket.socket) -> None:
     """Forward bytes in both directions until both ends have finished."""
     with one, other:
         for each in (one, other):

@@ -45,7 +45,7 @@ from typing import Any
 from quorate.core.version import VERSION
 from quorate.engines.hosts.kept_run import KeptRun
 from quorate.engines.hosts.relay import Relay
-from quorate.engines.processes.interfaces import address_of
+from quorate.engines.processes.interfaces import interface_address
 
 _TIMEOUT = 2.5  # seconds to connect to another machine; Linux repeats the first packet after one
 _GRACE = 600.0  # seconds after which a stopped run is killed; it has a shorter limit of its own
@@ -66,36 +66,36 @@ class Machine:
         """Answer requests until standard input ends."""
         with socket.create_server(("0.0.0.0", 0), backlog=128) as listening:
             token = token_hex(8)
-            threading.Thread(target=_answer, args=(listening, token.encode()), daemon=True).start()
-            found = {name: address_of(name) for _, name in socket.if_nameindex()}
+            threading.Thread(target=_serve_token, args=(listening, token.encode()), daemon=True).start()
+            found = {name: interface_address(name) for _, name in socket.if_nameindex()}
             if len(found) > 1:
                 found.pop("lo", None)
-            self._say(
+            self._send_message(
                 name=socket.gethostname(),
-                versions={"quorate": VERSION, "torch": _torch()},
+                versions={"quorate": VERSION, "torch": _torch_version()},
                 seconds=time.time(),
                 addresses={name: address for name, address in found.items() if address},
                 port=listening.getsockname()[1],
                 token=token,
             )
             try:
-                for request in _requests():
+                for request in _read_requests():
                     if "peers" in request:
-                        self._say(errors=_errors(request["peers"]))
+                        self._send_message(errors=_probe_peers(request["peers"]))
                     elif "relay" in request:
-                        self._say(relay=self._forward(request["relay"]))
+                        self._send_message(relay=self._start_relay(request["relay"]))
                     elif "open" in request:
-                        self._open(request["open"])
+                        self._open_run(request["open"])
                     elif "start" in request and self._kept is not None:
                         listening.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
                         listening.close()  # the first machine's store takes its port
-                        self._start(request["start"], self._kept)
+                        self._start_worker(request["start"], self._kept)
                     elif "stop" in request:
                         self._ask_to_stop()
                     elif "send" in request and self._kept is not None:
-                        self._send(self._kept.run, request["send"])
+                        self._send_files(self._kept.run, request["send"])
                     elif "remove" in request and self._kept is not None:
-                        self._say(kept=self._kept.remove(request["remove"]))
+                        self._send_message(kept=self._kept.remove(request["remove"]))
             finally:
                 self._stop()
                 if self._relay is not None:
@@ -109,32 +109,32 @@ class Machine:
             sys.exit(128 + number)
         self._ask_to_stop()
 
-    def _say(self, **line: Any) -> None:
+    def _send_message(self, **line: Any) -> None:
         """Write one line of JSON to standard output, for the launching machine."""
         with self._writing:
             _write(json.dumps(line).encode() + b"\n")
 
-    def _open(self, name: str) -> None:
+    def _open_run(self, name: str) -> None:
         """Select the named run, and reply with its description, or with the problem."""
         try:
             self._kept = KeptRun(name)
-            self._say(**self._kept.describe())
+            self._send_message(**self._kept.describe())
         except (OSError, ValueError, RuntimeError) as error:
-            self._say(problem=str(error))
+            self._send_message(problem=str(connection_error))
 
-    def _forward(self, asked: dict[str, Any]) -> int:
+    def _start_relay(self, asked: dict[str, Any]) -> int:
         """Start a relay, and return its port."""
         listening = socket.create_server(("0.0.0.0", 0), backlog=128)
         third = asked["third"] and (str(asked["third"][0]), int(asked["third"][1]))
         self._relay = Relay(listening, asked["token"], asked["machines"], third)
         return int(listening.getsockname()[1])
 
-    def _start(self, asked: dict[str, Any], kept: KeptRun) -> None:
+    def _start_worker(self, asked: dict[str, Any], kept: KeptRun) -> None:
         """Start the worker process, and threads that forward its output, progress and exit status."""
         command = [sys.executable, "-m", "quorate", "hosted", str(kept.run)]
         command += ["--data", asked["data"]] if asked["data"] else []
         rank, held = int(asked["environment"]["RANK"]), ExitStack()
-        held.enter_context(kept.hold(rank))
+        held.enter_context(kept.lock_worker(rank))
         run = self._run = subprocess.Popen(
             command,
             env=os.environ | asked["environment"],
@@ -156,18 +156,18 @@ class Machine:
 
         self._waiting = threading.Thread(target=wait, daemon=True)
         self._waiting.start()
-        threading.Thread(target=self._watch, args=(run, self._waiting), daemon=True).start()
-        threading.Thread(target=self._count, args=(run, kept.run), daemon=True).start()
+        threading.Thread(target=self._forward_output, args=(run, self._waiting), daemon=True).start()
+        threading.Thread(target=self._forward_progress, args=(run, kept.run), daemon=True).start()
 
-    def _watch(self, run: subprocess.Popen[str], waiting: threading.Thread) -> None:
+    def _forward_output(self, run: subprocess.Popen[str], waiting: threading.Thread) -> None:
         """Forward the worker's standard error line by line, and then its exit status."""
         assert run.stderr is not None
         for line in run.stderr:
-            self._say(log=line.rstrip("\n"))
+            self._send_message(log=line.rstrip("\n"))
         waiting.join()
-        self._say(status=run.returncode)
+        self._send_message(status=run.returncode)
 
-    def _count(self, run: subprocess.Popen[str], folder: Path) -> None:
+    def _forward_progress(self, run: subprocess.Popen[str], folder: Path) -> None:
         """Poll the run's `metrics.jsonl`, and report the latest step whenever it changes."""
         path, last = folder / "metrics.jsonl", 0
         while run.poll() is None:
@@ -178,9 +178,9 @@ class Machine:
                     step = int(json.loads(file.read().splitlines()[-1])["step"])
                 if step != last:
                     last = step
-                    self._say(steps=step)
+                    self._send_message(steps=step)
 
-    def _send(self, folder: Path, pattern: str) -> None:
+    def _send_files(self, folder: Path, pattern: str) -> None:
         """Send the files in `folder` that match `pattern`, each with its size and SHA-256."""
         files = [each for each in folder.glob(pattern) if each.is_file() and not each.is_symlink()]
         files = [each for each in files if each.name != "lock" and each.suffix != ".part"]
@@ -195,7 +195,7 @@ class Machine:
                         digest.update(part)
                         left -= len(part)
                     _write(digest.digest())
-        self._say(sent=len(files))
+        self._send_message(sent=len(files))
 
     def _ask_to_stop(self) -> None:
         """Ask the worker to stop, by closing its standard input."""
@@ -222,13 +222,13 @@ def _write(content: bytes) -> None:
             left = left[os.write(1, left) :]
 
 
-def _requests() -> Iterator[dict[str, Any]]:
+def _read_requests() -> Iterator[dict[str, Any]]:
     for line in sys.stdin:
         if line.endswith("\n"):  # otherwise the connection was lost in its middle
             yield json.loads(line)
 
 
-def _answer(listening: socket.socket, token: bytes) -> None:
+def _serve_token(listening: socket.socket, token: bytes) -> None:
     """Send the token to each connection, to identify this machine: container networks reuse the same addresses."""
     with suppress(OSError):
         while True:
@@ -237,10 +237,10 @@ def _answer(listening: socket.socket, token: bytes) -> None:
                 connection.sendall(token)
 
 
-def _errors(peers: dict[str, list[Any]]) -> dict[str, str | None]:
+def _probe_peers(peers: dict[str, list[Any]]) -> dict[str, str | None]:
     """Try to connect to each peer in parallel; return an error text for each by name, or None on success."""
 
-    def error(where: list[Any]) -> str | None:
+    def connection_error(where: list[Any]) -> str | None:
         """Connect to [address, port, token] and check the token; return an error text, or None on success."""
         address, port, token = where
         try:
@@ -253,10 +253,10 @@ def _errors(peers: dict[str, list[Any]]) -> dict[str, str | None]:
     if not peers:
         return {}
     with ThreadPoolExecutor(len(peers)) as threads:
-        return dict(zip(peers, threads.map(error, peers.values()), strict=True))
+        return dict(zip(peers, threads.map(connection_error, peers.values()), strict=True))
 
 
-def _torch() -> str:
+def _torch_version() -> str:
     try:
         return version("torch")
     except PackageNotFoundError:

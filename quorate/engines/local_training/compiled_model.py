@@ -69,35 +69,35 @@ class CompiledModel:
     @torch.no_grad()
     def train(self, works: Sequence[LocalWork]) -> ChunkResult:
         """Train a chunk of clients together; they must have the same `group_key`, and at least one step each."""
-        model, steps, rule = self.model, Steps.of(works), UpdateRule.of(works, self.l2)
+        model, steps, rule = self.model, Steps.from_works(works), UpdateRule.from_works(works, self.l2)
         _, count, b = steps.index.shape
         common_start = all(work.start is works[0].start for work in works)
         if rule.is_plain and is_low_rank(model, count * b) and common_start:
             updates = LowRankUpdates(model, works[0].start, len(works), rule)
-            return ChunkResult(_losses(updates.run(steps, self.data, self.loss), steps), [], updates.tensors)
+            return ChunkResult(_trim_losses(updates.run(steps, self.data, self.loss), steps), [], updates.tensors)
         fused = FusedMlp(model, steps, rule)
         history = fused.run(self.data, self.loss)
         return ChunkResult(
-            _losses(history, steps), [fused.parameters(client, self.numel) for client in range(len(works))]
+            _trim_losses(history, steps), [fused.parameters(client, self.numel) for client in range(len(works))]
         )
 
     def results(self, works: Sequence[LocalWork], chunk: ChunkResult) -> Iterator[Trained | QuorateError]:
         """Yield the result of each client of a chunk."""
         parameters = chunk.parameters
         if chunk.factors is not None:
-            updates = LowRankUpdates(self.model, works[0].start, len(works), UpdateRule.of(works, self.l2))
+            updates = LowRankUpdates(self.model, works[0].start, len(works), UpdateRule.from_works(works, self.l2))
             updates.tensors = chunk.factors
             parameters = [LazyUpdate.of(updates, client) for client in range(len(works))]
         for own, losses in zip(parameters, chunk.losses, strict=True):
-            yield _result(own, losses)
+            yield _client_result(own, losses)
 
 
-def _losses(history: Tensor, steps: Steps) -> list[list[float]]:
+def _trim_losses(history: Tensor, steps: Steps) -> list[list[float]]:
     """Convert the loss history (n, T) into one list per client, without the padded steps."""
     return [losses[: len(sizes) - sizes.count(0)] for losses, sizes in zip(history.tolist(), steps.sizes, strict=True)]
 
 
-def _result(parameters: Tensor, losses: Sequence[float]) -> Trained | QuorateError:
+def _client_result(parameters: Tensor, losses: Sequence[float]) -> Trained | QuorateError:
     """Return a client's `Trained` result with its mean loss, or the error if a loss is not finite."""
     try:
         for loss in losses:

@@ -35,11 +35,11 @@ class FusedMlp:
         )
         self._window = max(1, _ROWS // b) if windows else 1
         self._first: list[Tensor] | Tensor
-        self._first = [first.weight.view(start) for start in starts] if windows else self._copies(first.weight)
-        self._weights = [self._copies(layer.weight) for layer in mlp.layers[1:]]
-        self._biases = [None if layer.bias is None else self._copies(layer.bias) for layer in mlp.layers]
+        self._first = [first.weight.view(start) for start in starts] if windows else self._stack_parameter(first.weight)
+        self._weights = [self._stack_parameter(layer.weight) for layer in mlp.layers[1:]]
+        self._biases = [None if layer.bias is None else self._stack_parameter(layer.bias) for layer in mlp.layers]
 
-    def _copies(self, parameter: ParameterSlice) -> Tensor:
+    def _stack_parameter(self, parameter: ParameterSlice) -> Tensor:
         """Return a copy of each client's initial values of a parameter, stacked as (n, ...)."""
         if self._shared:
             view = parameter.view(self._starts[0])
@@ -65,10 +65,10 @@ class FusedMlp:
                 if gram is not None and here.start:
                     z = torch.baddbmm(z, gram[:, here, : here.start], gradients[:, : here.start], alpha=-rule.lr)
                 if rule.l2:
-                    history[:m, step] += rule.l2 / 2 * self._squares(m)
+                    history[:m, step] += rule.l2 / 2 * self._squared_norms(m)
                 gradients[:, here] = self._step(z, step - begin, losses)
             history[:m, begin:end] += losses.values()
-            self._update_first(x, gradients)
+            self._update_first_layer(x, gradients)
         return history
 
     def _first_outputs(self, x: Tensor, at_start: bool, several: bool) -> tuple[Tensor, Tensor | None]:
@@ -117,12 +117,12 @@ class FusedMlp:
             gradient = activations[place].backward(gradient)
             weight = self._weights[place - 1][:m]
             below = torch.bmm(gradient, weight)
-            self._update(weight, layers[place].weight, gradient, activations[place - 1].value)
+            self._update_weight(weight, layers[place].weight, gradient, activations[place - 1].value)
             self._update_bias(place, gradient)
             gradient = below
         return activations[0].backward(gradient)
 
-    def _update(self, weight: Tensor, parameter: ParameterSlice, gradient: Tensor, inputs: Tensor) -> None:
+    def _update_weight(self, weight: Tensor, parameter: ParameterSlice, gradient: Tensor, inputs: Tensor) -> None:
         """Apply one SGD step to a stacked weight in place, given the layer's output gradients and inputs."""
         if self._rule.trains(parameter):
             weight.baddbmm_(gradient.mT, inputs, beta=self._rule.decay, alpha=-self._rule.lr)
@@ -137,18 +137,18 @@ class FusedMlp:
             bias.add_(gradient.sum(1), alpha=-self._rule.lr)
             self._rule.add_correction(bias, layer.bias)
 
-    def _update_first(self, x: Tensor, gradient: Tensor) -> None:
+    def _update_first_layer(self, x: Tensor, gradient: Tensor) -> None:
         """Update the first layer's weight and bias from the inputs and output gradients of a whole window."""
         parameter = self._mlp.layers[0].weight
         if isinstance(self._first, Tensor):
-            self._update(self._first[: x.shape[0]], parameter, gradient, x)
+            self._update_weight(self._first[: x.shape[0]], parameter, gradient, x)
         elif self._rule.trains(parameter):
             scaled = gradient * -self._rule.lr
             for client in range(x.shape[0]):
                 self._first[client] = add_product(self._first[client], scaled[client], x[client])
         self._update_bias(0, gradient)
 
-    def _squares(self, m: int) -> Tensor:
+    def _squared_norms(self, m: int) -> Tensor:
         """Return the squared norm (m,) of each of the first m clients' parameters."""
         assert isinstance(self._first, Tensor)  # there are no windows with a penalty
         tensors = [self._first, *self._weights, *(bias for bias in self._biases if bias is not None)]

@@ -71,7 +71,7 @@ class Mlp:
         return x
 
 
-def mlp_of(objective: Objective, layout: Layout, sample: Tensor) -> Mlp | None:
+def as_mlp(objective: Objective, layout: Layout, sample: Tensor) -> Mlp | None:
     """Describe an objective's model as an `Mlp`; return None if it is not a plain MLP.
 
     Args:

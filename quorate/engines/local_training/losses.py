@@ -37,7 +37,7 @@ class BatchedLoss:
         Returns:
             Losses (n,), 0 for an empty batch, and their gradient with respect to the outputs, 0 for padding.
         """
-        if self.by_hand(outputs):
+        if self.has_fast_path(outputs):
             logs, labels = outputs.log_softmax(-1), y.unsqueeze(-1)
             losses = logs.gather(-1, labels).squeeze(-1).mul_(scale).sum(1).neg_()
             gradient = logs.exp_().scatter_add_(-1, labels, logs.new_full((), -1.0).expand(labels.shape))
@@ -52,7 +52,7 @@ class BatchedLoss:
             losses[members] = some.detach()
         return losses, gradient
 
-    def by_hand(self, outputs: Tensor) -> bool:
+    def has_fast_path(self, outputs: Tensor) -> bool:
         """Return whether the hand-written cross-entropy, rather than autograd, applies to outputs (n, b, ...)."""
         return outputs.dim() == 3 and 0 < self._classes <= outputs.shape[-1]
 
@@ -75,7 +75,7 @@ class StepLosses:
         """Return the gradient with respect to the outputs (m, b, ...) of the first m clients in a step."""
         (n, _, b), m = self._scale.shape, outputs.shape[0]
         here, scale = slice(step * b, step * b + b), self._scale[:m, step]
-        if not self._loss.by_hand(outputs):
+        if not self._loss.has_fast_path(outputs):
             sizes = [each[step] for each in self._sizes[:m]]
             self._values[:m, step], gradient = self._loss(outputs, self._y[:m, here], sizes, scale)
             return gradient

@@ -53,7 +53,7 @@ class LowRankUpdates:
     def tensors(self, tensors: tuple[list[Tensor], list[Tensor], Tensor]) -> None:
         self._gradients, self._inputs, self._squares = tensors
 
-    def _rows(self, steps: Steps, width: int) -> Tensor:
+    def _allocate_rows(self, steps: Steps, width: int) -> Tensor:
         """Allocate a buffer (n, T b, width); it is zero-filled if some clients have fewer steps than others."""
         n, count, b = steps.index.shape
         full = steps.active[-1] == n
@@ -62,25 +62,25 @@ class LowRankUpdates:
     def run(self, steps: Steps, data: Data, loss: BatchedLoss) -> Tensor:
         """Run all local steps of the clients, and return the losses (n, T); 0 where a client has no step."""
         layers = self._mlp.layers
-        self._gradients = gradients = [self._rows(steps, layer.width) for layer in layers]
+        self._gradients = gradients = [self._allocate_rows(steps, layer.width) for layer in layers]
         _, count, b = steps.index.shape
         scale = steps.scale(self.start.dtype)
         x, y = samples_at(data, steps.index.flatten(1))
         x = self._mlp.inputs(x)
-        self._inputs = [x, *(self._rows(steps, layer.width) for layer in layers[:-1])]
+        self._inputs = [x, *(self._allocate_rows(steps, layer.width) for layer in layers[:-1])]
         input_grams = _GramMatrices(self._inputs, b, self._trains_weight, self._trains_bias)
         gradient_grams = _GramMatrices(gradients, b)
         first_outputs = self._outputs_at_start(layers[0], x)
         losses = StepLosses(loss, y, steps.sizes, scale)
         for step in range(count):
             m, here = steps.active[step], slice(step * b, step * b + b)
-            z = self._corrected(0, first_outputs[:m, here], input_grams.extend(0, m, step))
+            z = self._correct_outputs(0, first_outputs[:m, here], input_grams.extend(0, m, step))
             activations = [Activation(layers[0].activations, z)]
             for place in range(1, len(layers)):
                 inputs = activations[-1].value
                 self._inputs[place][:m, here] = inputs
                 gram = input_grams.extend(place, m, step)
-                z = self._corrected(place, self._outputs_at_start(layers[place], inputs), gram)
+                z = self._correct_outputs(place, self._outputs_at_start(layers[place], inputs), gram)
                 activations.append(Activation(layers[place].activations, z))
             gradient = losses.gradient(step, activations[-1].value)
             for place in reversed(range(len(layers))):
@@ -99,7 +99,7 @@ class LowRankUpdates:
         bias = None if layer.bias is None else layer.bias.view(self.start)
         return linear(x.reshape(-1, x.shape[-1]), layer.weight.view(self.start), bias).view(*x.shape[:2], -1)
 
-    def _corrected(self, place: int, z: Tensor, gram: Tensor) -> Tensor:
+    def _correct_outputs(self, place: int, z: Tensor, gram: Tensor) -> Tensor:
         """Add the effect of the earlier steps' weight updates to a layer's outputs z (m, b, o).
 
         Args:
@@ -122,7 +122,7 @@ class LowRankUpdates:
     def parameters(self, client: int) -> Tensor:
         """Return a client's parameters as a newly allocated flat tensor (d,)."""
         flat = self.start.clone()
-        self._add(flat, [each[client] for each in self._gradients], [each[client] for each in self._inputs])
+        self._apply_factors(flat, [each[client] for each in self._gradients], [each[client] for each in self._inputs])
         return flat
 
     def add(self, total: Tensor, weights: Sequence[float]) -> None:
@@ -133,9 +133,9 @@ class LowRankUpdates:
         if len(members) < self.count:
             gradients, inputs = ([each[members] for each in both] for both in (gradients, inputs))
         rows = [(each * factors).flatten(0, 1) for each in gradients]
-        self._add(total, rows, [each.flatten(0, 1) for each in inputs])
+        self._apply_factors(total, rows, [each.flatten(0, 1) for each in inputs])
 
-    def _add(self, flat: Tensor, gradients: Sequence[Tensor], inputs: Sequence[Tensor]) -> None:
+    def _apply_factors(self, flat: Tensor, gradients: Sequence[Tensor], inputs: Sequence[Tensor]) -> None:
         """Multiply out each layer's low-rank factors, and add the resulting update to `flat` in place."""
         for layer, gradient, given in zip(self._mlp.layers, gradients, inputs, strict=True):
             if self._rule.trains(layer.weight):

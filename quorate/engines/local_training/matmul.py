@@ -26,8 +26,8 @@ def linear(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     Returns:
         (k, o).
     """
-    if x.shape[0] * weight.numel() >= _LARGE and _supported(x):
-        return torch.ops.mkldnn._linear_pointwise(_dense(x), _dense(weight), bias, "none", [], "")  # type: ignore[no-any-return]
+    if x.shape[0] * weight.numel() >= _LARGE and _can_use_onednn(x):
+        return torch.ops.mkldnn._linear_pointwise(_ensure_dense(x), _ensure_dense(weight), bias, "none", [], "")  # type: ignore[no-any-return]
     return torch.mm(x, weight.T) if bias is None else torch.addmm(bias, x, weight.T)
 
 
@@ -40,13 +40,13 @@ def add_product(total: Tensor, left: Tensor, right: Tensor) -> Tensor:
         right: (k, i).
     """
     rows = left.shape[0]
-    if rows * total.numel() >= _LARGE and rows >= _ROWS and _supported(total):
-        given = (_dense(left).T, total, _dense(right).T)
+    if rows * total.numel() >= _LARGE and rows >= _ROWS and _can_use_onednn(total):
+        given = (_ensure_dense(left).T, total, _ensure_dense(right).T)
         return torch.ops.mkldnn._linear_pointwise.binary(*given, None, "add")  # type: ignore[no-any-return]
     return torch.addmm(total, left.T, right)
 
 
-def _supported(tensor: Tensor) -> bool:
+def _can_use_onednn(tensor: Tensor) -> bool:
     return tensor.dtype == torch.float32 and tensor.device.type == "cpu" and has_onednn()
 
 
@@ -64,6 +64,6 @@ def has_onednn() -> bool:
     return bool((plain == 3).all() and (added == 6).all())
 
 
-def _dense(matrix: Tensor) -> Tensor:
+def _ensure_dense(matrix: Tensor) -> Tensor:
     """Return the matrix, copied if neither it nor its transpose is contiguous; oneDNN is very slow otherwise."""
     return matrix if matrix.is_contiguous() or matrix.T.is_contiguous() else matrix.contiguous()

@@ -26,22 +26,22 @@ class OneByOne:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle without the gradient's caches; the user's own files come first, since the model may need them."""
         own = self.gradient
-        return _unpickled, (OwnFiles(), own.objective, replace(own.layout), own.data, own.settings, own.buffer_factors)
+        return _rebuild_trainer, (OwnFiles(), own.objective, replace(own.layout), own.data, own.settings, own.buffer_factors)
 
     def train(self, works: Sequence[LocalWork]) -> list[Trained | None]:
         """Train each client in turn and return the results, with None for a client whose training has failed."""
         results: list[Trained | None] = []
         for work in works:
-            result = self._result(work)
+            result = self._train_client(work)
             results.append(result if isinstance(result, Trained) else None)
         return results
 
     def results(self, works: Sequence[LocalWork], chunk: Sequence[Trained | None]) -> Iterator[Trained | QuorateError]:
         """Yield the result of each client of a chunk; a failed client is trained again here to reproduce its error."""
         for work, result in zip(works, chunk, strict=True):
-            yield self._result(work) if result is None else result
+            yield self._train_client(work) if result is None else result
 
-    def _result(self, work: LocalWork) -> Trained | QuorateError:
+    def _train_client(self, work: LocalWork) -> Trained | QuorateError:
         """Train one client, and return its result, or the `QuorateError` instead of raising it."""
         try:
             with torch.enable_grad():
@@ -50,7 +50,7 @@ class OneByOne:
             return error
 
 
-def _unpickled(files: OwnFiles, objective: Objective, *rest: Any) -> OneByOne:
+def _rebuild_trainer(files: OwnFiles, objective: Objective, *rest: Any) -> OneByOne:
     """Rebuild a `OneByOne` when it is unpickled, cloning the shared-memory tensors that training modifies."""
     placed = {name for name, _, _ in rest[0].places}
     changing = [each for name, each in objective.named_parameters() if name in placed and not each.requires_grad]

@@ -63,7 +63,7 @@ class PoolWorker:
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
             )
-        self.end = weakref.finalize(self, _end, self._connection, self._process)
+        self.end = weakref.finalize(self, _terminate_process, self._connection, self._process)
         self.ready = False
         self.chunks: deque[int] = deque()
         """The numbers of the chunks that it has received and not returned."""
@@ -150,29 +150,29 @@ class ProcessPool:
         queue = deque(sorted(range(len(chunks)), key=lambda number: -samples[number]))
         results: dict[int, Any] = {}
         try:
-            self._train(chunks, queue, results)
+            self._drain_queue(chunks, queue, results)
         except BaseException:
             self.close()  # so that no result arrives later
             raise
         return [results[number] for number in range(len(chunks))]
 
-    def _train(self, chunks: Sequence[Sequence[LocalWork]], queue: deque[int], results: dict[int, Any]) -> None:
+    def _drain_queue(self, chunks: Sequence[Sequence[LocalWork]], queue: deque[int], results: dict[int, Any]) -> None:
         """Hand out and train the queued chunks until all have a result, requeueing those of lost workers."""
         while len(results) < len(chunks):
             ready = [worker for worker in self.workers if worker.ready]
             for worker in ready:
-                self._send(worker, queue, chunks, len(ready) + 1)
+                self._assign_chunks(worker, queue, chunks, len(ready) + 1)
             if queue:
                 number = queue.popleft()
                 results[number] = self.model.train(chunks[number])
             self._receive(self.workers, 0.0 if queue else 1.0, results)
             for worker in self.workers:
                 if worker.hangs:
-                    self._lose(worker, f"it sent nothing for {_TIMEOUT:g} s")
+                    self._drop_worker(worker, f"it sent nothing for {_TIMEOUT:g} s")
             sent = {number for worker in self.workers for number in worker.chunks}
             queue.extend(number for number in range(len(chunks)) if not {number} & (sent | results.keys() | set(queue)))
 
-    def _send(
+    def _assign_chunks(
         self, worker: PoolWorker, queue: deque[int], chunks: Sequence[Sequence[LocalWork]], processes: int
     ) -> None:
         """Send an idle worker a chunk, and a second one to keep it busy if enough chunks are queued."""
@@ -180,7 +180,7 @@ class ProcessPool:
             try:
                 worker.send(queue[0], chunks[queue[0]])
             except Exception as error:
-                self._lose(worker, str(error) or type(error).__name__)
+                self._drop_worker(worker, str(error) or type(error).__name__)
                 return
             queue.popleft()
 
@@ -193,9 +193,9 @@ class ProcessPool:
                 if received is not None:
                     results[received[0]] = received[1]
             except Exception as error:  # it has ended, or failed: its chunks are trained here
-                self._lose(worker, str(error) or type(error).__name__)
+                self._drop_worker(worker, str(error) or type(error).__name__)
 
-    def _lose(self, worker: PoolWorker, why: str) -> None:
+    def _drop_worker(self, worker: PoolWorker, why: str) -> None:
         """Terminate a failed worker, remove it from the pool, and record the reason in `lost`."""
         self.lost.append(f"process {worker.pid}: {why[:200]}; its work was repeated")
         self.workers = [each for each in self.workers if each is not worker]
@@ -209,7 +209,7 @@ class ProcessPool:
         self.workers = []
 
 
-def _end(connection: socket.socket, process: subprocess.Popen[bytes]) -> None:
+def _terminate_process(connection: socket.socket, process: subprocess.Popen[bytes]) -> None:
     """Close a worker's connection and wait for it to exit, escalating to SIGTERM and then SIGKILL."""
     connection.close()
     with contextlib.suppress(subprocess.TimeoutExpired):

@@ -60,7 +60,7 @@ class _Unpickler(pickle.Unpickler):
 
     def persistent_load(self, place: Any) -> Tensor:
         if place not in self._tensors:
-            self._tensors[place] = _mapped(self._memory, place)
+            self._tensors[place] = _map_tensor(self._memory, place)
         return self._tensors[place]
 
 
@@ -81,7 +81,7 @@ class SharedMessage:
             os.ftruncate(self._memory, self._pickler.end)
             start = 0
             for tensor in self._pickler.tensors:
-                start += -(-_write(self._memory, tensor, start) // _ALIGNMENT) * _ALIGNMENT
+                start += -(-_write_tensor(self._memory, tensor, start) // _ALIGNMENT) * _ALIGNMENT
         except BaseException:
             os.close(self._memory)
             raise
@@ -100,7 +100,7 @@ class SharedMessage:
         large = [each for each in tensors if type(each) is Tensor and each.numel() * each.element_size() >= _LARGE]
         memory = mmap.mmap(self._memory, self._pickler.end) if large else None
         for tensor in large:
-            tensor.set_(_mapped(memory, self._pickler.places[id(tensor)]))  # type: ignore[call-overload]
+            tensor.set_(_map_tensor(memory, self._pickler.places[id(tensor)]))  # type: ignore[call-overload]
 
     def __enter__(self) -> SharedMessage:
         return self
@@ -109,7 +109,7 @@ class SharedMessage:
         os.close(self._memory)
 
 
-def _write(file: int, tensor: Tensor, start: int) -> int:
+def _write_tensor(file: int, tensor: Tensor, start: int) -> int:
     """Write a tensor's values to a file at offset `start`, and return their size in bytes."""
     raw = tensor.reshape(-1).view(torch.uint8).numpy().data if tensor.numel() else memoryview(b"")
     written = 0
@@ -118,7 +118,7 @@ def _write(file: int, tensor: Tensor, start: int) -> int:
     return written
 
 
-def _mapped(memory: mmap.mmap | None, place: Place) -> Tensor:
+def _map_tensor(memory: mmap.mmap | None, place: Place) -> Tensor:
     """Return a tensor that views the given location in shared memory."""
     start, dtype, shape, trained = place
     count = torch.Size(shape).numel()

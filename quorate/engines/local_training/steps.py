@@ -30,11 +30,11 @@ class Steps:
     sizes: Sequence[Sequence[int]]
 
     @classmethod
-    def of(cls, works: Sequence[LocalWork]) -> Steps:
+    def from_works(cls, works: Sequence[LocalWork]) -> Steps:
         """Build the padded sample indices for clients that have at least one step each."""
         sizes = [work.sizes for work in works]
         longest, widest = max(map(len, sizes)), max(map(max, sizes))
-        index = torch.stack([_rows(work, widest, longest) for work in works])
+        index = torch.stack([_padded_indices(work, widest, longest) for work in works])
         return cls(works, index, [each + [0] * (longest - len(each)) for each in sizes])
 
     @cached_property
@@ -56,7 +56,7 @@ def samples_at(data: Data, index: Tensor) -> tuple[Tensor, Tensor]:
     return x.view(*index.shape, *x.shape[1:]), y.view(*index.shape, *y.shape[1:])
 
 
-def _rows(work: LocalWork, width: int, steps: int) -> Tensor:
+def _padded_indices(work: LocalWork, width: int, steps: int) -> Tensor:
     """Return one client's sample indices, padded to the shape (steps, width)."""
     pieces = []
     for order in work.orders:
@@ -110,7 +110,7 @@ class UpdateRule:
     l2: float
 
     @classmethod
-    def of(cls, works: Sequence[LocalWork], l2: float) -> UpdateRule:
+    def from_works(cls, works: Sequence[LocalWork], l2: float) -> UpdateRule:
         """Build the update rule for works with the same `group_key`; `l2` is the objective's penalty coefficient."""
         first = works[0]
         assert first.optimizer.plain is not None

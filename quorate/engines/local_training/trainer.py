@@ -19,7 +19,7 @@ import torch
 from quorate.core import processors
 from quorate.core.errors import QuorateError
 from quorate.engines.local_training.compiled_model import CompiledModel
-from quorate.engines.local_training.layers import mlp_of, parameter_slices
+from quorate.engines.local_training.layers import as_mlp, parameter_slices
 from quorate.engines.local_training.losses import BatchedLoss
 from quorate.engines.local_training.one_by_one import OneByOne
 from quorate.engines.local_training.steps import UpdateRule, group_key, why_not_plain
@@ -94,7 +94,7 @@ class CohortTrainer:
             return [Trained(work.start.clone(), 0.0, 0) for work in works]
         reason = why_not_plain(first.optimizer) or self._compile(first)
         if reason is None:
-            rule = UpdateRule.of(works[:1], self.gradient.objective.l2)
+            rule = UpdateRule.from_works(works[:1], self.gradient.objective.l2)
             if any(rule.trains_partly(parameter) for parameter in parameter_slices(self.gradient.layout).values()):
                 reason = "a parameter of the model is trained only partly"
         if reason is None:
@@ -119,7 +119,7 @@ class CohortTrainer:
             except QuorateError:
                 return "the task failed"
             objective, layout = gradient.objective, gradient.layout
-            model = mlp_of(objective, layout, gradient.data.x[0])
+            model = as_mlp(objective, layout, gradient.data.x[0])
             if model is not None:
                 loss = BatchedLoss(objective.loss, gradient.data.y)
                 self._model = CompiledModel(model, objective.l2, layout.numel, gradient.data, loss)
@@ -133,8 +133,8 @@ class CohortTrainer:
         results: list[Trained | QuorateError] = [
             Trained(work.start if each else work.start.clone(), 0.0, 0) for work, each in zip(works, sizes, strict=True)
         ]
-        order = sorted((place for place, each in enumerate(sizes) if each), key=lambda place: _effort(sizes[place]))
-        pool, chunks = self._started_pool(model), list[list[int]]()
+        order = sorted((place for place, each in enumerate(sizes) if each), key=lambda place: _work_sort_key(sizes[place]))
+        pool, chunks = self._get_or_start_pool(model), list[list[int]]()
         processes = pool.ready if pool else 1
         while order:
             count = -(-len(order) // model.chunk_size(sizes[order[0]]))
@@ -152,20 +152,20 @@ class CohortTrainer:
     def _train_chunks(self, model: CompiledModel | OneByOne, chunks: Sequence[Sequence[LocalWork]]) -> list[Any]:
         """Train chunks of clients, on several processes if that is worthwhile."""
         began, accumulates = time.process_time(), chunks[0][0].accumulates
-        pool = None if accumulates else self._started_pool(model)
+        pool = None if accumulates else self._get_or_start_pool(model)
         trained = pool.train(chunks) if pool and pool.ready > 1 else [model.train(chunk) for chunk in chunks]
         self._spent += time.process_time() - began
         return trained
 
-    def _started_pool(self, model: CompiledModel | OneByOne) -> ProcessPool | None:
+    def _get_or_start_pool(self, model: CompiledModel | OneByOne) -> ProcessPool | None:
         """Return the process pool for this model, starting it first if that is worthwhile; None if there is none."""
-        if self._pool is None and self._pays():
+        if self._pool is None and self._should_use_pool():
             from quorate.engines.local_training.process_pool import ProcessPool
 
             self._pool = ProcessPool(model, 2 if self.processes == "auto" else self.processes)
         return self._pool if self._pool is not None and self._pool.model is model else None
 
-    def _pays(self) -> bool:
+    def _should_use_pool(self) -> bool:
         """Return whether extra processes are worthwhile; with "auto", never if each would have to read files itself."""
         if find_gpu(self.gradient) is not None:  # each would need the model on the GPU
             return False
@@ -195,6 +195,6 @@ def _has_idle_core() -> bool:
     return cores > 1 and os.getloadavg()[0] <= cores - 0.5
 
 
-def _effort(sizes: Sequence[int]) -> tuple[int, int]:
+def _work_sort_key(sizes: Sequence[int]) -> tuple[int, int]:
     """Return a sorting key by which clients with the most, and the largest, steps come first."""
     return -len(sizes), -max(sizes)

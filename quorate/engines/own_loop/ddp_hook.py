@@ -57,7 +57,7 @@ def ddp_hook(
             RunError that names step, rank and parameter if a gradient is not finite, and there is no `GradScaler`.
     """
     if isinstance(exchange, str):
-        exchange = codec_of(exchange)
+        exchange = build_named_codec(exchange)
     if node is not None:
         size = node.size
     else:  # the hook may be made before the process group, as frameworks do
@@ -69,7 +69,7 @@ def ddp_hook(
     return DdpHook(overlapping_exchange(exchange), node, weights, rand or Rand(0))
 
 
-def codec_of(name: str) -> Codec:
+def build_named_codec(name: str) -> Codec:
     """Build a codec from its name in recipes, wrapped in `error_feedback` if its compression error is considerable."""
     return with_error_feedback(registry.build("codec", {"name": name}))
 
@@ -109,8 +109,8 @@ class DdpHook:
 
     def __call__(self, state: object, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Start a bucket's exchange; with the last bucket, complete all of them."""
-        flat, held = bucket.buffer(), self._bucket(state, bucket)
-        node = self._node_on(flat.device)
+        flat, held = bucket.buffer(), self._bucket_state(state, bucket)
+        node = self._get_or_create_node(flat.device)
         at = StepContext(self.step, node.rank, node.size, self._rand.fold("bucket", bucket.index()))
         started = StartedCoroutine(held.exchange(node, flat, held.state, at, self._weights))
         devices: list[int | str | torch.device] | None = None if flat.device.type == "cpu" else [flat.device]
@@ -145,9 +145,9 @@ class DdpHook:
             with contextlib.suppress(RuntimeError, dist.DistError):  # the store may have ended before
                 self._node.close()
 
-    def _bucket(self, state: object, bucket: GradBucket) -> _Bucket:
+    def _bucket_state(self, state: object, bucket: GradBucket) -> _Bucket:
         """Return the codec state of a bucket; DDP rebuilds its buckets after the first step."""
-        names = [self._name(state, parameter) for parameter in bucket.parameters()]
+        names = [self._parameter_name(state, parameter) for parameter in bucket.parameters()]
         held = self._buckets.get(bucket.index())
         if held is None or held.names != names:
             if held is not None:
@@ -159,14 +159,14 @@ class DdpHook:
             held = self._buckets[bucket.index()] = _Bucket(names, bucket, self._exchange, self._pieces)
         return held
 
-    def _name(self, state: object, parameter: Tensor) -> str:
+    def _parameter_name(self, state: object, parameter: Tensor) -> str:
         """Return a parameter's name in the model that was passed as hook state, or a numbered fallback name."""
         if not self._names and isinstance(state, nn.Module):
             self._names = {id(each): (name.removeprefix("module."), each) for name, each in state.named_parameters()}
         number = f"parameter {len(self._names)}"
         return self._names.setdefault(id(parameter), (number, parameter))[0]
 
-    def _node_on(self, device: torch.device) -> ProcessNode:
+    def _get_or_create_node(self, device: torch.device) -> ProcessNode:
         if self._node is None:
             store = PrefixStore(f"quorate-hook-{next(_HOOKS)}", _get_default_store())
             self._node = ProcessNode(store=store, device=device)

@@ -216,7 +216,7 @@ class SavedState:
             )
         held = loop.find_parameters()
         if all(have_own):
-            for name, value in self._select(f"{rank}.model.").items():
+            for name, value in self._tensors_with_prefix(f"{rank}.model.").items():
                 if name in model:
                     get_local(model[name]).copy_(value)
             self._restore_optimizer(header["ranks"][str(rank)]["optimizer"], held)
@@ -235,12 +235,12 @@ class SavedState:
                 "the checkpoint was taken while an exchange overlapped with the steps, so that exchange is left out"
                 " and its changes are sent with the next one",
             )
-        own = nest(self._select(f"{rank}.own.")) if all(have_own) else {}
+        own = nest(self._tensors_with_prefix(f"{rank}.own.")) if all(have_own) else {}
         frozen = {name: each for name, each in held.items() if each.requires_grad and name not in header["parameters"]}
         for parameter in frozen.values():  # the state has the earlier layout; they join at the next step
             parameter.requires_grad = False
         try:
-            loop.start(ProgramState(header["step"], nest(self._select("shared.")), own), header["parameters"])
+            loop.start(ProgramState(header["step"], nest(self._tensors_with_prefix("shared.")), own), header["parameters"])
         finally:
             for parameter in frozen.values():
                 parameter.requires_grad = True
@@ -255,7 +255,7 @@ class SavedState:
             cause = "the checkpoint lacks the local state of some processes (save it within `with loop.checkpoint():`)"
         warn(everyone, f"{cause}, so all continue from its model and optimizer, without the residuals of the codec")
 
-    def _select(self, prefix: str) -> dict[str, Tensor]:
+    def _tensors_with_prefix(self, prefix: str) -> dict[str, Tensor]:
         """Return the saved tensors whose names start with `prefix`, with the prefix removed."""
         listed = {name for each in self._header["ranks"].values() for name in each["tensors"]}
         return {name.removeprefix(prefix): self._tensors[name] for name in sorted(listed) if name.startswith(prefix)}
@@ -268,7 +268,7 @@ class SavedState:
         groups = optimizer.param_groups
         numbers = {id(each): number for number, each in enumerate(p for group in groups for p in group["params"])}
         state = {
-            numbers[id(held[name])]: _decode(each, partial(self._convert, held[name]))
+            numbers[id(held[name])]: _decode(each, partial(self._load_tensor, held[name]))
             for name, each in encoded["items"]
         }
         settings = [group | {"params": [numbers[id(each)] for each in group["params"]]} for group in groups]
@@ -277,7 +277,7 @@ class SavedState:
             group.update(loaded)
         optimizer.param_groups = groups
 
-    def _convert(self, parameter: Tensor, entry: dict[str, Any]) -> Tensor:
+    def _load_tensor(self, parameter: Tensor, entry: dict[str, Any]) -> Tensor:
         """Return a copy of a saved optimizer tensor, sharded like `parameter` if it was saved as a shard."""
         value: Tensor = self._tensors[entry["tensor"]].clone()
         if not entry["sharded"]:

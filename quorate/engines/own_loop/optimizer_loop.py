@@ -140,7 +140,7 @@ class OptimizerLoop:
         self._coroutine = self.program(self.node, self.training, exchange, optimizer=self.training, steps=UNLIMITED)
         self.flat, self._views = initial, list(self.layout.views(initial).values())
         self._advance()
-        self.store(statistics=True)
+        self.copy_from_model(statistics=True)
         self._add_hooks(held.values())
 
     def _add_hooks(self, parameters: Collection[Tensor]) -> None:
@@ -178,12 +178,12 @@ class OptimizerLoop:
         """Remove the local-gradient marks, so that reading a gradient no longer triggers an exchange."""
         self._marks.unmark([each.grad for group in self.optimizer.param_groups for each in group["params"]])
 
-    def store(self, statistics: bool = False) -> None:
+    def copy_from_model(self, statistics: bool = False) -> None:
         """Copy the model's parameters into the program's flat vector, and its running statistics if requested."""
         tensors = [*self._parameters, *(self.find_statistics().values() if statistics else ())]
         torch._foreach_copy_(self._views[: len(tensors)], [get_local(each) for each in tensors])
 
-    def _load(self, parameters: bool = True) -> None:
+    def _copy_to_model(self, parameters: bool = True) -> None:
         """Copy the program's running statistics and, if requested, its non-frozen parameters into the model."""
         if parameters:
             for parameter, view in zip(self._parameters, self._views, strict=False):
@@ -259,7 +259,7 @@ class OptimizerLoop:
         self.steps += 1
         self._changed.update(id(each) for each in self._parameters if each.requires_grad)
         if not self._is_predictable:
-            self.store()
+            self.copy_from_model()
         own = self._flatten_gradients() if self._reads_gradients else self._flatten_statistics()
         version, self._request.result, self._is_scaled = own._version, (float("nan"), own), is_scaled
         try:
@@ -267,7 +267,7 @@ class OptimizerLoop:
         finally:
             self._is_scaled = False
         if not (self._is_predictable and self._request.is_update):
-            self._load()
+            self._copy_to_model()
         result: Tensor | None = self._request.args[1] if self._request.is_update else None
         if self._reads_gradients and (has_communicated or result is not own or own._version != version):
             self._replace_gradients(result)
@@ -369,7 +369,7 @@ class OptimizerLoop:
         if not self._request.is_update:
             return
         self._exchanged = False
-        self.store()
+        self.copy_from_model()
         flat = self.flat
         if buffers := self.layout.buffers:
             flat[-buffers:] -= self._request.args[1][-buffers:]
@@ -378,4 +378,4 @@ class OptimizerLoop:
         if self._request.is_update:
             raise QuorateError("the program updates the parameters twice per gradient, which a loop can't do")
         is_unchanged = self._is_predictable and not has_communicated and self.flat is flat and flat._version == version
-        self._load(parameters=not is_unchanged)
+        self._copy_to_model(parameters=not is_unchanged)

@@ -89,7 +89,7 @@ class Overlap:
         if not trainable:
             raise QuorateError("the model has no trainable parameter, so there are no gradients to exchange")
         self._frozen = [(name, each) for name, each in model.named_parameters() if not each.requires_grad]
-        groups = _grouped(trainable[::-1], bucket_bytes)
+        groups = _partition_into_buckets(trainable[::-1], bucket_bytes)
         exchanges = [exchange or Exchange()] * len(groups) if not isinstance(exchange, Sequence) else exchange
         if len(exchanges) != len(groups):
             raise QuorateError(f"got {len(exchanges)} exchanges for {len(groups)} buckets", "one for each bucket")
@@ -102,7 +102,7 @@ class Overlap:
         self._handles = []
         for bucket in self.buckets:
             for position, parameter in enumerate(bucket.parameters):
-                self._handles.append(parameter.register_post_accumulate_grad_hook(self._hook(bucket, position)))
+                self._handles.append(parameter.register_post_accumulate_grad_hook(self._make_gradient_hook(bucket, position)))
 
     def use(self, index: int, exchange: Exchange) -> None:
         """Replace the exchange of a bucket from the next backward pass on; all ranks must do so at the same step.
@@ -152,13 +152,13 @@ class Overlap:
         for handle in self._handles:
             handle.remove()
 
-    def _hook(self, bucket: Bucket, position: int) -> Callable[[Tensor], None]:
+    def _make_gradient_hook(self, bucket: Bucket, position: int) -> Callable[[Tensor], None]:
         """Return the hook that copies a parameter's gradient into its bucket, and starts the exchange once it is
         full.
         """
         view = bucket.views[position]
 
-        def ready(parameter: Tensor) -> None:
+        def on_gradient_ready(parameter: Tensor) -> None:
             if self._paused:
                 return
             if not self._queued:
@@ -177,11 +177,11 @@ class Overlap:
             bucket.missing.discard(position)
             if not bucket.missing:
                 bucket.ready = mark(view.device)
-                self._start()
+                self._start_ready_buckets()
 
-        return ready
+        return on_gradient_ready
 
-    def _start(self) -> None:
+    def _start_ready_buckets(self) -> None:
         """Start the exchanges of complete buckets, in order, up to the first incomplete one."""
         while self._started < len(self.buckets) and not self.buckets[self._started].missing:
             bucket = self.buckets[self._started]
@@ -197,7 +197,7 @@ class Overlap:
         """Complete all exchanges; called at the end of the backward pass."""
         device = self.buckets[0].flat.device
         backward = mark(device)
-        self._require_no_others()
+        self._require_still_frozen()
         for bucket in self.buckets:
             for position in bucket.missing:
                 view, gradient = bucket.views[position], bucket.parameters[position].grad
@@ -208,7 +208,7 @@ class Overlap:
                 bucket.parameters[position].grad = view
                 bucket.ready = backward
             bucket.missing = set()
-        self._start()
+        self._start_ready_buckets()
         pending = [bucket.pending for bucket in self.buckets if bucket.pending is not None]
         for bucket, (combined, state) in zip(self.buckets, interleave(pending), strict=True):
             if combined.data_ptr() != bucket.flat.data_ptr():
@@ -224,7 +224,7 @@ class Overlap:
         self.step += 1
         self.node.at_step(self.step)
 
-    def _require_no_others(self) -> None:
+    def _require_still_frozen(self) -> None:
         """Raise if a parameter that was frozen at the start now has a gradient, since that would never be averaged."""
         for name, parameter in self._frozen:
             if parameter.requires_grad and parameter.grad is not None:
@@ -333,7 +333,7 @@ def split_state(state: State, layout: Layout) -> dict[str, Tensor]:
         if tensor.shape == (layout.numel,):
             pieces |= {f"{path}/{name}": view.clone() for name, view in layout.views(tensor).items()}
         else:
-            pieces[_whole(path, layout)] = tensor.clone()
+            pieces[_unsplit_key(path, layout)] = tensor.clone()
     return pieces
 
 
@@ -358,12 +358,12 @@ def join_state(state: State, layout: Layout, pieces: Mapping[str, Tensor], *, co
                         f"`{path}/{name}` of the codec state should have the shape {list(view.shape)}, but {actual}",
                         "load a state that was saved with the same model and the same codecs",
                     )
-        elif (whole := pieces.get(_whole(path, layout))) is not None and whole.shape == tensor.shape:
+        elif (whole := pieces.get(_unsplit_key(path, layout))) is not None and whole.shape == tensor.shape:
             tensor.copy_(whole)
     return state
 
 
-def _whole(path: str, layout: Layout) -> str:
+def _unsplit_key(path: str, layout: Layout) -> str:
     """Return the key for a codec state tensor that is saved whole, named after the bucket's first and last
     parameter.
     """
@@ -405,7 +405,7 @@ def broadcast_model(model: nn.Module) -> None:
         dist.broadcast(tensor.detach(), 0)
 
 
-def _grouped(named: list[tuple[str, nn.Parameter]], sizes: tuple[int, int]) -> list[list[tuple[str, nn.Parameter]]]:
+def _partition_into_buckets(named: list[tuple[str, nn.Parameter]], sizes: tuple[int, int]) -> list[list[tuple[str, nn.Parameter]]]:
     """Divide parameters among buckets in the order of their gradients; a bucket has one dtype and one device."""
     groups: list[list[tuple[str, nn.Parameter]]] = []
     filled = 0

@@ -65,7 +65,7 @@ class Tuning:
         self.candidates = tuple(candidates)
         self.link = measure_link(overlap.node) if link is None else link
         self._base = [bucket.exchange for bucket in overlap.buckets]
-        self._costs = tuple(self._costs_of(bucket) for bucket in overlap.buckets)
+        self._costs = tuple(self._measure_costs(bucket) for bucket in overlap.buckets)
         self._steps = 0
         self._passes: list[tuple[tuple[float, ...], float, float]] = []  # seconds of ready buckets, backward, the rest
         self._plans: list[BucketPlan] = []
@@ -76,7 +76,7 @@ class Tuning:
         self.settled = False
         """Whether the choice is made."""
         without_backward = StepProfile((0.0,) * len(self._costs), 0.0, 0.0, self._costs)
-        self._use(self._broadcast([bucket_schedule.plan(without_backward, self.link, fraction)])[0])
+        self._apply_plan(self._broadcast([bucket_schedule.plan(without_backward, self.link, fraction)])[0])
         self._began = time.perf_counter()
 
     def step(self) -> None:
@@ -91,7 +91,7 @@ class Tuning:
             self._record_warm_up(now - self._began)
         self._began = time.perf_counter()
 
-    def _costs_of(self, bucket: Bucket) -> tuple[CodecCost | None, ...]:
+    def _measure_costs(self, bucket: Bucket) -> tuple[CodecCost | None, ...]:
         """Measure each candidate codec's cost for a bucket; None for codecs that can't encode it."""
         node, costs = self._overlap.node, list[CodecCost | None]()
         drawn = torch.randn(len(bucket.flat), generator=Rand(0).fold("tuning").generator()).to(bucket.flat)
@@ -121,12 +121,12 @@ class Tuning:
             ready[bucket] = max(0.0, ready[bucket] - encoding)
             encoding += cost.encode if cost is not None else 0.0
         measured = StepProfile(tuple(ready), max(backward - encoding, ready[-1]), max(rest, 0.0), self._costs)
-        self._plans = self._broadcast(self._promising(measured))
+        self._plans = self._broadcast(self._select_trial_plans(measured))
         self._times = [[] for _ in self._plans]
         self._steps = 0
-        self._use(self._plans[0])
+        self._apply_plan(self._plans[0])
 
-    def _promising(self, measured: StepProfile) -> list[BucketPlan]:
+    def _select_trial_plans(self, measured: StepProfile) -> list[BucketPlan]:
         """Return the plans to try: the scheduled one, the least lossy one, and others that may be as fast."""
         scheduled = bucket_schedule.plan(measured, self.link, self._fraction)
         uniform = bucket_schedule.uniform(measured)
@@ -144,14 +144,14 @@ class Tuning:
         if self._steps % self._trial:
             return
         if trials < 2 * len(self._plans):
-            self._use(self._plans[trials % len(self._plans)])
+            self._apply_plan(self._plans[trials % len(self._plans)])
             return
         self._medians = [statistics.median(each) for each in self._times]
         limit = (1 + self._fraction) * min(self._medians)
         fast = [plan for plan, median in zip(self._plans, self._medians, strict=True) if median <= limit]
         without_backward = StepProfile((0.0,) * len(self._costs), 0.0, 0.0, self._costs)
         best = min(fast, key=lambda plan: bucket_schedule.lossiness(plan, without_backward))
-        self._use(self._broadcast([best])[0])
+        self._apply_plan(self._broadcast([best])[0])
         self.settled = True
 
     def _broadcast(self, plans: Sequence[BucketPlan]) -> list[BucketPlan]:
@@ -162,14 +162,14 @@ class Tuning:
         received = gather_numbers(self._overlap.node, numbers)[0]
         return [tuple(row) for row in received.tolist() if row[0] >= 0]
 
-    def _use(self, plan: BucketPlan) -> None:
+    def _apply_plan(self, plan: BucketPlan) -> None:
         """Switch each bucket to the codec that the plan assigns to it."""
         for bucket, index in enumerate(plan):
             if not self.plan or self.plan[bucket] != index:
-                self._overlap.use(bucket, self._exchange(bucket, index))
+                self._overlap.use(bucket, self._build_exchange(bucket, index))
         self.plan = plan
 
-    def _exchange(self, bucket: int, index: int) -> Exchange:
+    def _build_exchange(self, bucket: int, index: int) -> Exchange:
         """Build a bucket's exchange with the candidate codec at `index`, and the faster collective for it."""
         cost = self._costs[bucket][index]
         assert cost is not None
@@ -184,10 +184,10 @@ class Tuning:
             f" of an all-gather: {units.seconds(link.all_gather)}"
         ]
         for plan, median in zip(self._plans, self._medians, strict=False):
-            lines.append(f"{self._named(plan)}: {units.seconds(median)} per step{', chosen' * (plan == self.plan)}")
-        return "\n".join(lines if self._medians else [*lines, f"{self._named(self.plan)}, not settled yet"])
+            lines.append(f"{self._describe_plan(plan)}: {units.seconds(median)} per step{', chosen' * (plan == self.plan)}")
+        return "\n".join(lines if self._medians else [*lines, f"{self._describe_plan(self.plan)}, not settled yet"])
 
-    def _named(self, plan: BucketPlan) -> str:
+    def _describe_plan(self, plan: BucketPlan) -> str:
         """Return a plan's codec names, one per bucket, or a single name if all are the same."""
         names = [self.candidates[index] for index in plan]
         return names[0] if len(set(names)) == 1 else ", ".join(names)

@@ -98,7 +98,7 @@ class LoopNode:
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         initial, saved = self._training.initial(), self.state
 
-        def copy(tensor: Tensor) -> Tensor:
+        def copy_unless_donated(tensor: Tensor) -> Tensor:
             """Copy a tensor to the parameters' device; the initial parameters are passed on uncopied once, if
             donated.
             """
@@ -108,7 +108,7 @@ class LoopNode:
             return tensor.to(initial.device, copy=True)
 
         shared, own = (
-            map_tree(copy, {**defaults, **found}) for defaults, found in ((shared, saved.shared), (own, saved.own))
+            map_tree(copy_unless_donated, {**defaults, **found}) for defaults, found in ((shared, saved.shared), (own, saved.own))
         )
         self.state = ProgramState(saved.step, shared, own)
         return saved.step, shared, own

@@ -63,12 +63,12 @@ class Replicas:
 
     def broadcast(self, tensors: Sequence[Tensor]) -> None:
         """Give tensors the values that they have on the first worker, in place."""
-        for bucket in _group(self.find_different(tensors)):
+        for bucket in _split_into_buckets(self.find_different(tensors)):
             flat = torch.cat([each.reshape(-1).to(self._device) for each in bucket])
             if self.node.rank:
                 flat.zero_()
             self.node.all_reduce(flat.view(torch.uint8)).wait()  # a sum of bytes keeps every bit
-            _scatter(flat, bucket)
+            _unflatten_into(flat, bucket)
 
     def average(self, tensors: Sequence[Tensor], weight: float) -> None:
         """Replace floating-point tensors by their mean over the workers, in place.
@@ -76,13 +76,13 @@ class Replicas:
         Args:
             weight: This worker's weight in the mean.
         """
-        for bucket in _group(tensors):
+        for bucket in _split_into_buckets(tensors):
             dtype = torch.promote_types(bucket[0].dtype, torch.float32)
             flat = torch.cat([each.reshape(-1).to(self._device, dtype) for each in bucket])
-            _scatter(self.node.all_reduce(flat, weight).wait(), bucket)
+            _unflatten_into(self.node.all_reduce(flat, weight).wait(), bucket)
 
 
-def _group(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+def _split_into_buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
     """Yield the tensors in buckets of one dtype and of a limited size."""
     for dtype in dict.fromkeys(each.dtype for each in tensors):
         bucket, size = list[Tensor](), 0
@@ -96,7 +96,7 @@ def _group(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
             yield bucket
 
 
-def _scatter(flat: Tensor, tensors: Sequence[Tensor]) -> None:
+def _unflatten_into(flat: Tensor, tensors: Sequence[Tensor]) -> None:
     """Copy consecutive slices of a flat tensor into `tensors`, in place."""
     for tensor, part in zip(tensors, flat.split([each.numel() for each in tensors]), strict=True):
         tensor.copy_(part.view(tensor.shape))

@@ -142,7 +142,7 @@ class ReplicatedModel:
         self._depth += 1
         try:
             self.average(weight, own_values)
-            self._own_values = {_locate(tensor): value for tensor, value in own_values} | before
+            self._own_values = {_memory_key(tensor): value for tensor, value in own_values} | before
             yield
         finally:
             self._depth, self._own_values = self._depth - 1, before
@@ -153,9 +153,9 @@ class ReplicatedModel:
     def get_own_value(self, tensor: Tensor) -> Tensor:
         """Return this process's local, unaveraged part of a tensor, even within `show_average`."""
         local = get_local(tensor)
-        return self._own_values.get(_locate(local), local)
+        return self._own_values.get(_memory_key(local), local)
 
 
-def _locate(tensor: Tensor) -> tuple[int, int]:
+def _memory_key(tensor: Tensor) -> tuple[int, int]:
     """Return a key that identifies a tensor's memory: its data pointer and number of elements."""
     return tensor.data_ptr(), tensor.numel()

@@ -103,7 +103,7 @@ class _SplitLoader:
         for each in DataLoader(self._loader.dataset, batch_sampler=list_own_samples(), generator=generator, **settings):
             counts = sizes.popleft()
             for loop in loops:
-                loop.divided(counts)
+                loop.set_batch_sizes(counts)
             yield each
 
     def _draw_batches(self, node: ProcessNode) -> tuple[int, list[list[Any]]]:

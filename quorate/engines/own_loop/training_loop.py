@@ -91,13 +91,13 @@ class DistributedLoop:
         with ExitStack() as stack:
             self._cleanup = stack
             for wrapper in find_ddp_wrappers(model):
-                self._silence(wrapper)
+                self._disable_ddp_sync(wrapper)
             for loop in self._loops:
                 stack.callback(loop.close)
             self._checkpoints = LoopCheckpoints(self._loops, self._model)
             stack.callback(self._checkpoints.close)
             self._checkpoints.start()
-            self._first_batch: FirstBatch | None = FirstBatch(model, lambda wrapper: self._silence(wrapper))
+            self._first_batch: FirstBatch | None = FirstBatch(model, lambda wrapper: self._disable_ddp_sync(wrapper))
             stack.callback(self._first_batch.close)
             self._cleanup = stack.pop_all()
         self._has_ended = False
@@ -117,7 +117,7 @@ class DistributedLoop:
         """How much of a batch each process should get, relative to the others; see `quorate.split_batches`."""
         return (None if self.is_sharded else self._loops[0].training.shares) or [1] * self._node.size
 
-    def divided(self, sizes: Sequence[int]) -> None:
+    def set_batch_sizes(self, sizes: Sequence[int]) -> None:
         """Weight each worker by its number of samples in the current batch.
 
         Args:
@@ -144,10 +144,10 @@ class DistributedLoop:
         """
         if self._has_ended:
             return
-        self._meet("`loop.synchronize()`")
+        self._require_equal_steps("`loop.synchronize()`")
         self._model.average(self._weight)
         for loop in self._loops:
-            loop.store(statistics=True)
+            loop.copy_from_model(statistics=True)
 
     def average_copy(self, model: nn.Module) -> None:
         """Average a copy of the model over the workers, in place. All processes must call this.
@@ -157,7 +157,7 @@ class DistributedLoop:
         """
         if self._has_ended:
             raise QuorateError("the loop has ended", "call `loop.average_copy` within the `with`")
-        self._meet("`loop.average_copy()`")
+        self._require_equal_steps("`loop.average_copy()`")
         replicas, tensors = self._model.replicas, (*model.parameters(), *model.buffers())
         parts = [get_local(each) for each in tensors if each.is_floating_point() or each.is_complex()]
         weight = 1 / replicas.node.size if self._weight is None else self._weight
@@ -172,7 +172,7 @@ class DistributedLoop:
         if self._has_ended:
             yield
             return
-        self._meet("`loop.averaged()`")
+        self._require_equal_steps("`loop.averaged()`")
         with self._model.show_average(self._weight):
             yield
 
@@ -186,7 +186,7 @@ class DistributedLoop:
         if self._has_ended:
             yield
             return
-        self._meet("`loop.checkpoint()`")
+        self._require_equal_steps("`loop.checkpoint()`")
         with self._model.show_average(self._weight), self._checkpoints.gather():
             yield
 
@@ -208,7 +208,7 @@ class DistributedLoop:
         """
         if self._has_ended:
             raise QuorateError("the loop has ended", "call `loop.load_state_dict` within the `with`")
-        self._meet("`loop.load_state_dict()`")
+        self._require_equal_steps("`loop.load_state_dict()`")
         self._checkpoints.load_state_dict(state_dict)
 
     @property
@@ -217,7 +217,7 @@ class DistributedLoop:
         weights = self._loops[0].training.weights
         return None if weights is None else weights[self._model.replicas.node.rank]
 
-    def _silence(self, wrapper: DistributedDataParallel) -> None:
+    def _disable_ddp_sync(self, wrapper: DistributedDataParallel) -> None:
         """Keep a `DistributedDataParallel` wrapper from communicating until the loop ends."""
         if wrapper not in self._silenced:
             self._silenced.append(wrapper)
@@ -262,7 +262,7 @@ class DistributedLoop:
             )
         loop.start(ProgramState(loop.node.state.step if loop.name != "auto" else 0), tuple(loop.trained))
 
-    def _meet(self, what: str) -> None:
+    def _require_equal_steps(self, what: str) -> None:
         """Finish the current step, and raise unless all workers have made equally many; `what` names the caller."""
         for loop in self._loops:
             loop.finish_step()
@@ -294,7 +294,7 @@ class DistributedLoop:
         with self._cleanup:
             try:
                 if kind is None:
-                    self._meet("")
+                    self._require_equal_steps("")
                     self._model.average(self._weight)
                     self._checkpoints.finish()
                     for loop in self._loops:

@@ -23,15 +23,15 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import no_such_rank
 from quorate.core.messages import Message, Ragged, as_ragged, validate_ragged, size_in_bytes
 from quorate.core.node import MAX_FULL_MESH, Departed, Node
-from quorate.engines import PeerError, stopped
+from quorate.engines import PeerError, make_stop_error
 from quorate.engines.processes import one_machine
-from quorate.engines.processes.coroutines import OrderedCompletion, Work, completed
-from quorate.engines.processes.gpus import GpuCollective, in_memory, to_device, where_expected, without_memory
+from quorate.engines.processes.coroutines import OrderedCompletion, Work, completed_work
+from quorate.engines.processes.gpus import GpuCollective, to_cpu, to_device, to_expected_devices, to_meta
 from quorate.engines.processes.packing import (
     GroupReceive,
     GroupSend,
     gather_ragged,
-    joined,
+    concatenate_bytes,
     pack,
     split,
     type_signature,
@@ -39,7 +39,7 @@ from quorate.engines.processes.packing import (
 )
 from quorate.engines.processes.point_to_point import GATHER_TAG, GROUP_TAG, PeerConnections
 from quorate.engines.processes.shared_memory import SUMMED
-from quorate.engines.processes.standstill import StandstillCheck, WaitingWorker, sending
+from quorate.engines.processes.standstill import StandstillCheck, WaitingWorker, describe_send
 from quorate.engines.processes.unawaited_sends import UnawaitedSends
 from quorate.engines.trace import Trace
 
@@ -143,7 +143,7 @@ class Communication:
     size: int
     supports_point_to_point: bool
 
-    def _communicate(self, worker: Worker, members: Sequence[int], tag_offset: int = 0) -> None:
+    def _init_communication(self, worker: Worker, members: Sequence[int], tag_offset: int = 0) -> None:
         self._worker, self._members, self._tag_offset = worker, members, tag_offset
         self.between_gpus = worker.between_gpus
         self._memory = one_machine.in_use() if len(members) == dist.get_world_size() else None
@@ -155,7 +155,7 @@ class Communication:
         """Return torch's process group for tensors on a device; None for the default one."""
         return None
 
-    def _departure(self, departed: Departed) -> Departed:
+    def _renumber_departure(self, departed: Departed) -> Departed:
         """Translate the global rank in a `Departed` error into this node's own numbering."""
         return departed
 
@@ -170,18 +170,18 @@ class Communication:
             return self._send_to_peer(dst, message, tag)
         if dst == self.rank:
             self._to_itself.append(message)
-            return completed(None)
+            return completed_work(None)
         worker, peer = self._worker, self._members[dst]
         if worker.device.type == "cuda":
-            message = in_memory(message)
+            message = to_cpu(message)
         self._unawaited.release()
         return worker.start_call(
             f"send to rank {peer}",
             lambda: GroupSend(
-                message, dst, self._unawaited, self._check_of(dst), self._process_group, worker.message_timeout
+                message, dst, self._unawaited, self._make_liveness_check(dst), self._process_group, worker.message_timeout
             ),
             lambda _: None,
-            lambda start: worker.trace.sent(worker.rank, peer, size_in_bytes(message), start, worker.now()),
+            lambda start: worker.trace.record_send(worker.rank, peer, size_in_bytes(message), start, worker.now()),
             self._members,
         )
 
@@ -200,23 +200,23 @@ class Communication:
         if src == self.rank:
             return Work(self._receive_from_itself)
         on_gpu = self._worker.device.type == "cuda"
-        expected = without_memory(like) if on_gpu else like
+        expected = to_meta(like) if on_gpu else like
         return self._worker.start_call(
-            f"recv from {self._name(src)}",
+            f"recv from {self._describe_source(src)}",
             lambda: GroupReceive(
-                *(expected, src, self._check_of(src), self._process_group, self._members),
+                *(expected, src, self._make_liveness_check(src), self._process_group, self._members),
                 self._worker.message_timeout,
             ),
-            lambda receive: (receive.src, where_expected(receive.message(), like) if on_gpu else receive.message()),
+            lambda receive: (receive.src, to_expected_devices(receive.message(), like) if on_gpu else receive.message()),
             members=self._members,
         )
 
-    def _check_of(self, peer: int | None) -> Callable[[], None]:
+    def _make_liveness_check(self, peer: int | None) -> Callable[[], None]:
         """Return a function that raises an error if `peer` has failed, or if any peer has when `peer` is None."""
         peers = [rank for rank in range(self.size) if rank != self.rank] if peer is None else [peer]
         return partial(self._worker.require_running, [self._members[each] for each in peers])
 
-    def _name(self, src: int | None) -> str:
+    def _describe_source(self, src: int | None) -> str:
         """Return "rank N" with the sender's global rank, or "any rank", for error messages."""
         return "any rank" if src is None else f"rank {self._members[src]}"
 
@@ -230,22 +230,22 @@ class Communication:
         connections, start = worker.connections(), worker.now()
         if dst == self.rank:
             connections.mailbox.put(peer, tag + self._tag_offset, message)
-            return completed(None)
+            return completed_work(None)
         if worker.device.type == "cuda":
-            message = in_memory(message)
+            message = to_cpu(message)
         try:
-            wait = connections.send(peer, message, tag + self._tag_offset, self._check_of(dst))
+            wait = connections.send(peer, message, tag + self._tag_offset, self._make_liveness_check(dst))
         except Departed as error:
-            return Work(lambda: None, partial(_raise, self._departure(error)))
+            return Work(lambda: None, partial(_raise, self._renumber_departure(error)))
         size = size_in_bytes(message)
-        worker.trace.sent(worker.rank, peer, size, start, worker.now())  # here, as it may not be awaited
+        worker.trace.record_send(worker.rank, peer, size, start, worker.now())  # here, as it may not be awaited
 
         def block() -> None:
-            with worker.waiting(sending(peer, tag)):
+            with worker.waiting(describe_send(peer, tag)):
                 try:
                     wait()
                 except Departed as error:
-                    raise self._departure(error) from error
+                    raise self._renumber_departure(error) from error
 
         return Work(lambda: worker.trace.busy(worker.rank, "sending", start, worker.now()), block)
 
@@ -254,7 +254,7 @@ class Communication:
         connections, start, progress = worker.connections(), worker.now(), worker.progress
         connections.open()
         connections.mailbox.expect(peer, tag + self._tag_offset, type_signature(like), like)
-        what = f"recv from {self._name(src)} (tag {tag})"
+        what = f"recv from {self._describe_source(src)} (tag {tag})"
 
         def receive() -> tuple[int, Message]:
             standstill: StandstillCheck | None = None
@@ -271,13 +271,13 @@ class Communication:
                         )
                         standstill.check()
                 except Departed as error:
-                    raise self._departure(error) from error
+                    raise self._renumber_departure(error) from error
                 except RunError:
                     raise
                 except QuorateError as error:
-                    raise stopped(worker.rank, progress[0], error) from error
+                    raise make_stop_error(worker.rank, progress[0], error) from error
                 if received is not None:
-                    message = where_expected(received[1], like) if worker.device.type == "cuda" else received[1]
+                    message = to_expected_devices(received[1], like) if worker.device.type == "cuda" else received[1]
                     return self._members.index(received[0]), message
                 worker.check_peers(connections)
                 if worker.progress[0] != step:  # a service in the background waits while the training goes on
@@ -305,7 +305,7 @@ class Communication:
             "all_reduce",
             partial(self._start_all_reduce, sent),
             lambda _: tensor.copy_(sent) if self._through_memory else tensor,
-            lambda _: self._count(count, 2 * (self.size - 1)),
+            lambda _: self._trace_collective(count, 2 * (self.size - 1)),
             self._members,
         )
 
@@ -329,7 +329,7 @@ class Communication:
     def all_gather(self, message: Message, like: Message | None = None) -> Work[list[Message]]:
         """All-gather a message over the process group, which needs equal sizes, or over point-to-point connections."""
         if self._through_memory and any(each.is_cuda for each in message):
-            work = self.all_gather(in_memory(message), None if like is None else without_memory(like))
+            work = self.all_gather(to_cpu(message), None if like is None else to_meta(like))
             return Work(lambda: [to_device(each, self._worker.device) for each in work.wait()], lambda: _block(work))
         if isinstance(message, Ragged) and self._worker.pads_ragged:
             return gather_ragged(self._gather_over_group, message, like)
@@ -348,7 +348,7 @@ class Communication:
                 dist.all_gather(buffers, packed, group=self._process_group(packed.device), async_op=True), packed.device
             ),
             lambda _: [unpack(buffer, message) for buffer in buffers],
-            lambda _: self._count((self.size - 1) * size_in_bytes(message), self.size - 1),
+            lambda _: self._trace_collective((self.size - 1) * size_in_bytes(message), self.size - 1),
             self._members,
         )
 
@@ -362,7 +362,7 @@ class Communication:
         device = self._worker.device
         leaving = [0 if rank == self.rank else size_in_bytes(each) for rank, each in enumerate(messages)]
         coming = [0 if rank == self.rank else size_in_bytes(each) for rank, each in enumerate(like)]
-        sent = joined([each for rank, message in enumerate(messages) if rank != self.rank for each in message], device)
+        sent = concatenate_bytes([each for rank, message in enumerate(messages) if rank != self.rank for each in message], device)
         received = torch.empty(sum(coming), dtype=torch.uint8, device=device)
         group = self._process_group(device)
 
@@ -376,7 +376,7 @@ class Communication:
                 dist.all_to_all_single(received, sent, coming, leaving, group=group, async_op=True), device
             ),
             finish,
-            lambda _: self._count(sum(leaving), self.size - 1),
+            lambda _: self._trace_collective(sum(leaving), self.size - 1),
             self._members,
         )
 
@@ -419,7 +419,7 @@ class Communication:
         number = self._gathers.add(complete)
         return Work(lambda: [gathered[rank] for rank in range(self.size)], partial(self._gathers.wait, number))
 
-    def _count(self, size: int, messages: int) -> None:
+    def _trace_collective(self, size: int, messages: int) -> None:
         """Add a collective's bytes and messages to the trace, counted as for a ring algorithm."""
         if self.size > 1:
             trace, rank = self._worker.trace, self._worker.rank

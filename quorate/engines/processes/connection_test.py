@@ -30,7 +30,7 @@ def require_connections(store: Store, rank: int, size: int, host: str, timeout: 
     """
     until, keys = time.monotonic() + timeout, [f"endpoint/{each}" for each in range(size)]
 
-    def check() -> None:
+    def raise_on_timeout() -> None:
         if time.monotonic() > until:
             missing = [str(each) for each, key in enumerate(keys) if not store.check([key])]
             raise RunError(f"rank {rank} ({host}): no sign of rank {', '.join(missing)} within {timeout:g} seconds")
@@ -39,11 +39,11 @@ def require_connections(store: Store, rank: int, size: int, host: str, timeout: 
     try:
         store.set(keys[rank], json.dumps(vars(links.own)))
         while not store.check(keys):
-            check()
+            raise_on_timeout()
             time.sleep(_POLL)
         members = [Endpoint(**json.loads(store.get(key))) for key in keys]
         for attempt in range(_ATTEMPTS):
-            if not (broken := links.broken_in(f"attempt-{attempt}", members, check)):
+            if not (broken := links.find_broken_links(f"attempt-{attempt}", members, raise_on_timeout)):
                 break
     finally:
         links.close()

@@ -44,7 +44,7 @@ class Work(Generic[T]):
         return self._result
 
 
-def completed(result: T) -> Work[T]:
+def completed_work(result: T) -> Work[T]:
     """Return a `Work` that is already complete with this result."""
     work = Work(lambda: result)
     work.wait()
@@ -160,7 +160,7 @@ class CoroutineThreads:
         return self._lock is not None
 
     @contextmanager
-    def released(self) -> Iterator[None]:
+    def release_lock(self) -> Iterator[None]:
         """Release the scheduling lock within this context, so that other coroutines can run."""
         lock = self._lock
         if lock is None:
@@ -178,15 +178,15 @@ class CoroutineThreads:
         """
         queue = self._deferred.queue
 
-        def in_order() -> T:
+        def run_in_order() -> T:
             """Run the computations that were deferred earlier, and then this one."""
             while queue[0] is not work:
                 queue[0].wait()
             queue.popleft()
-            with self.released():
+            with self.release_lock():
                 return run()
 
-        work: Work[T] = Work(in_order)
+        work: Work[T] = Work(run_in_order)
         queue.append(work)
         return work
 
@@ -201,7 +201,7 @@ class CoroutineThreads:
         try:
             awaited = coroutine.send(None)
         except StopIteration as stop:
-            return completed(stop.value)
+            return completed_work(stop.value)
 
         def resume() -> T:
             self.run_deferred()
@@ -229,7 +229,7 @@ class CoroutineThreads:
 
         def block() -> None:
             self.run_deferred()
-            with self.released():
+            with self.release_lock():
                 thread.join()
 
         def finish() -> T:

@@ -19,13 +19,13 @@ from typing import Any
 from torch.distributed.distributed_c10d import Store
 
 from quorate.core.errors import RunError
-from quorate.engines.hosts.relay import VARIABLE, opened
+from quorate.engines.hosts.relay import VARIABLE, open_tunnel
 
 _ADDRESS = struct.Struct("<HH4s")  # family, port (in network order), IPv4 address, as `sockaddr_in` has them
 _kept: list[Store] = []  # C++ holds only its half of an object
 
 
-def detoured(store: Store) -> Store:
+def wrap_store_for_relays(store: Store) -> Store:
     """Wrap a gloo rendezvous store so that unreachable machines are relayed; return it unchanged if none are."""
     if VARIABLE not in os.environ:
         return store
@@ -43,12 +43,12 @@ class _Detoured(Store):
         self._ports = dict[tuple[str, int], int]()
 
     def get(self, key: str) -> bytes:
-        return self._replaced(self._store.get(key))
+        return self._rewrite_address(self._store.get(key))
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         return [self.get(key) for key in keys]
 
-    def _replaced(self, value: bytes) -> bytes:
+    def _rewrite_address(self, value: bytes) -> bytes:
         """Replace an unreachable machine's address in a gloo store value with a local relay port.
 
         The value holds the length of a name, the name, the size of an address, and the address.
@@ -64,7 +64,7 @@ class _Detoured(Store):
             return value
         if to not in self._ports:
             try:
-                self._ports[to] = opened(("127.0.0.1", self._facts["relay"]), self._facts["token"], to)
+                self._ports[to] = open_tunnel(("127.0.0.1", self._facts["relay"]), self._facts["token"], to)
             except (OSError, ValueError) as error:
                 raise RunError(f"can't open a relayed connection to {to[0]}: {error}") from error
         # 0.0.0.0 is this machine, and smaller than its address, so that this worker connects.

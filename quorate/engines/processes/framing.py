@@ -86,14 +86,14 @@ class Header:
         struct.pack_into(f"<{1 + len(announced)}q", self._bytes, _SIZES_AT, len(buffer_sizes), *announced)
 
 
-def shapes_of(message: Message) -> Shapes:
+def message_shapes(message: Message) -> Shapes:
     """Return the dtype and shape of each tensor of a message."""
     return tuple((tensor.dtype, tensor.shape) for tensor in message)
 
 
-def framing_of(shapes: Shapes, *, ragged: bool) -> Framing:
+def compute_framing(shapes: Shapes, *, ragged: bool) -> Framing:
     """Decide which tensors of a message with these dtypes and shapes go into the header, and which into payloads."""
-    sizes = [_size(*each) for each in shapes]
+    sizes = [_size_in_bytes(*each) for each in shapes]
     small = tuple(index for index, size in enumerate(sizes) if size < _LARGE)
     groups: list[tuple[int, ...]] = [(index,) for index, size in enumerate(sizes) if size >= _LARGE]
     if sum(sizes[index] for index in small) > _HEADER_CAPACITY:
@@ -108,33 +108,33 @@ def framing_of(shapes: Shapes, *, ragged: bool) -> Framing:
 @lru_cache(_CACHED)
 def fixed_framing(shapes: Shapes) -> Framing:
     """Return the framing of messages that are not ragged."""
-    return framing_of(shapes, ragged=False)
+    return compute_framing(shapes, ragged=False)
 
 
-def _size(dtype: torch.dtype, shape: torch.Size) -> int:
+def _size_in_bytes(dtype: torch.dtype, shape: torch.Size) -> int:
     return dtype.itemsize * shape.numel()
 
 
 def encode(message: Message, tag: int, signature: int) -> tuple[Header, list[tuple[Payload, Tensor]]]:
     """Return a message's header and the bytes of its payloads, which may share the message's memory."""
-    shapes, ragged = shapes_of(message), isinstance(message, Ragged)
-    in_header, payloads = framing_of(shapes, ragged=True) if ragged else fixed_framing(shapes)
+    shapes, ragged = message_shapes(message), isinstance(message, Ragged)
+    in_header, payloads = compute_framing(shapes, ragged=True) if ragged else fixed_framing(shapes)
     header = Header(min(len(payloads), _SIZES))
     rows = [len(tensor) for tensor in message] if ragged else ()
     header.write(tag, signature, rows, [payload.buffer_size for payload in payloads])
     offset = 0
     for index in in_header:
-        content = _bytes(message[index]).numpy().data
+        content = _as_byte_tensor(message[index]).numpy().data
         header.content[offset : offset + len(content)] = content
         offset += len(content)
     encoded = []
     for payload in payloads:
-        pieces = [_bytes(message[index]) for index in payload.indices]
+        pieces = [_as_byte_tensor(message[index]) for index in payload.indices]
         encoded.append((payload, pieces[0] if len(pieces) == 1 else torch.cat(pieces)))
     return header, encoded
 
 
-def _bytes(tensor: Tensor) -> Tensor:
+def _as_byte_tensor(tensor: Tensor) -> Tensor:
     return tensor.detach().contiguous().reshape(-1).view(torch.uint8)
 
 
@@ -164,7 +164,7 @@ def _copy_out(tensors: list[Tensor], indices: tuple[int, ...], content: memoryvi
     offset = 0
     for index in indices:
         dtype, shape = shapes[index]
-        size = _size(dtype, shape)
+        size = _size_in_bytes(dtype, shape)
         if size:
             tensors[index] = torch.frombuffer(bytearray(content[offset : offset + size]), dtype=dtype).view(shape)
         else:
@@ -182,7 +182,7 @@ def announced_framing(rows: Sequence[int], like: Message, src: int) -> tuple[Sha
     Raises:
         QuorateError: if the numbers of rows are invalid or above the limits.
     """
-    shapes = shapes_of(like)
+    shapes = message_shapes(like)
     if not isinstance(like, Ragged):
         return shapes, fixed_framing(shapes)
     rows = rows[: len(like)]
@@ -191,9 +191,9 @@ def announced_framing(rows: Sequence[int], like: Message, src: int) -> tuple[Sha
     if not within_limits(rows, like):
         raise too_many_rows(src, rows, like)
     shapes = tuple((dtype, torch.Size((count, *shape[1:]))) for count, (dtype, shape) in zip(rows, shapes, strict=True))
-    if sum(_size(*each) for each in shapes) > RAGGED_BYTES:
+    if sum(_size_in_bytes(*each) for each in shapes) > RAGGED_BYTES:
         raise QuorateError(f"rank {src} sent {describe_message(like)} with {rows} rows, over {RAGGED_BYTES} bytes")
-    return shapes, framing_of(shapes, ragged=True)
+    return shapes, compute_framing(shapes, ragged=True)
 
 
 def template(like: Message, other: Message | None = None) -> Message:
@@ -231,7 +231,7 @@ def require_expected(src: int, message: Message, like: Message) -> None:
     Raises:
         QuorateError: naming the sender, and the expected message.
     """
-    ragged, received, expected = isinstance(like, Ragged), shapes_of(message), shapes_of(like)
+    ragged, received, expected = isinstance(like, Ragged), message_shapes(message), message_shapes(like)
     if ragged is not isinstance(message, Ragged) or len(received) != len(expected):
         raise unexpected_message(src, message, like)
     first = 1 if ragged else 0  # the first dimension that must agree

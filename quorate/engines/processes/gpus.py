@@ -114,7 +114,7 @@ def all_on_gpus(device: torch.device, rank: int, size: int, store: Store) -> boo
     return all(store.get(f"device/{each}") == b"cuda" for each in range(size))
 
 
-def in_memory(message: Message) -> Message:
+def to_cpu(message: Message) -> Message:
     """Return the message with its tensors in host memory, from which gloo sends them."""
     return type(message)(each.cpu() for each in message)
 
@@ -124,12 +124,12 @@ def to_device(message: Message, device: torch.device) -> Message:
     return type(message)(each.to(device) for each in message)
 
 
-def without_memory(message: Message) -> Message:
+def to_meta(message: Message) -> Message:
     """Return the message as meta tensors, which keep only shapes and dtypes."""
     return type(message)(each.to("meta") for each in message)
 
 
-def where_expected(message: Message, like: Message) -> Message:
+def to_expected_devices(message: Message, like: Message) -> Message:
     """Move each tensor of a received message to the GPU of its counterpart in `like`, if that is on one."""
     return type(message)(
         each.to(expected.device) if expected.is_cuda else each for each, expected in zip(message, like, strict=True)

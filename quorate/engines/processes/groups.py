@@ -22,7 +22,7 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 from quorate.core.group_node import GroupNode, format_ranks
 from quorate.core.node import Departed
 from quorate.engines.processes.communication import Communication, Worker
-from quorate.engines.processes.detours import detoured
+from quorate.engines.processes.detours import wrap_store_for_relays
 
 _POLL = 0.02  # seconds between two reads of the store
 _CONNECT_TIMEOUT = datetime.timedelta(seconds=20)  # in which the members connect once all have called `among`
@@ -34,7 +34,7 @@ class ProcessGroupNode(Communication, GroupNode):
 
     def __init__(self, worker: Worker, ranks: tuple[int, ...], tag_offset: int) -> None:
         GroupNode.__init__(self, worker, ranks)
-        self._communicate(worker, ranks, tag_offset)
+        self._init_communication(worker, ranks, tag_offset)
         self._backends = GroupBackends(
             ranks,
             self.rank,
@@ -45,9 +45,9 @@ class ProcessGroupNode(Communication, GroupNode):
         )
 
     def _process_group(self, device: torch.device) -> Any:
-        return self._backends.of(device, self._worker.require_alive)
+        return self._backends.get_backend(device, self._worker.require_alive)
 
-    def _departure(self, departed: Departed) -> Departed:
+    def _renumber_departure(self, departed: Departed) -> Departed:
         return self.renumber_departure(departed)
 
     def close(self) -> None:
@@ -83,22 +83,22 @@ class GroupBackends:
         self._error: Exception | None = None
         self._ready, self._closed = threading.Event(), threading.Event()
         own = PrefixStore(f"among-{'-'.join(map(str, ranks))}", store.clone())  # type: ignore[attr-defined]
-        self._thread = threading.Thread(target=self._run, args=(own,), name="quorate-group", daemon=True)
+        self._thread = threading.Thread(target=self._connect_backends, args=(own,), name="quorate-group", daemon=True)
         self._thread.start()
         atexit.register(self.close)  # a thread that is in gloo or the store when the process ends would abort it
 
-    def _run(self, store: Store) -> None:
+    def _connect_backends(self, store: Store) -> None:
         """Wait for all members, then create the backends and record any error; runs in a background thread."""
         try:
-            if self._all_join(store):
-                self._made["cpu"] = self._connect(lambda: self._gloo(PrefixStore("cpu", store)))
+            if self._wait_for_members(store):
+                self._made["cpu"] = self._connect(lambda: self._create_gloo_backend(PrefixStore("cpu", store)))
                 if self._device == "cuda":
-                    self._made["cuda"] = self._nccl(PrefixStore("cuda", store))
+                    self._made["cuda"] = self._create_nccl_backend(PrefixStore("cuda", store))
         except Exception as error:
             self._error = error
         self._ready.set()
 
-    def _all_join(self, store: Store) -> bool:
+    def _wait_for_members(self, store: Store) -> bool:
         """Wait until all members have called `among`; return False if one of them closes the group first.
 
         They agree on this, so that none waits in gloo for one that does not connect.
@@ -120,20 +120,20 @@ class GroupBackends:
             raise TimeoutError(f"`among([{format_ranks(self._ranks)}])` was not called by rank {' and '.join(map(str, late))}")
         return False
 
-    def _gloo(self, store: Store) -> Any:
+    def _create_gloo_backend(self, store: Store) -> Any:
         connecting = min(self._timeout, _CONNECT_TIMEOUT)
-        backend = dist.ProcessGroupGloo(detoured(store), self._rank, len(self._ranks), connecting)
+        backend = dist.ProcessGroupGloo(wrap_store_for_relays(store), self._rank, len(self._ranks), connecting)
         backend._set_default_timeout(self._timeout)
         return backend
 
-    def _nccl(self, store: Store) -> Any:
+    def _create_nccl_backend(self, store: Store) -> Any:
         """Create an NCCL backend in the same way as torch does for the default process group."""
         options = dist.ProcessGroupNCCL.Options()
         options._timeout = self._timeout
         options.global_ranks_in_group = list(self._ranks)
         return dist.ProcessGroupNCCL(store, self._rank, len(self._ranks), options)
 
-    def of(self, device: torch.device, require_alive: Callable[[tuple[int, ...]], None]) -> Any:
+    def get_backend(self, device: torch.device, require_alive: Callable[[tuple[int, ...]], None]) -> Any:
         """Return torch's backend for tensors on a device, after waiting until the members are connected.
 
         Args:

@@ -71,7 +71,7 @@ class HeartbeatMonitor:
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self.post()
-        self._thread = threading.Thread(target=self._run, name="quorate-heartbeats", daemon=True)
+        self._thread = threading.Thread(target=self._post_periodically, name="quorate-heartbeats", daemon=True)
         self._thread.start()
 
     def post(self, failed: str | None = None, ended: bool = False) -> None:
@@ -82,7 +82,7 @@ class HeartbeatMonitor:
             heartbeat = Heartbeat(self._host, step, calls, doing, self._failed, self._ended, self._beat)
             self._store.set(f"board/{self._rank}", json.dumps(asdict(heartbeat)))
 
-    def _run(self) -> None:
+    def _post_periodically(self) -> None:
         while not self._stop.wait(_INTERVAL):
             try:
                 self.post()
@@ -93,7 +93,7 @@ class HeartbeatMonitor:
 
     def _report_lost(self, report: Callable[[str], None]) -> None:
         """Report each newly failed rank once, if this is the lowest surviving rank on its machine."""
-        failed, heartbeats = self.failed(), self._read()
+        failed, heartbeats = self.failed_ranks(), self._read_heartbeats()
         here = [rank for rank, each in heartbeats.items() if each.host == self._host and rank not in failed]
         for rank in sorted(failed.keys() - self._lost):
             self._lost.add(rank)
@@ -105,23 +105,23 @@ class HeartbeatMonitor:
         self._stop.set()
         self._thread.join(timeout=2 * _INTERVAL)
 
-    def _read(self) -> dict[int, Heartbeat]:
+    def _read_heartbeats(self) -> dict[int, Heartbeat]:
         heartbeats = {}
         for rank in range(self._size):
             key = f"board/{rank}"
             if self._store.check([key]):
-                heartbeats[rank] = _parse(self._store.get(key))
+                heartbeats[rank] = _parse_heartbeat(self._store.get(key))
         return heartbeats
 
-    def doing(self, rank: int) -> str:
+    def current_activity(self, rank: int) -> str:
         """Return a rank's activity by its last heartbeat: the call that it waits for, or "computing"; "" if unknown."""
         try:
             key = f"board/{rank}"
-            return _parse(self._store.get(key)).doing if self._store.check([key]) else ""
+            return _parse_heartbeat(self._store.get(key)).doing if self._store.check([key]) else ""
         except (RuntimeError, dist.DistError):
             return ""
 
-    def failed(self) -> dict[int, str]:
+    def failed_ranks(self) -> dict[int, str]:
         """Return the ranks that have failed, and why; to be called repeatedly, since it compares with earlier calls.
 
         A rank whose program has failed counts only when it has closed its connections, or its heartbeats have ended:
@@ -129,7 +129,7 @@ class HeartbeatMonitor:
         """
         now, reasons = time.monotonic(), {}
         try:
-            heartbeats = self._read()
+            heartbeats = self._read_heartbeats()
         except (RuntimeError, dist.DistError):
             return {}
         for rank, heartbeat in heartbeats.items():
@@ -143,16 +143,16 @@ class HeartbeatMonitor:
             if heartbeat.failed:
                 reasons[rank] = f"it failed in step {heartbeat.step}: {heartbeat.failed}"
             elif not heartbeat.ended:
-                reasons[rank] = _no_heartbeat(heartbeat)
+                reasons[rank] = _describe_silence(heartbeat)
         return reasons
 
-    def gone(self) -> dict[int, str]:
+    def departed_ranks(self) -> dict[int, str]:
         """Return the ranks that have failed or whose programs have ended, each with the reason."""
-        return {rank: "its program has ended" for rank, each in self._read().items() if each.ended} | self.failed()
+        return {rank: "its program has ended" for rank, each in self._read_heartbeats().items() if each.ended} | self.failed_ranks()
 
     def is_ahead(self, rank: int, calls: int) -> bool:
         """Return whether a rank has started more than `calls` communication calls, and is waiting in one."""
-        heartbeat = self._read().get(rank)
+        heartbeat = self._read_heartbeats().get(rank)
         return heartbeat is not None and heartbeat.calls > calls and heartbeat.doing != "computing"
 
     def diagnose(self, calls: int, members: Collection[int] | None = None) -> str:
@@ -170,11 +170,11 @@ class HeartbeatMonitor:
     def culprits(self, calls: int, members: Collection[int] | None = None) -> str:
         """Describe the ranks that hold up a call, like `diagnose`, but return "" if there are none."""
         try:
-            first = self._read()
+            first = self._read_heartbeats()
             failed = {rank for rank, heartbeat in first.items() if heartbeat.failed and rank != self._rank}
             if not failed:
                 time.sleep(_TIMEOUT)
-            second = self._read()
+            second = self._read_heartbeats()
         except (RuntimeError, dist.DistError):
             return "the run's key-value store, on rank 0's host or in torchrun's agent, can't be reached any more"
         clauses = []
@@ -191,18 +191,18 @@ class HeartbeatMonitor:
             elif heartbeat.ended and takes_part:
                 clauses.append(f"{name} has ended its program after {heartbeat.calls} calls")
             elif not failed and rank in first and heartbeat.beat == first[rank].beat:
-                clauses.append(f"{name} has crashed, or is suspended or disconnected: {_no_heartbeat(heartbeat)}")
+                clauses.append(f"{name} has crashed, or is suspended or disconnected: {_describe_silence(heartbeat)}")
             elif heartbeat.calls < calls and takes_part:
                 clauses.append(f"{name} is late: it is in step {heartbeat.step}, {heartbeat.doing}")
         return "; ".join(clauses)
 
 
-def _no_heartbeat(last: Heartbeat) -> str:
+def _describe_silence(last: Heartbeat) -> str:
     """Return the error clause for a rank whose heartbeats have stopped, given its last one."""
     return f"no heartbeat for over {_TIMEOUT} s; the last one was from step {last.step}, {last.doing}"
 
 
-def _parse(raw: Any) -> Heartbeat:
+def _parse_heartbeat(raw: Any) -> Heartbeat:
     """Parse a heartbeat defensively: the store has no authentication, so anybody may have written it."""
     try:
         held = json.loads(raw)

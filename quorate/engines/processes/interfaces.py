@@ -14,12 +14,12 @@ def interface_towards(address: str) -> str | None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.connect((address, 9))
             own = probe.getsockname()[0]
-        return next((name for _, name in socket.if_nameindex() if address_of(name) == own), None)
+        return next((name for _, name in socket.if_nameindex() if interface_address(name) == own), None)
     except OSError:
         return None
 
 
-def address_of(interface: str) -> str | None:
+def interface_address(interface: str) -> str | None:
     """Return the IPv4 address of a network interface; None if it has none."""
     import fcntl
     import struct

@@ -52,13 +52,13 @@ def launch(
     workers: list[subprocess.Popen[bytes]] = []
     try:
         for command in commands:
-            workers.append(_start(command, os.environ | own, objects))
+            workers.append(_start_worker(command, os.environ | own, objects))
         _supervise(workers, may_leave, poll)
     except BaseException as stop:
         for worker in workers:  # the signal may have been for this process only
             worker.terminate()
         _supervise(workers, ())
-        for error in (error for error, of_peer in _reported(len(workers), private) if not of_peer):
+        for error in (error for error, of_peer in _read_reported_errors(len(workers), private) if not of_peer):
             stop.add_note(f"error: {error}")  # such as a full disk
         raise
     finally:
@@ -69,13 +69,13 @@ def launch(
             if worker.poll() is None:
                 worker.kill()
                 worker.wait()
-    if any(code in EXIT_STATUSES for code in codes) and all(of_peer for _, of_peer in _reported(len(codes), private)):
+    if any(code in EXIT_STATUSES for code in codes) and all(of_peer for _, of_peer in _read_reported_errors(len(codes), private)):
         raise KeyboardInterrupt
     if any(codes):
         raise _root_cause(codes, private)
 
 
-def _start(command: Sequence[str], environment: dict[str, str], objects: bytes | None) -> subprocess.Popen[bytes]:
+def _start_worker(command: Sequence[str], environment: dict[str, str], objects: bytes | None) -> subprocess.Popen[bytes]:
     """Start a worker process, and send it `objects` through a pipe if they are given."""
     if objects is None:
         return subprocess.Popen(command, env=environment)
@@ -109,8 +109,8 @@ def _supervise(
     """Wait until all workers have ended, or until some seconds after one has failed."""
     polled = time.monotonic()
     while any(worker.poll() is None for worker in workers):
-        if any(_failed(rank, worker, may_leave) for rank, worker in enumerate(workers)):
-            _wait(workers, _GRACE)
+        if any(_has_failed(rank, worker, may_leave) for rank, worker in enumerate(workers)):
+            _wait_for_exit(workers, _GRACE)
             break
         if poll is not None and time.monotonic() >= polled + _POLL:
             poll()
@@ -123,19 +123,19 @@ def _has_left(code: int | None) -> bool:
     return code is not None and (code < 0 or code - 128 in (signal.SIGTERM, signal.SIGHUP))
 
 
-def _failed(rank: int, worker: subprocess.Popen[bytes], may_leave: Collection[int]) -> bool:
+def _has_failed(rank: int, worker: subprocess.Popen[bytes], may_leave: Collection[int]) -> bool:
     """Return whether a worker has failed in a way that ends the run."""
     code = worker.poll()
     return bool(code) and not (rank in may_leave and _has_left(code))
 
 
-def _wait(workers: Sequence[subprocess.Popen[bytes]], seconds: float) -> None:
+def _wait_for_exit(workers: Sequence[subprocess.Popen[bytes]], seconds: float) -> None:
     until = time.monotonic() + seconds
     while any(worker.poll() is None for worker in workers) and time.monotonic() < until:
         time.sleep(0.02)
 
 
-def _reported(size: int, private: Path) -> list[tuple[RunError, bool]]:
+def _read_reported_errors(size: int, private: Path) -> list[tuple[RunError, bool]]:
     """Return the errors that workers have reported, each with whether a peer has caused it."""
     paths = [private / f"error-{rank}.json" for rank in range(size)]
     found = [json.loads(path.read_text()) for path in paths if path.exists()]
@@ -149,7 +149,7 @@ def _root_cause(codes: Sequence[int | None], private: Path) -> QuorateError:
         codes: exit codes by rank; None for a rank that the launcher had to kill.
     """
     peers: list[QuorateError] = []
-    for error, of_peer in _reported(len(codes), private):
+    for error, of_peer in _read_reported_errors(len(codes), private):
         if not of_peer:
             return error
         peers.append(error)
@@ -164,7 +164,7 @@ def _root_cause(codes: Sequence[int | None], private: Path) -> QuorateError:
     return RunError(f"workers failed without an error message; exit codes by rank: {nonzero}")
 
 
-def report(rank: int, error: QuorateError) -> None:
+def report_error(rank: int, error: QuorateError) -> None:
     """Report this worker's error to the launcher or, if there is none, to standard error."""
     private = os.environ.get("QUORATE_ERRORS")
     if private is None:

@@ -39,12 +39,12 @@ def measure_link(node: ProcessNode) -> LinkModel:
     if node.size == 1:
         return LinkModel(1, inf, 0.0, 0.0)
     few = torch.zeros(_FEW, device=node.device)
-    all_reduce = _latency(node, lambda: node.all_reduce(few))
+    all_reduce = _measure_latency(node, lambda: node.all_reduce(few))
     all_gather = inf
     if not node.between_gpus:
         like = Ragged((few.to("meta"),))
-        all_gather = _latency(node, lambda: node.all_gather(Ragged((few,)), like), _GATHERS)
-    return LinkModel(node.size, _bandwidth(node, all_reduce), all_reduce, all_gather)
+        all_gather = _measure_latency(node, lambda: node.all_gather(Ragged((few,)), like), _GATHERS)
+    return LinkModel(node.size, _measure_bandwidth(node, all_reduce), all_reduce, all_gather)
 
 
 def message_overhead(node: ProcessNode, latency: float) -> float | None:
@@ -62,33 +62,33 @@ def message_overhead(node: ProcessNode, latency: float) -> float | None:
     if not node.supports_point_to_point or not 1 < node.size <= MAX_FULL_MESH:
         return None
     message = Ragged((torch.zeros(_FEW),))
-    taken = [_seconds(node, lambda: node.all_gather(message, message)) for _ in range(1 + _OVERHEADS)]
+    taken = [_time_calls(node, lambda: node.all_gather(message, message)) for _ in range(1 + _OVERHEADS)]
     return max(0.0, median(taken[1:]) - latency - GLOO.overhead) / (node.size - 1)
 
 
-def _bandwidth(node: ProcessNode, latency: float) -> float:
+def _measure_bandwidth(node: ProcessNode, latency: float) -> float:
     """Return bytes per second, from all-reduces that grow until the transfer takes long enough."""
     entries = _SMALLEST
     while True:
         all_reduce = partial(node.all_reduce, torch.zeros(entries, device=node.device))
-        seconds = maximum(node, _seconds(node, all_reduce))
+        seconds = all_reduce_max(node, _time_calls(node, all_reduce))
         if seconds < _SHORT:
-            seconds = min(seconds, maximum(node, _seconds(node, all_reduce)))
+            seconds = min(seconds, all_reduce_max(node, _time_calls(node, all_reduce)))
         if seconds - latency >= _LONG or entries >= _LARGEST:
             size = 2 * (node.size - 1) / node.size * 4 * entries
             return size / max(seconds - latency, seconds / 10)
         entries *= _GROWTH
 
 
-def _latency(node: ProcessNode, call: Callable[[], Any], calls: int = 1) -> float:
+def _measure_latency(node: ProcessNode, call: Callable[[], Any], calls: int = 1) -> float:
     """Return the seconds that a collective takes: the minimum of a few timings, after a warm-up call."""
-    _seconds(node, call)
-    first = maximum(node, _seconds(node, call, calls))
+    _time_calls(node, call)
+    first = all_reduce_max(node, _time_calls(node, call, calls))
     repeats = max(1, min(_REPEATS, int(_LATENCY_SECONDS / first)))
-    return min([first, *(maximum(node, _seconds(node, call, calls)) for _ in range(repeats))]) / calls
+    return min([first, *(all_reduce_max(node, _time_calls(node, call, calls)) for _ in range(repeats))]) / calls
 
 
-def _seconds(node: ProcessNode, call: Callable[[], Any], calls: int = 1) -> float:
+def _time_calls(node: ProcessNode, call: Callable[[], Any], calls: int = 1) -> float:
     """Return the wall time in seconds of starting and awaiting a collective `calls` times."""
     began = time.perf_counter()
     for _ in range(calls):
@@ -97,7 +97,7 @@ def _seconds(node: ProcessNode, call: Callable[[], Any], calls: int = 1) -> floa
     return time.perf_counter() - began
 
 
-def maximum(node: ProcessNode, number: float) -> float:
+def all_reduce_max(node: ProcessNode, number: float) -> float:
     """Return the maximum of a number over all workers."""
     return max(map(float, gather_numbers(node, torch.tensor([number], dtype=torch.float64))))
 

@@ -82,34 +82,34 @@ def measure_links(node: ProcessNode) -> list[Link]:
     enough = max(_ENOUGH, _ROUND_TRIPS * float(trips[trips.isfinite()].max()))
     up, down, known = list[float](), list[float](), dict[tuple[Flow, ...], float]()
     for rank in range(node.size):
-        others = _others(hosts, rank)
+        others = _remote_ranks(hosts, rank)
         for rates, flows in (
             (up, tuple((rank, other) for other in others)),
             (down, tuple((other, rank) for other in others)),
         ):
             if flows not in known:
-                known[flows], _ = _rates(node, flows, enough)
+                known[flows], _ = _measure_rates(node, flows, enough)
             rates.append(known[flows])
-    up, down = _shared_in_a_ring(node, up, down, enough)
-    latencies = to_switch(trips, hosts)
+    up, down = _adjust_for_contention(node, up, down, enough)
+    latencies = fit_switch_latencies(trips, hosts)
     columns = (by_machine(hosts, each) for each in (_on_the_wire(up), _on_the_wire(down), latencies))
     return [Link(*each) for each in zip(hosts, *columns, strict=True)]
 
 
-def _shared_in_a_ring(
+def _adjust_for_contention(
     node: ProcessNode, up: list[float], down: list[float], enough: float
 ) -> tuple[list[float], list[float]]:
     """Measure all workers sending in a ring, and lower the uplinks and downlinks that are repeatedly much slower."""
     flows, fastest = [(rank, (rank + 1) % node.size) for rank in range(node.size)], [0.0] * node.size
     for _ in range(_CONFIRMATIONS):
-        fastest = list(map(max, fastest, _rates(node, flows, enough)[1]))
-        lowered = shared(up, down, flows, fastest)
+        fastest = list(map(max, fastest, _measure_rates(node, flows, enough)[1]))
+        lowered = lower_contended_rates(up, down, flows, fastest)
         if lowered == (up, down):
             break
     return lowered
 
 
-def _others(hosts: Sequence[str], rank: int) -> list[int]:
+def _remote_ranks(hosts: Sequence[str], rank: int) -> list[int]:
     """Return the ranks on other machines; all other ranks if there are none."""
     distant = [other for other, host in enumerate(hosts) if host != hosts[rank]]
     return distant or [other for other in range(len(hosts)) if other != rank]
@@ -125,7 +125,7 @@ def _on_the_wire(rates: Sequence[float]) -> list[float]:
     return [rate * GLOO.framing for rate in rates]
 
 
-def shared(
+def lower_contended_rates(
     up: Sequence[float], down: Sequence[float], flows: Sequence[Flow], rates: Sequence[float]
 ) -> tuple[list[float], list[float]]:
     """Return uplinks and downlinks, lowered where concurrent flows are much slower than expected.
@@ -144,14 +144,14 @@ def shared(
     return new_up, new_down
 
 
-def to_switch(trips: Tensor, hosts: Sequence[str]) -> list[float]:
+def fit_switch_latencies(trips: Tensor, hosts: Sequence[str]) -> list[float]:
     """Fit each rank's latency to the switch by least squares; a round trip is twice the sum of both ranks' latencies.
 
     Args:
         trips: (n, n), the seconds of round trips; inf where unknown.
         hosts: each rank's machine; only round trips between machines count, if there are any.
     """
-    pairs = [(a, b) for a in range(len(hosts)) for b in _others(hosts, a) if isfinite(float(trips[a, b]))]
+    pairs = [(a, b) for a in range(len(hosts)) for b in _remote_ranks(hosts, a) if isfinite(float(trips[a, b]))]
     passed, seconds = np.zeros((len(pairs), len(hosts))), np.zeros(len(pairs))
     for row, (a, b) in enumerate(pairs):
         passed[row, [a, b]], seconds[row] = 2.0, float(trips[a, b])
@@ -163,13 +163,13 @@ def gather(node: ProcessNode, numbers: Tensor) -> Tensor:
     return torch.stack([message[0] for message in node.all_gather((numbers,), (numbers.to("meta"),)).wait()])
 
 
-def _rates(node: ProcessNode, flows: Sequence[Flow], enough: float) -> tuple[float, list[float]]:
+def _measure_rates(node: ProcessNode, flows: Sequence[Flow], enough: float) -> tuple[float, list[float]]:
     """Measure the bytes per second of concurrent flows: in total, and for each flow.
 
     The flows' sizes are adjusted until all take about equally long, and at least `enough` seconds.
     """
     sizes, found = [_SMALLEST] * len(flows), list[list[float]]()
-    while len(found) < _REPEATS or (len(found) < _DOUBTFUL_REPEATS and _differ(found)):
+    while len(found) < _REPEATS or (len(found) < _DOUBTFUL_REPEATS and _totals_differ(found)):
         transfer = partial(_Transfer, node.rank, flows, [size // _PIECES for size in sizes])
         own = node.start_call("a measurement of the links", transfer, lambda done: done.arrivals).wait()
         arrivals = gather(node, own).amax(0)
@@ -177,22 +177,22 @@ def _rates(node: ProcessNode, flows: Sequence[Flow], enough: float) -> tuple[flo
         if min(spans) >= enough or sum(sizes) >= _LARGEST:
             single = [steady_rate(arrivals[each : each + 1], sizes[each : each + 1]) for each in range(len(sizes))]
             rates = [steady_rate(arrivals, sizes), *single]
-            found.append(_as_rank_0(node, torch.tensor(rates, dtype=torch.float64)))
+            found.append(_broadcast_from_rank_0(node, torch.tensor(rates, dtype=torch.float64)))
             continue
         aim = enough * _AIM / _ENOUGH
         wanted = [max(_SMALLEST, size * min(_GROWTH, aim / span)) for size, span in zip(sizes, spans, strict=True)]
         scale = min(1.0, _LARGEST / sum(wanted))
-        sizes = _as_rank_0(node, torch.tensor([int(size * scale) + _PIECES for size in wanted]))
+        sizes = _broadcast_from_rank_0(node, torch.tensor([int(size * scale) + _PIECES for size in wanted]))
     return median(rates[0] for rates in found), [max(rates) for rates in zip(*found, strict=True)][1:]
 
 
-def _differ(found: Sequence[Sequence[float]]) -> bool:
+def _totals_differ(found: Sequence[Sequence[float]]) -> bool:
     """Return whether the rates of all flows together differ between attempts."""
     together = [rates[0] for rates in found]
     return max(together) > _ALIKE * min(together)
 
 
-def _as_rank_0(node: ProcessNode, numbers: Tensor) -> list[Any]:
+def _broadcast_from_rank_0(node: ProcessNode, numbers: Tensor) -> list[Any]:
     """Return rank 0's values on all ranks: others may round differently, and unequal message sizes would crash gloo."""
     return list(gather(node, numbers)[0].tolist())
 
@@ -259,7 +259,7 @@ def _round_trips(node: ProcessNode) -> Tensor:
         RunError: if it has measured none at all.
     """
     dist.barrier()  # connects those that are not connected yet
-    mine = _connections()
+    mine = _list_tcp_connections()
     node.store.set(f"addresses/{node.rank}", "\n".join(own for own, _, _ in mine))
     gather(node, torch.zeros(1))
     own = torch.full((node.size,), inf, dtype=torch.float64)
@@ -274,7 +274,7 @@ def _round_trips(node: ProcessNode) -> Tensor:
     return trips
 
 
-def _connections() -> list[tuple[str, str, float]]:
+def _list_tcp_connections() -> list[tuple[str, str, float]]:
     """Return the local address, peer address and shortest round trip of each of this process's TCP connections."""
     found = []
     for descriptor in connected_sockets().values():
@@ -283,11 +283,11 @@ def _connections() -> list[tuple[str, str, float]]:
                 facts = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
                 (microseconds,) = struct.unpack_from("=I", facts, _MIN_RTT)
                 if 0 < microseconds < 2**32 - 1:
-                    names = (_address(connection.getsockname()), _address(connection.getpeername()))
+                    names = (_format_socket_address(connection.getsockname()), _format_socket_address(connection.getpeername()))
                     found.append((*names, microseconds / 1e6))
     return found
 
 
-def _address(name: Sequence[object]) -> str:
+def _format_socket_address(name: Sequence[object]) -> str:
     """Return host and port of a socket's name, without the interface of a link-local address."""
     return f"{str(name[0]).partition('%')[0]} {name[1]}"

@@ -23,7 +23,7 @@ from ipaddress import ip_address
 
 from torch.distributed.distributed_c10d import Store
 
-from quorate.engines.processes.interfaces import address_of
+from quorate.engines.processes.interfaces import interface_address
 
 _CONNECT_TIMEOUT = 2.0  # seconds; Linux repeats the first packet after one
 _BUSY_CONNECT_TIMEOUT = 5.0  # seconds, while training may use a link to capacity; Linux repeats it after one and three
@@ -49,7 +49,7 @@ class Endpoint:
 
     def connects_to(self, other: Endpoint) -> bool:
         """Return whether this worker is the one that initiates gloo's connection with the other worker."""
-        return bool(self.address and other.address) and _key(self.address) > _key(other.address)
+        return bool(self.address and other.address) and _address_order(self.address) > _address_order(other.address)
 
     def __str__(self) -> str:
         return f"{self.host} ({self.address.rpartition(':')[0]})"
@@ -80,11 +80,11 @@ def require_valid(address: str) -> str:
         ValueError: if it is not IP:PORT.
     """
     if address:
-        _key(address)
+        _address_order(address)
     return address
 
 
-def _key(address: str) -> tuple[bytes, int]:
+def _address_order(address: str) -> tuple[bytes, int]:
     """Return an IP:PORT address as the (packed IP, port) pair by which gloo orders workers."""
     host, _, port = address.rpartition(":")
     return ip_address(host).packed, int(port)
@@ -115,7 +115,7 @@ def largest_group(size: int, broken: Iterable[tuple[int, int]]) -> list[int]:
     return search(set(range(size)))
 
 
-def explanation(links: Sequence[str], left_out: Sequence[str]) -> str:
+def describe_excluded_workers(links: Sequence[str], left_out: Sequence[str]) -> str:
     """Return a message about workers that are left out of a run because some connections fail."""
     return (
         f"{'; '.join(links)}\nthe run continues without {', '.join(left_out)} until they can connect: allow TCP"
@@ -142,10 +142,10 @@ class Links:
         self._newcomers, self._pending = store.add("newcomers", 0), set[int]()
         self._logged = set[str]()
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="quorate-links", daemon=True)
+        self._thread = threading.Thread(target=self._serve, name="quorate-links", daemon=True)
         self._thread.start()
 
-    def broken_in(self, key: str, members: Sequence[Endpoint], check: Callable[[], None]) -> list[BrokenLink]:
+    def find_broken_links(self, key: str, members: Sequence[Endpoint], check: Callable[[], None]) -> list[BrokenLink]:
         """Test the connections among the members of a new epoch, and return the broken ones; every member calls this.
 
         Args:
@@ -155,15 +155,15 @@ class Links:
         """
         if not all(each.address for each in members):
             return []
-        self._store.set(f"{key}/broken/{self.own.name}", json.dumps(self._failures(members)))
+        self._store.set(f"{key}/broken/{self.own.name}", json.dumps(self._probe_connections(members)))
         keys = [f"{key}/broken/{each.name}" for each in members]
         while not self._store.check(keys):
             check()
             time.sleep(_SHORT_POLL)
         self._logged -= {each.name for each in members}
-        return [link for each in members for link in self._reported(f"{key}/broken/{each.name}", each, members)]
+        return [link for each in members for link in self._read_report(f"{key}/broken/{each.name}", each, members)]
 
-    def broken_to(self, members: Sequence[Endpoint]) -> list[BrokenLink]:
+    def find_broken_links_to(self, members: Sequence[Endpoint]) -> list[BrokenLink]:
         """Test the connections between this newly joining worker and an epoch's members, and return the broken ones.
 
         A member that does not answer in time has ended, or is suspended: this says nothing about the connection.
@@ -172,16 +172,16 @@ class Links:
         key, everybody = f"newcomer/{number}", [self.own, *members]
         about = {"endpoint": vars(self.own), "members": [each.name for each in members]}
         self._store.set(key, json.dumps(about))
-        self._store.set(f"{key}/{self.own.name}", json.dumps(self._failures(members)))
+        self._store.set(f"{key}/{self.own.name}", json.dumps(self._probe_connections(members)))
         self._wait_for([f"{key}/{each.name}" for each in members if each.connects_to(self.own)])
-        return [link for each in everybody for link in self._reported(f"{key}/{each.name}", each, everybody)]
+        return [link for each in everybody for link in self._read_report(f"{key}/{each.name}", each, everybody)]
 
     def log(self, broken: Sequence[BrokenLink], left_out: Sequence[str]) -> None:
         """Log once which workers are left out of the run, if this worker is at one end of a broken link."""
         concerned = any(self.own in (link.source, link.target) for link in broken)
         if concerned and not self._logged >= set(left_out):
             self._logged |= set(left_out)
-            self._log(explanation([str(link) for link in broken], left_out))
+            self._log(describe_excluded_workers([str(link) for link in broken], left_out))
 
     def _wait_for(self, reports: list[str]) -> None:
         """Wait until the given report keys are in the store, or the timeout has passed."""
@@ -197,23 +197,23 @@ class Links:
         """
 
         def test() -> None:
-            errors = self._failures(members, _BUSY_CONNECT_TIMEOUT)
+            errors = self._probe_connections(members, _BUSY_CONNECT_TIMEOUT)
             broken = [BrokenLink(self.own, each, errors[each.name]) for each in members if each.name in errors]
             if broken:
                 report("; ".join(map(str, broken)))
 
         threading.Thread(target=test, name="quorate-links-test", daemon=True).start()
 
-    def _failures(self, others: Sequence[Endpoint], timeout: float = _CONNECT_TIMEOUT) -> dict[str, str]:
+    def _probe_connections(self, others: Sequence[Endpoint], timeout: float = _CONNECT_TIMEOUT) -> dict[str, str]:
         """Try connecting to each worker that gloo would connect to from here; return the errors by worker name."""
         targets = [each for each in others if self.own.connects_to(each)]
         if not targets:
             return {}
         with ThreadPoolExecutor(len(targets)) as threads:
-            errors = threads.map(lambda each: _error_of_connecting(each.address, timeout), targets)
+            errors = threads.map(lambda each: _try_connect(each.address, timeout), targets)
             return {each.name: error for each, error in zip(targets, errors, strict=True) if error is not None}
 
-    def _reported(self, key: str, source: Endpoint, others: Sequence[Endpoint]) -> list[BrokenLink]:
+    def _read_report(self, key: str, source: Endpoint, others: Sequence[Endpoint]) -> list[BrokenLink]:
         """Read the broken links that a worker has reported in the store; a malformed report is ignored."""
         if not self._store.check([key]):
             return []
@@ -225,7 +225,7 @@ class Links:
             BrokenLink(source, each, str(errors[each.name])[:_REASON_LENGTH]) for each in others if each.name in errors
         ]
 
-    def _run(self) -> None:
+    def _serve(self) -> None:
         """Accept other workers' test connections, and test the connections to newcomers, until closed."""
         with suppress(RuntimeError):  # the coordinator has ended; the program's thread notices it, too
             while not self._stop.is_set():
@@ -241,9 +241,9 @@ class Links:
         for number in sorted(self._pending):
             if self._store.check([f"newcomer/{number}"]):
                 self._pending.discard(number)
-                threading.Thread(target=self._answer, args=(f"newcomer/{number}",), daemon=True).start()
+                threading.Thread(target=self._test_newcomer, args=(f"newcomer/{number}",), daemon=True).start()
 
-    def _answer(self, key: str) -> None:
+    def _test_newcomer(self, key: str) -> None:
         """Test the connection to a newcomer, if this worker is a member of the epoch that it wants to join."""
         with suppress(RuntimeError):  # the coordinator has ended
             try:
@@ -256,9 +256,9 @@ class Links:
             if not concerned:
                 return
             if source is self.own:
-                self._store.set(f"{key}/{source.name}", json.dumps(self._failures([newcomer])))
+                self._store.set(f"{key}/{source.name}", json.dumps(self._probe_connections([newcomer])))
             self._wait_for([f"{key}/{source.name}"])
-            self.log(self._reported(f"{key}/{source.name}", source, [target]), [newcomer.name])
+            self.log(self._read_report(f"{key}/{source.name}", source, [target]), [newcomer.name])
 
     def close(self) -> None:
         """Stop listening."""
@@ -270,14 +270,14 @@ class Links:
 def _listen() -> socket.socket:
     """Listen at the address that gloo uses: that of the given interface, or that of this machine's name."""
     interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
-    address = address_of(interface) if interface else None
+    address = interface_address(interface) if interface else None
     try:
         return socket.create_server((address or socket.gethostname(), 0), backlog=128)
     except OSError:
         return socket.create_server(("127.0.0.1", 0), backlog=128)
 
 
-def _error_of_connecting(address: str, timeout: float) -> str | None:
+def _try_connect(address: str, timeout: float) -> str | None:
     """Try a TCP connection to an address; return the error text, or None on success."""
     host, _, port = address.rpartition(":")
     try:

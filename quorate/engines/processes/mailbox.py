@@ -57,7 +57,7 @@ class UnexpectedMessage:
         """Bytes of the payloads that have been received."""
         return sum(map(len, self.payloads or ()))
 
-    def decoded(self, like: Message, src: int) -> Message:
+    def decode(self, like: Message, src: int) -> Message:
         """Decode the message into tensors, once its payloads have been received.
 
         Raises:
@@ -124,7 +124,7 @@ class Mailbox:
                 self._expected[src, tag, signature] = framing.template(like, known)
                 for peer, its_tag in list(self._unexpected):
                     if its_tag == tag and src in (None, peer):
-                        self._release(peer, tag)
+                        self._deliver_expected(peer, tag)
                 self._changed.notify_all()
 
     def expected_from(self, src: int) -> dict[tuple[int, int], Message]:
@@ -141,9 +141,9 @@ class Mailbox:
         """
         with self._changed:
             self._arriving.add(src)
-            return None if (src, tag) in self._unexpected else self._template(src, tag, signature, rows)
+            return None if (src, tag) in self._unexpected else self._find_template(src, tag, signature, rows)
 
-    def _template(self, src: int, tag: int, signature: int, rows: Sequence[int]) -> Message | None:
+    def _find_template(self, src: int, tag: int, signature: int, rows: Sequence[int]) -> Message | None:
         """Return the registered template that matches a message's sender, tag, signature and rows, or None."""
         keys = ((src, tag, signature), (None, tag, signature))
         known = [self._expected[key] for key in keys if key in self._expected]
@@ -171,22 +171,22 @@ class Mailbox:
         with self._changed:
             self._arriving.discard(src)
             self._unexpected.setdefault((src, message.tag), deque()).append(message)
-            self._release(src, message.tag)
+            self._deliver_expected(src, message.tag)
             self._changed.notify_all()
             starts = message.payloads is None and src not in self._fetching
             if starts:
                 self._fetching.add(src)
             return starts
 
-    def _release(self, src: int, tag: int) -> None:
+    def _deliver_expected(self, src: int, tag: int) -> None:
         """Deliver the leading buffered messages of a sender and tag that are now expected and fully received."""
         waiting = self._unexpected[src, tag]
         try:
             while waiting and waiting[0].payloads is not None:
-                like = self._template(src, tag, waiting[0].signature, waiting[0].rows)
+                like = self._find_template(src, tag, waiting[0].signature, waiting[0].rows)
                 if like is None:
                     return
-                self._messages.setdefault(tag, deque()).append((src, waiting.popleft().decoded(like, src)))
+                self._messages.setdefault(tag, deque()).append((src, waiting.popleft().decode(like, src)))
         except QuorateError as error:
             self._error = self._error or error
         if not waiting:
@@ -208,14 +208,14 @@ class Mailbox:
             while not self._closed and any(message.payloads is None for message in self._unexpected_from(src)):
                 for (peer, tag), waiting in self._unexpected.items():
                     if peer == src and waiting[0].payloads is None:
-                        like = self._template(src, tag, waiting[0].signature, waiting[0].rows)
+                        like = self._find_template(src, tag, waiting[0].signature, waiting[0].rows)
                         if like is not None:
                             return waiting[0], like
                 self._changed.wait()
             self._fetching.discard(src)
             return None
 
-    def unreceived(self, src: int, tag: int) -> tuple[list[int], bool]:
+    def blocking_tags(self, src: int, tag: int) -> tuple[list[int], bool]:
         """Return the tags of unexpected messages that may be blocking a peer from sending a message with `tag`.
 
         Returns:
@@ -224,14 +224,14 @@ class Mailbox:
         """
         with self._changed:
             heads = [waiting[0] for (peer, _), waiting in self._unexpected.items() if peer == src]
-            expected = any(self._template(src, each.tag, each.signature, each.rows) is not None for each in heads)
+            expected = any(self._find_template(src, each.tag, each.signature, each.rows) is not None for each in heads)
             if src in self._arriving or expected or (src, tag) in self._unexpected:
                 return [], False
             held = list(self._unexpected_from(src))
             is_full = len(held) > UNEXPECTED_MESSAGES
             return sorted({each.tag for each in held if is_full or each.payloads is None}), is_full
 
-    def leaves_payloads(self, src: int) -> bool:
+    def has_unfetched_payloads(self, src: int) -> bool:
         """Return whether a peer still holds payloads of unexpected messages, so that its sends may be blocked."""
         with self._changed:
             return any(message.payloads is None for message in self._unexpected_from(src))
@@ -276,7 +276,7 @@ class Mailbox:
                         return sender, message
                 for (peer, its_tag), waiting in self._unexpected.items():
                     signature, rows = waiting[0].signature, waiting[0].rows
-                    if its_tag == tag and src in (None, peer) and self._template(peer, tag, signature, rows) is None:
+                    if its_tag == tag and src in (None, peer) and self._find_template(peer, tag, signature, rows) is None:
                         if (peer, tag, signature) in self._expected or (None, tag, signature) in self._expected:
                             raise framing.too_many_rows(peer, rows[: len(like)], like)
                         raise framing.unexpected_message(peer, None, like)

@@ -25,7 +25,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import members, tag_offset
 from quorate.core.node import Departed, Node
 from quorate.core.trees import Tree, map_tree
-from quorate.engines import NullRecorder, PeerError, Recorder, after, stopped
+from quorate.engines import NullRecorder, PeerError, Recorder, describe_wait, make_stop_error
 from quorate.engines.processes.communication import Communication
 from quorate.engines.processes.coroutines import Work, drive
 from quorate.engines.processes.groups import ProcessGroupNode
@@ -80,9 +80,9 @@ class ProcessNode(RealRank, Communication):
         self._peers: PeerConnections | None = None
         self._groups: dict[tuple[int, ...], ProcessGroupNode] = {}
         self.between_gpus = self.device.type == "cuda" and "nccl" in dist.get_backend_config()
-        self._communicate(self, range(self.size))
+        self._init_communication(self, range(self.size))
         self.heartbeats = (
-            HeartbeatMonitor(store, self.rank, self.size, self.host, self._state, on_lost)
+            HeartbeatMonitor(store, self.rank, self.size, self.host, self._heartbeat_state, on_lost)
             if store is not None
             else None
         )
@@ -92,7 +92,7 @@ class ProcessNode(RealRank, Communication):
         """Run deferred computations, then let this rank's other coroutines run while this one waits."""
         self._coroutines.run_deferred()
         self._activity = f"{_WAITING_IN}{what}"
-        with self._coroutines.released():
+        with self._coroutines.release_lock():
             yield
         self._activity = _COMPUTING
 
@@ -101,7 +101,7 @@ class ProcessNode(RealRank, Communication):
         """This rank's current step, from 1, and the number of communication calls that it has started."""
         return self._step + 1, self._calls
 
-    def _state(self) -> tuple[int, int, str]:
+    def _heartbeat_state(self) -> tuple[int, int, str]:
         """Return this rank's (step, communication calls, activity) for its heartbeat."""
         others = self._activity != _COMPUTING and not self.has_one_coroutine()
         return self._step + 1, self._calls, self._activity + (_BESIDE_OTHERS if others else "")
@@ -128,10 +128,10 @@ class ProcessNode(RealRank, Communication):
         return connect()
 
     def require_alive(self, ranks: Sequence[int]) -> None:
-        _refuse(ranks, self.heartbeats.gone() if self.heartbeats is not None else {})
+        _raise_if_departed(ranks, self.heartbeats.departed_ranks() if self.heartbeats is not None else {})
 
     def require_running(self, ranks: Sequence[int]) -> None:
-        _refuse(ranks, self.heartbeats.failed() if self.heartbeats is not None else {})
+        _raise_if_departed(ranks, self.heartbeats.failed_ranks() if self.heartbeats is not None else {})
 
     def count_call(self) -> None:
         self._calls += 1
@@ -154,14 +154,14 @@ class ProcessNode(RealRank, Communication):
         if self._coroutines.error is not None:
             error = self._coroutines.error
             raise RunError(f"rank {self.rank}: a background coroutine failed: {error}") from error
-        for peer, reason in self.heartbeats.failed().items() if self.heartbeats is not None else ():
+        for peer, reason in self.heartbeats.failed_ranks().items() if self.heartbeats is not None else ():
             connections.disconnect(peer, reason)
 
     def has_one_coroutine(self) -> bool:
         return not self._coroutines.has_background
 
     def peer_waits_in(self, peer: int, call: str) -> bool:
-        return self.heartbeats is not None and self.heartbeats.doing(peer) == f"{_WAITING_IN}{call}"
+        return self.heartbeats is not None and self.heartbeats.current_activity(peer) == f"{_WAITING_IN}{call}"
 
     def start_call(
         self,
@@ -185,7 +185,7 @@ class ProcessNode(RealRank, Communication):
             except RuntimeError as error:
                 raise self.failure(what, step, calls, start, error, members) from error
             except QuorateError as error:
-                raise stopped(self.rank, step, error) from error
+                raise make_stop_error(self.rank, step, error) from error
 
         def complete() -> T:
             if record is not None:
@@ -209,7 +209,7 @@ class ProcessNode(RealRank, Communication):
         cause = self.heartbeats.diagnose(calls, members) if self.heartbeats is not None else "there are no heartbeats"
         text = str(error).splitlines()[0][:160] if str(error) else type(error).__name__
         return PeerError(
-            f"rank {self.rank} ({self.host}), step {step}: {what} failed {after(waited)}: {cause} [{text}]"
+            f"rank {self.rank} ({self.host}), step {step}: {what} failed {describe_wait(waited)}: {cause} [{text}]"
         )
 
     def compare_with_peers(self, what: str, value: int) -> dict[int, int | None]:
@@ -284,7 +284,7 @@ class ProcessNode(RealRank, Communication):
         end_idle_threads()
 
 
-def _refuse(ranks: Sequence[int], left: Mapping[int, str]) -> None:
+def _raise_if_departed(ranks: Sequence[int], left: Mapping[int, str]) -> None:
     """Raise an error if any of `ranks` is in `left`, which maps departed ranks to the reasons."""
     found = [f"rank {rank} has left: {left[rank]}" for rank in ranks if rank in left]
     if found:

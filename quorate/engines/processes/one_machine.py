@@ -39,19 +39,19 @@ def connect(rank: int, size: int, store: Store, timeout: float) -> dict[int, soc
         RuntimeError: if not all ranks call this in time.
     """
     if not 2 <= size <= MOST:
-        if size > MOST and rank == 0 and _all_here(size) and _machine() is not None:
+        if size > MOST and rank == 0 and _all_here(size) and _machine_id() is not None:
             _report_fallback(f"it is for at most {MOST} processes, and there are {size}")
         return None
     with ExitStack() as stack:
         listener = stack.enter_context(socket.socket(socket.AF_UNIX)) if sys.platform == "linux" else None
         own = {"machine": token_hex(8), "address": "", "token": ""}  # unlike any other's: no shared memory
-        if listener is not None and (machine := _machine()) is not None:
+        if listener is not None and (machine := _machine_id()) is not None:
             own = {"machine": machine, "address": f"quorate-{token_hex(_TOKEN)}", "token": token_hex(_TOKEN)}
             own["problem"] = _find_problem()
             listener.bind(f"\0{own['address']}")  # an abstract address, of which no file remains
             listener.listen(size)
             listener.settimeout(timeout)
-        found = _exchange(rank, size, store, own, timeout)
+        found = _gather_rank_info(rank, size, store, own, timeout)
         if listener is None or len({each["machine"] for each in found}) > 1:
             return None
         if problems := [f"rank {other}: {each['problem']}" for other, each in enumerate(found) if each.get("problem")]:
@@ -97,7 +97,7 @@ def _report_fallback(cause: str) -> None:
     print(f"all-reduces use gloo, which is slower than shared memory ({cause})", file=sys.stderr, flush=True)
 
 
-def _exchange(rank: int, size: int, store: Store, own: dict[str, str], timeout: float) -> list[dict[str, Any]]:
+def _gather_rank_info(rank: int, size: int, store: Store, own: dict[str, str], timeout: float) -> list[dict[str, Any]]:
     """Publish this rank's connection details in the store, and return those of all ranks."""
     store.set(f"memory/{rank}", json.dumps(own))
     keys, until = [f"memory/{each}" for each in range(size)], time.monotonic() + timeout
@@ -108,7 +108,7 @@ def _exchange(rank: int, size: int, store: Store, own: dict[str, str], timeout: 
     return [json.loads(store.get(key)) for key in keys]
 
 
-def _machine() -> str | None:
+def _machine_id() -> str | None:
     """Return an id shared by one user's processes in one network namespace of a machine; None to use the network."""
     with suppress(OSError):
         if os.environ.get(VARIABLE) == "0":

@@ -26,7 +26,7 @@ def _default_group(_: torch.device) -> None:
     return None
 
 
-def _or_default(group: Any) -> Any:
+def _group_or_world(group: Any) -> Any:
     return group if group is not None else dist.group.WORLD
 
 
@@ -36,13 +36,13 @@ def pack(message: Message) -> Tensor:
     On a GPU, a single one is also sent as bytes, because NCCL lacks some types of integers.
     """
     if len(message) == 1:
-        return _bytes(message[0]) if message[0].is_cuda else message[0].contiguous()
-    return torch.cat([_bytes(tensor) for tensor in message])
+        return _as_byte_tensor(message[0]) if message[0].is_cuda else message[0].contiguous()
+    return torch.cat([_as_byte_tensor(tensor) for tensor in message])
 
 
-def joined(tensors: Sequence[Tensor], device: torch.device) -> Tensor:
+def concatenate_bytes(tensors: Sequence[Tensor], device: torch.device) -> Tensor:
     """Return the concatenated bytes of any number of tensors on a device."""
-    return torch.cat([torch.empty(0, dtype=torch.uint8, device=device), *map(_bytes, tensors)])
+    return torch.cat([torch.empty(0, dtype=torch.uint8, device=device), *map(_as_byte_tensor, tensors)])
 
 
 def unpack(packed: Tensor, like: Message) -> Message:
@@ -59,7 +59,7 @@ def receive_buffer(like: Message) -> Tensor:
     return torch.empty(size_in_bytes(like), dtype=torch.uint8)
 
 
-def _bytes(tensor: Tensor) -> Tensor:
+def _as_byte_tensor(tensor: Tensor) -> Tensor:
     return tensor.contiguous().reshape(-1).view(torch.uint8)
 
 
@@ -139,7 +139,7 @@ class GroupReceive:
         self._signature, self._buffer = torch.empty(1, dtype=torch.int64), receive_buffer(like)
         self._bytes: Any = None
         if src is None:
-            self._first: Any = _or_default(group(self._signature.device)).recv_anysource([self._signature], 0)
+            self._first: Any = _group_or_world(group(self._signature.device)).recv_anysource([self._signature], 0)
         else:
             self._first, self._bytes = self._receive(self._signature, src), self._receive(self._buffer, src)
 
@@ -183,12 +183,12 @@ def gather_ragged(all_gather: AllGather, message: Ragged, like: Message | None) 
         RunError: naming the rank whose message is too long.
     """
     gathered = all_gather((torch.tensor([len(tensor) for tensor in message]),)).wait()
-    templates = [_template(message, like, rank, rows.tolist()) for rank, (rows,) in enumerate(gathered)]
+    templates = [_ragged_template(message, like, rank, rows.tolist()) for rank, (rows,) in enumerate(gathered)]
     padded = torch.zeros(max(map(size_in_bytes, templates)), dtype=torch.uint8)
     offset = 0
     for tensor in message:
         size = size_in_bytes((tensor,))
-        padded[offset : offset + size] = _bytes(tensor)
+        padded[offset : offset + size] = _as_byte_tensor(tensor)
         offset += size
     work = all_gather((padded,))
     return Work(
@@ -201,7 +201,7 @@ def _block(work: Work[list[Message]]) -> None:
     work.wait()
 
 
-def _template(message: Ragged, like: Message | None, rank: int, rows: list[int]) -> Ragged:
+def _ragged_template(message: Ragged, like: Message | None, rank: int, rows: list[int]) -> Ragged:
     """Return meta tensors with the shapes of a rank's ragged message, given its numbers of rows.
 
     Raises:

@@ -39,7 +39,7 @@ from quorate.core.group_node import TAG_STEP
 from quorate.core.messages import Message, Ragged, size_in_bytes
 from quorate.core.node import Departed
 from quorate.engines.processes import framing
-from quorate.engines.processes.detours import detoured
+from quorate.engines.processes.detours import wrap_store_for_relays
 from quorate.engines.processes.mailbox import Mailbox, UnexpectedMessage
 from quorate.engines.processes.packing import type_signature
 from quorate.engines.processes.unawaited_sends import Sending, UnawaitedSends
@@ -87,9 +87,9 @@ class PeerConnections:
             self._opened = True
             atexit.register(self.close)
             for peer in self._ready:
-                self._start(peer, partial(self._serve, peer, self._store.clone()))  # type: ignore[attr-defined]
+                self._start_thread(peer, partial(self._serve, peer, self._store.clone()))  # type: ignore[attr-defined]
 
-    def _start(self, peer: int, run: Callable[[], None]) -> None:
+    def _start_thread(self, peer: int, run: Callable[[], None]) -> None:
         thread = threading.Thread(target=run, name=f"quorate-connection-{peer}", daemon=True)
         self._threads.append((peer, thread))
         thread.start()
@@ -124,7 +124,7 @@ class PeerConnections:
                     for number, (payload, content) in enumerate(payloads)
                 ]
         except RuntimeError as error:
-            raise self._closed(dst) from error
+            raise self._mark_closed(dst) from error
 
         sending = Sending(works, (header, payloads), self._unawaited[dst], check, size_in_bytes(message))
 
@@ -134,11 +134,11 @@ class PeerConnections:
             except RuntimeError as error:
                 timed_out = "timed out" in str(error).lower() or "timeout" in str(error).lower()
                 unreceived = f"it did not receive a message of tag {tag % TAG_STEP} in time"
-                raise self._closed(dst, unreceived if timed_out else _CLOSED) from error
+                raise self._mark_closed(dst, unreceived if timed_out else _CLOSED) from error
 
         return wait
 
-    def _closed(self, peer: int, reason: str = _CLOSED) -> Departed:
+    def _mark_closed(self, peer: int, reason: str = _CLOSED) -> Departed:
         """Disconnect a peer, and return the `Departed` error for the caller to raise."""
         self.disconnect(peer, reason)
         return Departed(peer, reason)
@@ -148,7 +148,7 @@ class PeerConnections:
         low, high = sorted((self._rank, peer))
         try:
             pair = dist.ProcessGroupGloo(
-                PrefixStore(f"pair-{low}-{high}", detoured(store)), int(self._rank > peer), 2, self._timeout
+                PrefixStore(f"pair-{low}-{high}", wrap_store_for_relays(store)), int(self._rank > peer), 2, self._timeout
             )
         except (RuntimeError, ValueError) as error:
             self.disconnect(peer, f"it never connected [{str(error).splitlines()[0][:120]}]")
@@ -157,12 +157,12 @@ class PeerConnections:
         self._ready[peer].set()
         receiver = _Receiver(
             *(pair, int(self._rank < peer), peer, self.mailbox),
-            lambda run: self._start(peer, partial(self._receive, peer, run)),
+            lambda run: self._start_thread(peer, partial(self._run_receiver, peer, run)),
         )
         self._receivers.append(receiver)
-        self._receive(peer, receiver.run)
+        self._run_receiver(peer, receiver.run)
 
-    def _receive(self, peer: int, run: Callable[[], None]) -> None:
+    def _run_receiver(self, peer: int, run: Callable[[], None]) -> None:
         """Run a receive loop, and pass any error on to the program through the mailbox."""
         try:
             run()
@@ -197,7 +197,7 @@ class PeerConnections:
             with suppress(RuntimeError):
                 work.wait(max(_AT_ONCE, datetime.timedelta(seconds=until - time.monotonic())))
         for peer, thread in list(self._threads):
-            thread.join(0.0 if self.mailbox.leaves_payloads(peer) else max(0.0, until - time.monotonic()))
+            thread.join(0.0 if self.mailbox.has_unfetched_payloads(peer) else max(0.0, until - time.monotonic()))
             if thread.is_alive() and peer in self._pairs:
                 with suppress(RuntimeError):  # a call that times out closes its connection
                     self._pairs[peer].recv([torch.empty(1)], int(self._rank < peer), _UNUSED).wait(_AT_ONCE)
@@ -249,8 +249,8 @@ class _Receiver:
         with self._posting:
             for (tag, signature), like in expected.items():
                 if (tag, signature) not in self._recent:
-                    fixed = () if isinstance(like, Ragged) else framing.fixed_framing(framing.shapes_of(like)).payloads
-                    self._recent[tag, signature] = deque([_keys(tag, signature, fixed)], _RECENT)
+                    fixed = () if isinstance(like, Ragged) else framing.fixed_framing(framing.message_shapes(like)).payloads
+                    self._recent[tag, signature] = deque([_payload_keys(tag, signature, fixed)], _RECENT)
                 for keys in self._recent[tag, signature]:
                     for key in keys:
                         self._post(key, 2 if key.size <= _SHORT else 1)
@@ -281,23 +281,23 @@ class _Receiver:
                 if not self._mailbox.wait_for_room(self._peer):
                     return
                 continue
-            message = self._received(header, tag, signature, rows, like)
+            message = self._receive_message(header, tag, signature, rows, like)
             self._post_header(header)
             self._post_expected()
             self._mailbox.put(self._peer, tag, message)
 
-    def _received(
+    def _receive_message(
         self, header: framing.Header, tag: int, signature: int, rows: Sequence[int], like: Message
     ) -> Message:
         """Receive the payloads of an expected message; return the message."""
         shapes, (in_header, payloads) = framing.announced_framing(rows, like, self._peer)
-        keys = _keys(tag, signature, payloads)
+        keys = _payload_keys(tag, signature, payloads)
         with self._posting:
             self._recent.setdefault((tag, signature), deque(maxlen=_RECENT)).append(keys)
-        received = [(payload, self._payload(key, payload.size)) for payload, key in zip(payloads, keys, strict=True)]
+        received = [(payload, self._receive_payload(key, payload.size)) for payload, key in zip(payloads, keys, strict=True)]
         return type(like)(framing.decode(header, received, in_header, shapes))
 
-    def _payload(self, key: _PayloadKey, size: int) -> Tensor:
+    def _receive_payload(self, key: _PayloadKey, size: int) -> Tensor:
         """Receive a payload and return its buffer, which may be longer than `size`."""
         with self._posting:
             self._post(key)
@@ -310,7 +310,7 @@ class _Receiver:
         sizes, payloads = header.buffer_sizes, None
         if sizes is not None and self._mailbox.has_room(self._peer, tag, sizes):
             keys = (_PayloadKey(tag, signature, number, size) for number, size in enumerate(sizes))
-            payloads = [self._payload(key, key.size) for key in keys]
+            payloads = [self._receive_payload(key, key.size) for key in keys]
         if self._mailbox.hold(self._peer, UnexpectedMessage(header, payloads)):
             self._start(self._fetch)
 
@@ -322,11 +322,11 @@ class _Receiver:
         """
         while (found := self._mailbox.next_to_fetch(self._peer)) is not None:
             message, like = found
-            received = self._received(message.header, message.tag, message.signature, message.rows, like)
+            received = self._receive_message(message.header, message.tag, message.signature, message.rows, like)
             self._mailbox.put_fetched(self._peer, message.tag, received)
 
 
-def _keys(tag: int, signature: int, payloads: Iterable[framing.Payload]) -> tuple[_PayloadKey, ...]:
+def _payload_keys(tag: int, signature: int, payloads: Iterable[framing.Payload]) -> tuple[_PayloadKey, ...]:
     return tuple(_PayloadKey(tag, signature, number, payload.buffer_size) for number, payload in enumerate(payloads))
 
 

@@ -21,7 +21,7 @@ from quorate.core.torchrun import VARIABLES, under_torchrun
 from quorate.engines.hosts.relay import VARIABLE
 from quorate.engines.processes import one_machine
 from quorate.engines.processes.connection_test import require_connections
-from quorate.engines.processes.detours import detoured
+from quorate.engines.processes.detours import wrap_store_for_relays
 from quorate.engines.processes.gpus import (
     BACKENDS,
     all_on_gpus,
@@ -60,10 +60,10 @@ def torchrun_store(timeout: float) -> tuple[Store, Store]:
         _hosted.setdefault(store.port, store)
     lasting = PrefixStore(f"quorate/{os.environ.get('TORCHELASTIC_RUN_ID', '')}", store)
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    return lasting, PrefixStore(f"attempt-{_agreed_attempt(lasting, rank, size, timeout)}", lasting)
+    return lasting, PrefixStore(f"attempt-{_agree_on_attempt(lasting, rank, size, timeout)}", lasting)
 
 
-def _agreed_attempt(store: Store, rank: int, size: int, timeout: float) -> str:
+def _agree_on_attempt(store: Store, rank: int, size: int, timeout: float) -> str:
     """Agree with all other processes on a unique name for this launch attempt, and return it.
 
     The torchrun agents of different machines count restarts independently. So every process writes its own token, rank
@@ -128,7 +128,7 @@ def join(rank: int, size: int, store: Store, address: str, device: str, timeout:
             use_own_timeouts()
         dist.init_process_group(
             BACKENDS if between_gpus else "gloo",
-            store=PrefixStore("group", detoured(store)),
+            store=PrefixStore("group", wrap_store_for_relays(store)),
             rank=rank,
             world_size=size,
             timeout=datetime.timedelta(seconds=timeout),

@@ -14,7 +14,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.pipeline_pass import PipelinePass
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
-from quorate.engines import Recorder, stopped
+from quorate.engines import Recorder, make_stop_error
 from quorate.engines.processes.coroutines import CoroutineThreads, Work
 from quorate.engines.trace import Trace
 
@@ -38,7 +38,7 @@ class RealRank:
     def compute(self, function: Callable[..., T], *args: Any, samples: float = 0, donate: bool = False) -> Work[T]:
         """Defer a function until its result is awaited, or until the program waits for anything else."""
 
-        def timed() -> T:
+        def run_and_trace() -> T:
             """Call the function, and record its time and samples in the trace."""
             start = self.now()
             try:
@@ -46,16 +46,16 @@ class RealRank:
             except RunError:
                 raise
             except QuorateError as error:
-                raise stopped(self.rank, self._step + 1, error) from error
+                raise make_stop_error(self.rank, self._step + 1, error) from error
             finish(self.device)
             end = self.now()
             self.trace.busy(self.rank, "computing", start, end)
             if isinstance(function, PipelinePass):
-                self.trace.passed(self.rank, function, start, end)
-            self.trace.computed(self.rank, samples)
+                self.trace.record_pass(self.rank, function, start, end)
+            self.trace.record_samples(self.rank, samples)
             return result
 
-        return self._coroutines.defer(timed)
+        return self._coroutines.defer(run_and_trace)
 
     def spawn(self, program: Coroutine[Any, Any, T]) -> Work[T]:
         return self._coroutines.spawn(program)
@@ -68,7 +68,7 @@ class RealRank:
 
         def block() -> None:
             self._coroutines.run_deferred()
-            with self._coroutines.released():
+            with self._coroutines.release_lock():
                 time.sleep(max(0.0, until - time.monotonic()))
 
         return Work(lambda: None, block)

@@ -60,7 +60,7 @@ class SharedMemory:
         self._adding: SimpleQueue[SharedSum | None] = SimpleQueue()  # what the second thread does
         self._threads = [
             threading.Thread(target=each, name="quorate-shared-memory", daemon=True)
-            for each in (self._receive, self._add)
+            for each in (self._receive, self._run_adder)
         ]
         for thread in self._threads:
             thread.start()
@@ -82,36 +82,36 @@ class SharedMemory:
                 os.ftruncate(file, size)
                 memory = map_file(file, size)
             except OSError as error:
-                self._break(self._describe(error))
-                raise RuntimeError(self._describe(error)) from error
+                self._abort(self._describe_failure(error))
+                raise RuntimeError(self._describe_failure(error)) from error
             buffer, number = torch.frombuffer(memory, dtype=torch.uint8), self._buffers
             self._buffers += 1
             self._own[buffer.data_ptr()] = number, size
-            weakref.finalize(memory, self._forget, buffer.data_ptr(), number).atexit = False
+            weakref.finalize(memory, self._announce_freed, buffer.data_ptr(), number).atexit = False
             for rank in self._peers:
                 self._send(rank, _MESSAGE.pack(_BUFFER, 0, number, size), file)
         return buffer
 
-    def _forget(self, address: int, number: int) -> None:
+    def _announce_freed(self, address: int, number: int) -> None:
         """Tell the other processes to unmap a buffer that this process no longer uses."""
         del self._own[address]
-        self._tell(_FREED, 0, number)
+        self._notify_peers(_FREED, 0, number)
 
     def all_reduce(self, tensor: Tensor) -> SharedSum:
         """Start summing the tensors of all ranks, of one shape and dtype; the result is written into `tensor`."""
         tensor = tensor.detach()  # gloo writes to parameters, too
         lies_there = tensor.is_contiguous() and self._own.get(tensor.data_ptr(), (0, -1))[1] == tensor.nbytes
-        buffer = tensor.view(-1).view(torch.uint8) if lies_there else self._free_buffer(tensor.nbytes)
+        buffer = tensor.view(-1).view(torch.uint8) if lies_there else self._acquire_buffer(tensor.nbytes)
         self._started += 1
         with self._lock:
-            current = self._sum(self._started)
+            current = self._get_or_create_sum(self._started)
         current.begin(tensor, buffer, copies=not lies_there)
-        self._tell(_READY, current.number, self._own[buffer.data_ptr()][0], tensor.nbytes)
-        if self._note(self.rank, _READY, current, buffer, tensor.nbytes):
+        self._notify_peers(_READY, current.number, self._own[buffer.data_ptr()][0], tensor.nbytes)
+        if self._record_progress(self.rank, _READY, current, buffer, tensor.nbytes):
             self._add_chunk(current)
         return current
 
-    def _free_buffer(self, size: int) -> Tensor:
+    def _acquire_buffer(self, size: int) -> Tensor:
         """Return an unused shared buffer of `size` bytes rounded up to a power of two, allocating one if needed."""
         size = max(_SMALLEST, 1 << (size - 1).bit_length())
         return self._free[size].pop() if self._free[size] else self._new_buffer(size)
@@ -123,14 +123,14 @@ class SharedMemory:
         if buffer is not None:
             self._free[buffer.nbytes].append(buffer)
 
-    def _sum(self, number: int) -> SharedSum:
+    def _get_or_create_sum(self, number: int) -> SharedSum:
         """Return the all-reduce with this number, which another process may have started first; hold the lock."""
         if number not in self._sums:
             self._sums[number] = SharedSum(self, number)
-            self._sums[number].lose(self._left)
+            self._sums[number].fail_if_departed(self._left)
         return self._sums[number]
 
-    def _tell(self, kind: int, number: int, buffer: int = 0, size: int = 0) -> None:
+    def _notify_peers(self, kind: int, number: int, buffer: int = 0, size: int = 0) -> None:
         """Send a control message to all other ranks."""
         for rank in self._peers:
             self._send(rank, _MESSAGE.pack(kind, number, buffer, size))
@@ -147,39 +147,39 @@ class SharedMemory:
         except ConnectionError:
             pass  # it has ended, which the receiving thread finds out
         except BlockingIOError:
-            self._break(f"rank {rank} has read no message for {self.timeout:g} s")
+            self._abort(f"rank {rank} has read no message for {self.timeout:g} s")
         except OSError as error:
-            self._break(f"rank {self.rank} can't send to rank {rank} ({error})")
+            self._abort(f"rank {self.rank} can't send to rank {rank} ({error})")
 
-    def _break(self, why: str) -> None:
+    def _abort(self, why: str) -> None:
         """Shut down all connections, so that the all-reduces of all ranks fail at once; this takes no lock."""
         self._broken = self._broken or why
         for peer in self._peers.values():
             with contextlib.suppress(OSError):
                 peer.shutdown(socket.SHUT_RDWR)
 
-    def _describe(self, error: Exception) -> str:
+    def _describe_failure(self, error: Exception) -> str:
         """Return the error message for this rank's failure to use shared memory."""
         return f"rank {self.rank} can't use shared memory ({error}); set QUORATE_SHARED_MEMORY=0 to run without it"
 
-    def _note(self, rank: int, kind: int, current: SharedSum, buffer: Tensor | None = None, size: int = 0) -> bool:
+    def _record_progress(self, rank: int, kind: int, current: SharedSum, buffer: Tensor | None = None, size: int = 0) -> bool:
         """Record a rank's progress in an all-reduce; return whether this rank should sum its chunk now."""
         with self._lock:
-            return current.note(rank, kind == _ADDED, buffer, size)
+            return current.record_progress(rank, kind == _ADDED, buffer, size)
 
     def _add_chunk(self, current: SharedSum) -> None:
         """Sum this rank's chunk of an all-reduce, and notify the other ranks."""
         current.add_chunk()
-        self._tell(_ADDED, current.number)
-        self._note(self.rank, _ADDED, current)
+        self._notify_peers(_ADDED, current.number)
+        self._record_progress(self.rank, _ADDED, current)
 
-    def _add(self) -> None:
+    def _run_adder(self) -> None:
         """Sum queued chunks on a separate thread, so that the receiving thread never blocks on sending."""
         while (current := self._adding.get()) is not None:
             try:
                 self._add_chunk(current)
             except Exception as error:
-                self._break(self._describe(error))
+                self._abort(self._describe_failure(error))
             del current  # and its buffers, before the next one comes
 
     def _receive(self) -> None:
@@ -193,11 +193,11 @@ class SharedMemory:
                         self._receive_from(key.data)
                     except Exception as error:
                         if not isinstance(error, ConnectionError | EOFError):
-                            self._break(self._describe(error))
+                            self._abort(self._describe_failure(error))
                         selector.unregister(key.fileobj)
-                        self._lose(key.data, self._broken or f"rank {key.data} has closed the connection ({error})")
+                        self._mark_departed(key.data, self._broken or f"rank {key.data} has closed the connection ({error})")
         if self._broken:
-            self._lose(self.rank, self._broken)
+            self._mark_departed(self.rank, self._broken)
 
     def _receive_from(self, rank: int) -> None:
         message, files = receive_with_file(self._peers[rank], _MESSAGE.size)
@@ -214,20 +214,20 @@ class SharedMemory:
             del self._mapped[rank][buffer]
             return
         with self._lock:
-            current = self._sum(number)
-        if self._note(rank, kind, current, self._mapped[rank][buffer] if kind == _READY else None, size):
+            current = self._get_or_create_sum(number)
+        if self._record_progress(rank, kind, current, self._mapped[rank][buffer] if kind == _READY else None, size):
             self._adding.put(current)
 
-    def _lose(self, rank: int, why: str) -> None:
+    def _mark_departed(self, rank: int, why: str) -> None:
         """Record that a rank has left, and fail the all-reduces that still need it."""
         with self._lock:
             self._left[rank] = why
             for current in self._sums.values():
-                current.lose(self._left)
+                current.fail_if_departed(self._left)
 
     def close(self) -> None:
         """Close the connections; all-reduces of the others fail if they still need this process."""
-        self._break(f"rank {self.rank} has closed its connections")
+        self._abort(f"rank {self.rank} has closed its connections")
         self._adding.put(None)
         for thread in self._threads:
             thread.join()
@@ -259,7 +259,7 @@ class SharedSum:
         """The buffer's part that holds the tensor's values."""
         return self._buffer[: self._tensor.nbytes].view(self._tensor.dtype).view(self._tensor.shape)
 
-    def note(self, rank: int, added: bool, buffer: Tensor | None, size: int) -> bool:
+    def record_progress(self, rank: int, added: bool, buffer: Tensor | None, size: int) -> bool:
         """Record that a rank's tensor is ready, or its chunk summed; return whether this rank can now sum its own."""
         if added:
             self._added.add(rank)
@@ -273,7 +273,7 @@ class SharedSum:
             self._fail(f"the tensors differ between ranks: {sizes}")
         return is_last and not self._problem
 
-    def lose(self, left: Mapping[int, str]) -> None:
+    def fail_if_departed(self, left: Mapping[int, str]) -> None:
         """Fail this all-reduce if a rank in `left` has departed before summing its chunk."""
         if needed := [why for rank, why in left.items() if rank not in self._added]:
             self._fail("; ".join(dict.fromkeys(needed)))

@@ -18,7 +18,7 @@ from quorate.engines.processes.mailbox import UNEXPECTED_MESSAGES, Mailbox
 _PERSISTS = 5.0  # seconds: more than the age of any heartbeat of a rank that counts as alive
 
 
-def sending(rank: int, tag: int) -> str:
+def describe_send(rank: int, tag: int) -> str:
     """Return the description of a send that errors and heartbeats use."""
     return f"send to rank {rank} (tag {tag})"
 
@@ -54,7 +54,7 @@ class StandstillCheck:
         Raises:
             QuorateError: if the message can't arrive; it names both ranks, the tags, and what to do.
         """
-        cause = self._cause()
+        cause = self._find_deadlock()
         if cause is None:
             self._since = None
         elif self._since is None:
@@ -66,12 +66,12 @@ class StandstillCheck:
                 f"on rank {rank}, call `recv` for tag {cause[1]} before it awaits tag {tag}",
             )
 
-    def _cause(self) -> tuple[str, int] | None:
+    def _find_deadlock(self) -> tuple[str, int] | None:
         """Return why the message can't arrive, and which tag to receive first; None if it may still arrive."""
         if not self._worker.has_one_coroutine():
             return None
         rank, src = self._worker.rank, self._src
-        tags, is_full = self._mailbox.unreceived(src, self._tag)
+        tags, is_full = self._mailbox.blocking_tags(src, self._tag)
         tags = [tag % TAG_STEP for tag in tags]
         if is_full:
             return (
@@ -79,7 +79,7 @@ class StandstillCheck:
                 f" (tags {format_ranks(tags)})",
                 tags[0],
             )
-        blocked = [tag for tag in tags if self._worker.peer_waits_in(src, sending(rank, tag))]
+        blocked = [tag for tag in tags if self._worker.peer_waits_in(src, describe_send(rank, tag))]
         return (
             (f"rank {src} waits until rank {rank} receives its message of tag {blocked[0]}", blocked[0])
             if blocked

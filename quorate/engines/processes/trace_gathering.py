@@ -17,7 +17,7 @@ _POLL_INTERVAL = 0.05  # seconds between two reads of the store
 
 def gather_trace(trace: Trace) -> dict[str, Any]:
     """All-gather the traces of all ranks; every rank calls this, after the program."""
-    return _joined(gather_json(trace.summary(), "the trace"))
+    return _merge_summaries(gather_json(trace.summary(), "the trace"))
 
 
 def collect_trace(trace: Trace, rank: int, store: Store, failed: Callable[[], Container[int]]) -> dict[str, Any]:
@@ -41,10 +41,10 @@ def collect_trace(trace: Trace, rank: int, store: Store, failed: Callable[[], Co
             elif each in failed():
                 parts[each] = Trace(trace.size).summary()
         time.sleep(_POLL_INTERVAL)
-    return _joined([parts[each] for each in range(trace.size)])
+    return _merge_summaries([parts[each] for each in range(trace.size)])
 
 
-def _joined(parts: list[dict[str, Any]]) -> dict[str, Any]:
+def _merge_summaries(parts: list[dict[str, Any]]) -> dict[str, Any]:
     """Merge the trace summaries of all ranks into the summary of the whole run."""
     workers = [part["workers"][rank] for rank, part in enumerate(parts)]
     received: dict[int, int] = {}

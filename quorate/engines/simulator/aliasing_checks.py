@@ -31,21 +31,21 @@ class AliasingChecker:
         """Return copies of all tensors."""
         return map_tree(Tensor.clone, tree)
 
-    def received(self, rank: int, source: str, message: Message) -> Message:
+    def track_received(self, rank: int, source: str, message: Message) -> Message:
         """Return a rank's own copy of a received message, and watch that copy for writes."""
         own = _clones(message)
         received = self._received.setdefault(rank, deque(maxlen=_WATCHED))
         received.extend((tensor, tensor._version, source) for tensor in own)
         return own
 
-    def lent(self, rank: int, future: Future[Any], given: Any) -> None:
+    def track_inputs(self, rank: int, future: Future[Any], given: Any) -> None:
         """Start watching the tensors that a call reads, to detect writes before the call is complete."""
         self.check(rank)
         tensors: list[Tensor] = []
         _for_each(given, tensors.append)
         self._lent[id(future)] = tensors, [tensor._version for tensor in tensors]
 
-    def returned(self, rank: int, future: Future[Any]) -> None:
+    def check_inputs_unchanged(self, rank: int, future: Future[Any]) -> None:
         """Stop watching a completed call's input tensors, and raise if one was modified meanwhile.
 
         Raises:
@@ -59,21 +59,21 @@ class AliasingChecker:
                 f"await the `{future.method}` first, or clone the tensor",
             )
 
-    def sent(self, rank: int, future: Future[Any], message: Message) -> Message:
+    def copy_for_send(self, rank: int, future: Future[Any], message: Message) -> Message:
         """Return a copy of a message to send, and watch the original for writes until the send is complete."""
-        self.lent(rank, future, message)
+        self.track_inputs(rank, future, message)
         return _clones(message)
 
-    def contributed(self, rank: int, future: Future[Any], given: Any) -> Any:
+    def copy_for_collective(self, rank: int, future: Future[Any], given: Any) -> Any:
         """Return a copy of a rank's input to a collective; the original input of an all-reduce is poisoned."""
         if future.method != "all_reduce":
-            return self.sent(rank, future, given)
+            return self.copy_for_send(rank, future, given)
         self.check(rank)
         copy = given.clone()
         self._poison(rank, given)
         return copy
 
-    def computed(self, rank: int, future: Future[Any], result: Any) -> Any:
+    def copy_result(self, rank: int, future: Future[Any], result: Any) -> Any:
         """Return a copy of a computation's result, and poison its arguments if they were donated."""
         self.check(rank)
         request = future.arguments

@@ -52,7 +52,7 @@ class Batching:
         groups: dict[tuple[Any, ...], list[int]] = {}
         equal: dict[tuple[Any, ...], Any] = {}
         for position, request in enumerate(requests):
-            group = self._group(request)
+            group = self._batch_key(request)
             if group is not None:
                 groups.setdefault(group, []).append(position)
             elif not request.donate:
@@ -65,7 +65,7 @@ class Batching:
                 results[position] = result
         return results
 
-    def _group(self, request: Request) -> tuple[Any, ...] | None:
+    def _batch_key(self, request: Request) -> tuple[Any, ...] | None:
         """Return a key, starting with the kind, that is equal for requests that can be batched; None if it runs
         alone.
         """
@@ -82,15 +82,15 @@ class Batching:
             update, first = cast(Update, requests[0].function), requests[0].args
             if len(requests) == self.owners and all(_are_same(first, each.args) for each in requests[1:]):
                 return [update(*first)] * len(requests)
-            return _update(update, [request.args[:3] for request in requests], *first[3:])
+            return _run_updates(update, [request.args[:3] for request in requests], *first[3:])
         if kind == "gradient" and len(requests) > 1:
             try:
-                return self._gradients(cast(Gradient, requests[0].function), [request.args for request in requests])
+                return self._compute_gradients(cast(Gradient, requests[0].function), [request.args for request in requests])
             except QuorateError as error:
                 return [error] * len(requests)
         return [_run(request) for request in requests]
 
-    def _gradients(self, gradient: Gradient, requests: list[tuple[Tensor, Batch]]) -> list[Any]:
+    def _compute_gradients(self, gradient: Gradient, requests: list[tuple[Tensor, Batch]]) -> list[Any]:
         """Compute several workers' gradients in one vectorised pass, or one by one if that is not possible."""
         from quorate.training.batched_gradients import compute_vectorised
 
@@ -115,12 +115,12 @@ def _are_same(first: tuple[Any, ...], second: tuple[Any, ...]) -> bool:
     """Return whether two updates have the same parameters, gradient and state."""
     if first[0] is not second[0] or first[1] is not second[1]:
         return False
-    return first[2] is second[2] or _identity(first[2:3]) == _identity(second[2:3])
+    return first[2] is second[2] or _tensor_ids(first[2:3]) == _tensor_ids(second[2:3])
 
 
 def _run_once(request: Request, known: dict[tuple[Any, ...], Any]) -> Any:
     """Run a request with donated arguments, or reuse the result in `known` of an identical request."""
-    identity = _identity(request.args) if isinstance(request.function, Hashable) else None
+    identity = _tensor_ids(request.args) if isinstance(request.function, Hashable) else None
     if identity is None:
         return _run(request)
     key = request.function, identity
@@ -146,14 +146,14 @@ def _copy(value: Any) -> Any:
     return map_tree(Tensor.clone, value) if isinstance(value, Mapping) else value
 
 
-def _identity(args: tuple[Any, ...]) -> tuple[int, ...] | None:
+def _tensor_ids(args: tuple[Any, ...]) -> tuple[int, ...] | None:
     """Return the ids of all tensors in the arguments, as a key; None if an argument is neither a tensor nor a tree."""
     if not all(isinstance(arg, Tensor | Mapping) for arg in args):
         return None
     return tuple(id(tensor) for arg in args for _, tensor in leaves({"": arg}))
 
 
-def _update(update: Update, requests: list[Any], factor: float = 1.0) -> list[Any]:
+def _run_updates(update: Update, requests: list[Any], factor: float = 1.0) -> list[Any]:
     """Step each distinct (parameters, gradient, state) once; elementwise optimizers step them all as one tensor."""
     distinct: dict[tuple[int, ...], list[int]] = {}
     last: tuple[Tensor, Tensor, Tree] | None = None
@@ -177,14 +177,14 @@ def _update(update: Update, requests: list[Any], factor: float = 1.0) -> list[An
         at_once = max(1, int(_CACHED // max(1, scale_size(requests[0][0].numel()))))
         for first in range(0, len(groups), at_once):
             chunk = groups[first : first + at_once]
-            stepped = _step(update, [requests[positions[0]] for positions in chunk], factor)
+            stepped = _step_stacked(update, [requests[positions[0]] for positions in chunk], factor)
             for positions, result in zip(chunk, stepped, strict=True):
                 for position in positions:
                     results[position] = result
     return results
 
 
-def _step(update: Update, requests: list[tuple[Tensor, Tensor, Tree]], factor: float) -> list[tuple[Tensor, Tree]]:
+def _step_stacked(update: Update, requests: list[tuple[Tensor, Tensor, Tree]], factor: float) -> list[tuple[Tensor, Tree]]:
     """Apply the optimizer to copies of several (parameters, gradient, state) triples, stacked into one call."""
     if len(requests) == 1:
         parameters, gradient, state = requests[0]
@@ -192,7 +192,7 @@ def _step(update: Update, requests: list[tuple[Tensor, Tensor, Tree]], factor: f
     stacked = torch.stack([parameters for parameters, _, _ in requests])
     gradients = torch.stack([gradient for _, gradient, _ in requests])
     if update.skips_some(gradients):
-        return [result for request in requests for result in _step(update, [request], factor)]
+        return [result for request in requests for result in _step_stacked(update, [request], factor)]
     states = {
         name: tensor.clone()
         if tensor.dim() == 0

@@ -92,10 +92,10 @@ class CollectiveScheduler:
             collective = self._pending[number] = PendingCollective(method, self._size, rank)
         else:
             first = collective.inputs[collective.first]
-            if collective.method != method or not _alike(first, given):
-                raise self._mismatch(number, collective, rank, given, future)
+            if collective.method != method or not _are_compatible(first, given):
+                raise self._mismatch_error(number, collective, rank, given, future)
         if self._checker:
-            given = self._checker.contributed(self._ranks[rank], future, given)
+            given = self._checker.copy_for_collective(self._ranks[rank], future, given)
         collective.inputs[rank], collective.futures[rank] = given, future
         collective.calls += 1
         if collective.calls == self._size:
@@ -124,10 +124,10 @@ class CollectiveScheduler:
         self._count_under_way(1)
         in_ring = not ragged
 
-        def transferred() -> None:
+        def on_transferred() -> None:
             """Add the latencies once the bytes are transferred, trace the collective, and schedule its completion."""
             self._count_under_way(-1)
-            hop = self._hop(in_ring)
+            hop = self._hop_latency(in_ring)
             latency = hops * hop if ragged else transport.ring_latencies(hops, first_bytes) * hop
             end = self._loop.clock + latency + transport.overhead * (n > 1)
             if ragged:
@@ -137,9 +137,9 @@ class CollectiveScheduler:
             self._loop.at(end, self._complete, collective)
 
         framing = transport.ring_framing if self._group is None else transport.framing
-        self._network.collective(count * framing, self._loop.clock, transferred, self._group, in_ring=in_ring)
+        self._network.collective(count * framing, self._loop.clock, on_transferred, self._group, in_ring=in_ring)
 
-    def _hop(self, in_ring: bool) -> float:
+    def _hop_latency(self, in_ring: bool) -> float:
         if in_ring not in self._hops:
             self._hops[in_ring] = self._network.hop(self._ranks, in_ring=in_ring)
         return self._hops[in_ring]
@@ -163,26 +163,26 @@ class CollectiveScheduler:
             scales = [future.arguments for future in futures]
             total = collective.inputs[0] if scales == [1] else ring_sum(collective.inputs, scales)
             for rank, future in zip(self._ranks, futures, strict=True):
-                own = self._checker.received(rank, "all_reduce", (total,))[0] if self._checker else total
+                own = self._checker.track_received(rank, "all_reduce", (total,))[0] if self._checker else total
                 self._loop.complete(future, own)
             return
         gathered: list[Any] = GatheredMessages(collective.inputs)
         for rank, future in zip(self._ranks, futures, strict=True):
             messages = gathered
             if self._checker:
-                self._checker.returned(rank, future)
-                messages = [self._checker.received(rank, "all_gather", message) for message in gathered]
+                self._checker.check_inputs_unchanged(rank, future)
+                messages = [self._checker.track_received(rank, "all_gather", message) for message in gathered]
             self._loop.complete(future, messages)
 
-    def _mismatch(
+    def _mismatch_error(
         self, number: int, collective: PendingCollective, rank: int, given: Any, future: Future[Any]
     ) -> RunError:
         """Build the error for a rank whose collective call differs from the first rank's."""
         first = collective.futures[collective.first]
         assert first is not None
         alike = first.method == future.method
-        called = _call(first.method, collective.inputs[collective.first], alike or first.method == "all_reduce")
-        calls = _call(future.method, given, alike or future.method == "all_reduce")
+        called = _describe_call(first.method, collective.inputs[collective.first], alike or first.method == "all_reduce")
+        calls = _describe_call(future.method, given, alike or future.method == "all_reduce")
         group = "" if self._group is None else f" of the group of ranks {format_ranks(self._group)}"
         return RunError(
             f"collective {number + 1}{group} differs between ranks:"
@@ -192,14 +192,14 @@ class CollectiveScheduler:
         )
 
 
-def _alike(first: Any, given: Any) -> bool:
+def _are_compatible(first: Any, given: Any) -> bool:
     """Return whether two inputs can take part in the same collective; only ragged messages may differ in size."""
     if isinstance(first, Tensor):
         return bool(first.shape == given.shape and first.dtype == given.dtype)
     return isinstance(first, Ragged) or size_in_bytes(first) == size_in_bytes(given)
 
 
-def _call(method: str, given: Any, with_sizes: bool) -> str:
+def _describe_call(method: str, given: Any, with_sizes: bool) -> str:
     return f"{method}({describe_message((given,) if isinstance(given, Tensor) else given)})" if with_sizes else method
 
 
@@ -262,7 +262,7 @@ def _sum_in_rank_order(tensors: Sequence[Tensor], scales: Sequence[float]) -> Te
     total = empty_sum(tensors[0])
     first, size = 0, len(tensors)
     while first < size:
-        count, tensor = _rows_from(tensors, first), tensors[first]
+        count, tensor = _count_adjacent_rows(tensors, first), tensors[first]
         if count > 1:
             rows = tensor.as_strided((count, tensor.numel()), (tensor.numel(), 1))
             total += (rows.new_tensor(scales[first : first + count]) @ rows).view(total.shape)
@@ -272,7 +272,7 @@ def _sum_in_rank_order(tensors: Sequence[Tensor], scales: Sequence[float]) -> Te
     return total
 
 
-def _rows_from(tensors: Sequence[Tensor], first: int) -> int:
+def _count_adjacent_rows(tensors: Sequence[Tensor], first: int) -> int:
     """Return how many tensors, starting at index `first`, are adjacent in one storage, like the rows of a matrix."""
     tensor, count, size = tensors[first], 1, len(tensors)
     step, start = tensor.nbytes, tensor.data_ptr()

@@ -129,7 +129,7 @@ def suspended_at(coroutine: Coroutine[Any, Any, Any]) -> str:
 
 
 @contextmanager
-def never_awaited() -> Iterator[list[str]]:
+def collect_unawaited_warnings() -> Iterator[list[str]]:
     """Collect Python's "coroutine was never awaited" warnings within this context, with their source locations."""
     found: list[str] = []
     depth = sys.get_coroutine_origin_tracking_depth()

@@ -74,9 +74,9 @@ class FaultInjector:
         since, begin = (self._epoch.since, self._epoch.begin) if self._epoch is not None else (-1.0, 0.0)
         at = self._environment.loop.at
         for partition in self._schedule.partitions:
-            at(partition.start, self._cut, partition)
+            at(partition.start, self._start_partition, partition)
             if partition.end < inf:
-                at(partition.end, self._heal, partition)
+                at(partition.end, self._end_partition, partition)
         for absence in self._schedule.absences:
             if absence.rank in self._ranks and absence.detected > since and absence.end > since:
                 at(absence.start, self._crash, absence)
@@ -84,11 +84,11 @@ class FaultInjector:
             if self._epoch is not None and since < absence.end < inf:
                 at(max(absence.end, begin), self._admit, absence)
 
-    def _cut(self, partition: Partition) -> None:
+    def _start_partition(self, partition: Partition) -> None:
         self._partitions.append(partition)
         self._update_network()
 
-    def _heal(self, partition: Partition) -> None:
+    def _end_partition(self, partition: Partition) -> None:
         self._partitions.remove(partition)
         self._update_network()
 
@@ -107,7 +107,7 @@ class FaultInjector:
             self._crashed[rank] = absence
             self._nodes[rank].halt()
             environment.messages.crash(rank)
-            environment.trace.truncated_at(rank, environment.loop.clock)
+            environment.trace.truncate_computations(rank, environment.loop.clock)
 
     def _detect(self, absence: Absence) -> None:
         """Let the others detect that a machine has stopped.

@@ -145,7 +145,7 @@ class ElasticSimulator:
         """Choose the members of the next epoch, and the state from which they continue."""
         before, now = self.epoch, simulator.clock
         for rank in range(len(before.members)):
-            simulator.trace.truncated_at(rank, now)
+            simulator.trace.truncate_computations(rank, now)
             absence = simulator.crashed.get(rank)
             simulator.trace.end(rank, now if absence is None else absence.start)
         members = tuple(self._schedule.present(now))
@@ -162,7 +162,7 @@ class ElasticSimulator:
                 "schedule the joins earlier, or the crashes later",
             )
         step = max((commits.last[machine].step for machine in stayed if machine in commits.last), default=0)
-        begin, committed = self._synchronised(commits.last, members, stayed, step, now + self._cluster.regroup)
+        begin, committed = self._copy_state_to_members(commits.last, members, stayed, step, now + self._cluster.regroup)
         reported = self._recorder.is_complete(step)
         self.epoch = EpochState(
             members,
@@ -176,7 +176,7 @@ class ElasticSimulator:
             unreported=None if reported or not step else {machine: committed[machine].loss for machine in members},
         )
 
-    def _synchronised(
+    def _copy_state_to_members(
         self, last: Mapping[int, CommittedState], members: tuple[int, ...], stayed: list[int], step: int, start: float
     ) -> tuple[float, dict[int, CommittedState]]:
         """Simulate copying a step's state to all members that lack it; each source sends its copies in sequence.
@@ -197,7 +197,7 @@ class ElasticSimulator:
             rate = min(self._cluster.machine_value(source, "uplink"), self._cluster.machine_value(machine, "downlink"))
             latency = self._cluster.machine_value(source, "latency") + self._cluster.machine_value(machine, "latency")
             sent = free_at[source] + size / rate
-            self._trace.sent(source, machine, size, free_at[source], sent + latency)
+            self._trace.record_send(source, machine, size, free_at[source], sent + latency)
             self._trace.busy(source, "sending", free_at[source], sent)
             free_at[source] = sent + latency
             result[machine] = CommittedState(step, 0.0, nan, state.shared, new_worker_state(state.own))
@@ -230,7 +230,7 @@ class _Commits:
         for machine in self._epoch.members if losses is not None else ():
             assert losses is not None
             each = self.last[machine]
-            self._report(machine, each.step, each.clock, losses[machine], each.shared, each.own, None)
+            self._forward_commit(machine, each.step, each.clock, losses[machine], each.shared, each.own, None)
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         """Return the state from which a rank continues.
@@ -275,7 +275,7 @@ class _Commits:
         if machine == epoch.members[0] and not isnan(self._last_step_at):
             self._epochs.first_step(epoch, now - self._last_step_at, step)
             self._last_step_at = nan
-        self._report(machine, step, now, loss, shared, own, metrics)
+        self._forward_commit(machine, step, now, loss, shared, own, metrics)
         self._end_after_last_step(rank, step)
 
     def _end_after_last_step(self, rank: int, step: int) -> None:
@@ -284,7 +284,7 @@ class _Commits:
             self._at_last_step.add(rank)
             raise EpochEnded if len(self._at_last_step) == len(self._epoch.members) else MembershipChange
 
-    def _report(
+    def _forward_commit(
         self,
         machine: int,
         step: int,
@@ -314,8 +314,8 @@ class RemappedTrace(Trace):
         super().__init__(len(members))
         self._whole, self._members, self.ended = whole, members, list(starts)
 
-    def sent(self, src: int, dst: int, count: int, start: float, end: float, messages: int = 1) -> None:
-        self._whole.sent(self._members[src], self._members[dst], count, start, end, messages)
+    def record_send(self, src: int, dst: int, count: int, start: float, end: float, messages: int = 1) -> None:
+        self._whole.record_send(self._members[src], self._members[dst], count, start, end, messages)
 
     def collective(
         self, count: int, messages: int, start: float, end: float, ranks: Sequence[int] | None = None
@@ -328,10 +328,10 @@ class RemappedTrace(Trace):
         for src, size in zip(members, sizes, strict=True):
             for dst in members:
                 if dst != src:
-                    self.sent(src, dst, size, start, end)
+                    self.record_send(src, dst, size, start, end)
 
-    def computed(self, rank: int, samples: float) -> None:
-        self._whole.computed(self._members[rank], samples)
+    def record_samples(self, rank: int, samples: float) -> None:
+        self._whole.record_samples(self._members[rank], samples)
 
     def busy(self, rank: int, kind: str, start: float, end: float) -> None:
         self._whole.busy(self._members[rank], kind, start, end)
@@ -340,8 +340,8 @@ class RemappedTrace(Trace):
         for rank in range(self.size if self.size > 1 else 0):
             self.busy(rank, "sending", start, end)
 
-    def truncated_at(self, rank: int, now: float) -> None:
-        self._whole.truncated_at(self._members[rank], now)
+    def truncate_computations(self, rank: int, now: float) -> None:
+        self._whole.truncate_computations(self._members[rank], now)
 
     def end(self, rank: int, now: float) -> None:
         self._whole.end(self._members[rank], now)
@@ -367,7 +367,7 @@ def clock_tree(now: float) -> Tree:
     return {"clock": torch.tensor(now, dtype=torch.float64)}
 
 
-def epoch_of(step: int, shared: Tree, own: Mapping[int, Tree]) -> EpochState:
+def epoch_from_checkpoint(step: int, shared: Tree, own: Mapping[int, Tree]) -> EpochState:
     """Rebuild the `EpochState` from which an elastic simulation resumes, given a checkpoint.
 
     Args:

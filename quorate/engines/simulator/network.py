@@ -142,13 +142,13 @@ class Network:
 
     def transfer(self, src: int, dst: int, size: float, now: float, done: Callable[[], None]) -> None:
         """Start to send `size` bytes; `done` is called when the last one has left."""
-        self._start(self._between(src, dst), size, now, done)
+        self._start(self._route(src, dst), size, now, done)
 
-    def _between(self, src: int, dst: int) -> tuple[Port, ...]:
+    def _route(self, src: int, dst: int) -> tuple[Port, ...]:
         """Return the ports that a transfer from `src` to `dst` passes through."""
-        return ((src, _UP), (dst, _DOWN), *self._leaving(src, dst))
+        return ((src, _UP), (dst, _DOWN), *self._site_ports(src, dst))
 
-    def _leaving(self, src: int, dst: int) -> tuple[Port, ...]:
+    def _site_ports(self, src: int, dst: int) -> tuple[Port, ...]:
         """Return the site links that a transfer between two nodes crosses; none if they are at the same site."""
         ends = self._sites.get(src), self._sites.get(dst)
         if ends[0] == ends[1]:
@@ -158,7 +158,7 @@ class Network:
     def delay(self, src: int, dst: int) -> float:
         """Return the latency in seconds of a message between two nodes, excluding the transfer time of its bytes."""
         seconds = self.latency[src] + self.latency[dst]
-        if self._sites and self._leaving(src, dst):
+        if self._sites and self._site_ports(src, dst):
             seconds += sum(self._sites[node][1].latency for node in (src, dst) if node in self._sites)
         return seconds
 
@@ -197,7 +197,7 @@ class Network:
             if nodes is None:
                 nodes, size = range(self._size), size * (1 - self.transport.duplex_loss)
             pairs = _ring(nodes) if in_ring else [(a, b) for a in nodes for b in nodes]
-            for port in (port for pair in pairs for port in self._leaving(*pair)):
+            for port in (port for pair in pairs for port in self._site_ports(*pair)):
                 crossings[port] = crossings.get(port, 0.0) + (1.0 if in_ring else 1 / (len(nodes) - 1))
         ports = None if nodes is None else tuple((node, way) for node in nodes for way in (_UP, _DOWN))
         self._start(None if ports is None else (*ports, *crossings), size, now, done, crossings or _ONCE)
@@ -218,7 +218,7 @@ class Network:
         else:
             for port in ports:
                 self._at.setdefault(port, {})[flow.number] = flow
-            self._changed.update(self._affected(ports))
+            self._changed.update(self._affected_ports(ports))
 
     def next_end(self, now: float) -> float:
         """Return when the next transfer ends if none starts before; `inf` if there is none."""
@@ -251,9 +251,9 @@ class Network:
                 del self._at[port][flow.number]
                 if not self._at[port]:
                     del self._at[port]
-            self._changed.update(self._affected(flow.ports))
+            self._changed.update(self._affected_ports(flow.ports))
 
-    def _affected(self, ports: tuple[Port, ...]) -> tuple[Port, ...]:
+    def _affected_ports(self, ports: tuple[Port, ...]) -> tuple[Port, ...]:
         """Return the given ports and, with duplex loss, their opposite directions, whose capacity depends on them."""
         return (*ports, *((node, 1 - way) for node, way in ports)) if self.transport.duplex_loss else ports
 
@@ -296,7 +296,7 @@ class Network:
         self._changed = {(int(node), int(way)) for node, way in zip(ports[::2], ports[1::2], strict=True)}
         for number, src, dst, remaining, since, rate, has_rate in rows:
             ends = int(src), int(dst)
-            flow = Flow(int(number), self._between(*ends), remaining, since, done(*ends))
+            flow = Flow(int(number), self._route(*ends), remaining, since, done(*ends))
             flow.rate, flow.version = rate, int(has_rate)
             for port in flow.ports or ():
                 self._at.setdefault(port, {})[flow.number] = flow
@@ -341,7 +341,7 @@ class Network:
             for number, flow in self._at.get(frontier.pop(), {}).items():
                 if number not in flows:
                     flows[number] = flow
-                    for port in self._affected(flow.ports or ()):
+                    for port in self._affected_ports(flow.ports or ()):
                         if port not in seen:
                             seen.add(port)
                             frontier.append(port)
@@ -360,24 +360,24 @@ class Network:
         collectives, used = set(self._collectives) - stopped, 0.0
         places = {port: place for place, port in enumerate(unfixed)}
 
-        def share_of(port: Port) -> float:
+        def fair_share(port: Port) -> float:
             """Return the rate of each unfixed flow if they and the collectives split a port's remaining capacity
             equally.
             """
             numbers = unfixed[port]
             if not numbers or left[port] == inf:
                 return inf
-            count = len(numbers) if port[0] < self._size else sum(_times(flows[n], port) for n in numbers)
+            count = len(numbers) if port[0] < self._size else sum(_crossing_count(flows[n], port) for n in numbers)
             return max(0.0, left[port] - used) / (count + len(collectives))
 
-        def by_share() -> tuple[dict[Port, float], list[tuple[float, int, Port]]]:
+        def build_share_heap() -> tuple[dict[Port, float], list[tuple[float, int, Port]]]:
             """Return each port's fair share, and a min-heap of the ports ordered by it."""
-            shares = {port: share_of(port) for port in unfixed}
+            shares = {port: fair_share(port) for port in unfixed}
             heap = [(share, places[port], port) for port, share in shares.items()]
             heapq.heapify(heap)
             return shares, heap
 
-        shares, heap = by_share()
+        shares, heap = build_share_heap()
         while len(rates) < len(flows):
             while heap and heap[0][0] != shares[heap[0][2]]:  # it has changed since
                 heapq.heappop(heap)
@@ -393,21 +393,21 @@ class Network:
                 rates[number] = share
                 for port in flows[number].ports or ():
                     unfixed[port].discard(number)
-                    left[port] -= share * _times(flows[number], port)
+                    left[port] -= share * _crossing_count(flows[number], port)
                     changed.add(port)
             if collectives:
                 rates |= dict.fromkeys(collectives, share)
                 used += share * len(collectives)
                 collectives = set()
-                shares, heap = by_share()
+                shares, heap = build_share_heap()
                 continue
             for port in changed:
-                shares[port] = share_of(port)
+                shares[port] = fair_share(port)
                 heapq.heappush(heap, (shares[port], places[port], port))
         return rates
 
 
-def _times(flow: Flow, port: Port) -> float:
+def _crossing_count(flow: Flow, port: Port) -> float:
     """Return how often each byte of a flow passes a port."""
     return flow.crossings.get(port, 1) if flow.crossings else 1
 

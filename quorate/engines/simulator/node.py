@@ -26,7 +26,7 @@ from quorate.core.node import MAX_FULL_MESH, Departed, Node
 from quorate.core.pipeline_pass import PipelinePass
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
-from quorate.engines import Recorder, stopped
+from quorate.engines import Recorder, make_stop_error
 from quorate.engines.fault_schedule import Absence, FaultSchedule
 from quorate.engines.simulator.batching import Batching, Request
 from quorate.engines.simulator.collectives import CollectiveScheduler
@@ -104,11 +104,11 @@ class Task:
         except MembershipChange:
             node.halt()
         except Departed as departed:
-            raise stopped(node.rank, node.step + 1, departed) from departed
+            raise make_stop_error(node.rank, node.step + 1, departed) from departed
         except RunError:
             raise
         except QuorateError as error:
-            raise stopped(node.rank, node.step + 1, error) from error
+            raise make_stop_error(node.rank, node.step + 1, error) from error
         except Exception as error:
             error.add_note(f"in the program of rank {node.rank}, step {node.step + 1}")
             raise
@@ -212,7 +212,7 @@ class SimulatedNode:
         future: Future[T] = Future("compute", self.unawaited, Request(function, args, donate))
         start, duration, checker = self.now(), 0.0, self.environment.checker
         if checker and not donate:
-            checker.lent(self.rank, future, args)
+            checker.track_inputs(self.rank, future, args)
         if samples or self._measured:
             start = max(start, self.free_at)
         if self._measured:
@@ -224,11 +224,11 @@ class SimulatedNode:
         if samples:
             if not self._measured:
                 duration = self._seconds_per_sample(self.step, self._computations) * samples
-            self._trace.computed(self.rank, samples)
+            self._trace.record_samples(self.rank, samples)
         self._computations += 1
         end = self._occupy(start, duration) if duration else start
         if isinstance(function, PipelinePass):
-            self._trace.passed(self.rank, function, start, end)
+            self._trace.record_pass(self.rank, function, start, end)
         if end > self.free_at:
             self.free_at = end
         self._computing.schedule_end(end, self, future)
@@ -396,7 +396,7 @@ class ComputeQueue:
         self.run(pending)
         if self._checker:
             for node, future in due:
-                self._checker.returned(node.rank, future)
+                self._checker.check_inputs_unchanged(node.rank, future)
         ready = self._loop.ready
         for _, future in due:  # as `EventLoop.finish`, without a call for each worker
             future.done = True
@@ -412,9 +412,9 @@ class ComputeQueue:
         results = self._batching.run([future.arguments for _, future in computations])
         for (node, future), result in zip(computations, results, strict=True):
             if isinstance(result, QuorateError):
-                raise stopped(node.rank, node.step + 1, result) from result
+                raise make_stop_error(node.rank, node.step + 1, result) from result
             if self._checker:
-                result = self._checker.computed(node.rank, future, result)
+                result = self._checker.copy_result(node.rank, future, result)
             future.result, future.arguments = result, None
 
     def drop(self, node: SimulatedNode) -> None:

@@ -63,9 +63,9 @@ class MessageRouter:
         if not 0 <= dst < self._size:
             raise RunError(f"rank {src} sends to rank {dst} at {future.place}, but there are {self._size} ranks")
         if self._checker:
-            message = self._checker.sent(src, future, message)
+            message = self._checker.copy_for_send(src, future, message)
         if dst == src:
-            self._has_left(src, future)
+            self._complete_send(src, future)
             self._arrive(((src, dst, context), tag, message))
             return
         channel = src, dst, context
@@ -76,9 +76,9 @@ class MessageRouter:
         elif len(queue) == 1:
             self._transfer_next(channel)
 
-    def _has_left(self, src: int, future: SendFuture) -> None:
+    def _complete_send(self, src: int, future: SendFuture) -> None:
         if self._checker:
-            self._checker.returned(src, future)
+            self._checker.check_inputs_unchanged(src, future)
         self._loop.complete(future, None)
 
     def _transfer_next(self, channel: Channel) -> None:
@@ -88,7 +88,7 @@ class MessageRouter:
         size, start, tag = size_in_bytes(message), loop.clock, future.arguments[1]
         self.count_sends(src, 1)
 
-        def transferred() -> None:
+        def on_transferred() -> None:
             """Complete the send, schedule the message's arrival after the latency, and start the next queued
             transfer.
             """
@@ -96,22 +96,22 @@ class MessageRouter:
             queue.popleft()
             self.count_sends(src, -1)
             arrival = loop.clock + network.delay(src, dst)
-            self._trace.sent(src, dst, size, start, arrival)
+            self._trace.record_send(src, dst, size, start, arrival)
             loop.at(arrival, self._arrive, (channel, tag, message))
-            self._has_left(src, future)
+            self._complete_send(src, future)
             if queue:
                 self._transfer_next(channel)
 
-        def transfer(_: None) -> None:
+        def start_transfer(_: None) -> None:
             if src not in self._crashed and dst not in self._crashed:
-                network.transfer(src, dst, size * transport.framing, loop.clock, transferred)
+                network.transfer(src, dst, size * transport.framing, loop.clock, on_transferred)
 
         if transport.rendezvous and not tag:
-            self._rendezvous[context].offer(src, dst, lambda: loop.at(loop.clock + transport.overhead, transfer))
+            self._rendezvous[context].offer(src, dst, lambda: loop.at(loop.clock + transport.overhead, start_transfer))
         elif transport.overhead:
-            loop.at(start + transport.overhead, transfer)
+            loop.at(start + transport.overhead, start_transfer)
         else:
-            transfer(None)
+            start_transfer(None)
 
     def count_sends(self, rank: int, change: int) -> None:
         """Adjust a rank's number of sends in progress by `change`; collectives of groups count too.
@@ -162,7 +162,7 @@ class MessageRouter:
                 f" but was sent {describe_message(message)}"
             )
         if self._checker:
-            message = self._checker.received(dst, "recv", message)
+            message = self._checker.track_received(dst, "recv", message)
         self._loop.complete(future, (src if group is None else group.position[src], message))
 
     def crash(self, rank: int) -> None:
@@ -194,8 +194,8 @@ class MessageRouter:
             self._queues[channel] = deque(each for each in queue if not each[1].arguments[1])
             for future in failed:
                 if self._checker:
-                    self._checker.returned(src, future)
-                self._loop.fail(future, departure_in(future.arguments[3], dst, self._departed[dst]))
+                    self._checker.check_inputs_unchanged(src, future)
+                self._loop.fail(future, departure_error(future.arguments[3], dst, self._departed[dst]))
 
     def _fail_receives(self, receiver: tuple[int, int], src: int) -> None:
         """Fail a rank's pending receives from the departed rank `src`; receives from any rank fail once per tag.
@@ -211,10 +211,10 @@ class MessageRouter:
                 if wanted is None:
                     self._notified.add((*receiver, tag, src))
                 waiting.remove(future)
-                self._loop.fail(future, departure_in(group, src, self._departed[src]))
+                self._loop.fail(future, departure_error(group, src, self._departed[src]))
 
 
-def departure_in(group: GroupNode | None, rank: int, why: str) -> Departed:
+def departure_error(group: GroupNode | None, rank: int, why: str) -> Departed:
     """Build the `Departed` error for a rank, numbered as in `group`, or globally if `group` is None."""
     return Departed(rank, why) if group is None else group.renumber_departure(Departed(rank, why))
 

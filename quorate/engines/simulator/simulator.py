@@ -22,7 +22,7 @@ from quorate.engines.simulator.event_loop import (
     EventLoop,
     Future,
     collecting_less_garbage,
-    never_awaited,
+    collect_unawaited_warnings,
     suspended_at,
 )
 from quorate.engines.simulator.network import TRANSPORTS, Network
@@ -123,11 +123,11 @@ class Simulator:
         for node, coroutine in zip(self.nodes, coroutines, strict=True):
             node.free_at = self.trace.ended[node.rank]
             environment.loop.at(node.free_at, node.run, coroutine)
-        with never_awaited() as environment.never_awaited, collecting_less_garbage():
+        with collect_unawaited_warnings() as environment.never_awaited, collecting_less_garbage():
             try:
                 environment.loop.run(environment.network)
                 if not all_ended(self.nodes, self.crashed):
-                    raise deadlock(self)
+                    raise deadlock_error(self)
             finally:  # within the context, which collects the warnings of coroutines that have not ended
                 unfinished = [task.coroutine for node in self.nodes for task in node.tasks.values()]
                 for coroutine in coroutines + unfinished:
@@ -136,16 +136,16 @@ class Simulator:
         return [node.result.result if node.result.done else None for node in self.nodes]  # type: ignore[misc]
 
 
-def deadlock(simulator: Simulator) -> RunError:
+def deadlock_error(simulator: Simulator) -> RunError:
     """Build the error for a deadlock, which names what each rank is waiting for."""
     waiting = [task for node in simulator.nodes for task in node.tasks.values()]
-    lines = [f"rank {task.node.rank} {_reason(simulator, task)}" for task in waiting[:_NAMED]]
+    lines = [f"rank {task.node.rank} {_describe_wait(simulator, task)}" for task in waiting[:_NAMED]]
     more = f"; and {len(waiting) - _NAMED} more" if len(waiting) > _NAMED else ""
     left = "".join(f"; rank {rank} has left: {absence.why}" for rank, absence in simulator.crashed.items())
     return RunError(f"deadlock: no message is on its way, and {'; '.join(lines)}{more}{left}")
 
 
-def _reason(simulator: Simulator, task: Task) -> str:
+def _describe_wait(simulator: Simulator, task: Task) -> str:
     """Describe where a task is blocked, and which ranks it waits for."""
     future = task.awaits
     assert future is not None
@@ -156,14 +156,14 @@ def _reason(simulator: Simulator, task: Task) -> str:
         text += " from any rank" if src is None else f" from rank {src}" + (", which has ended" if has_ended else "")
         text += "" if group is None else f" in the group of ranks {format_ranks(group.ranks)}"
     elif future.method.startswith("all_"):
-        missing, group = _missing(simulator, future)
+        missing, group = _missing_ranks(simulator, future)
         text += f" for rank{'s' * (len(missing) > 1)} {format_ranks(missing)}"
         text += "" if group is None else f" of the group of ranks {format_ranks(group)}"
         text += f" (step {task.node.step + 1})"
     return text
 
 
-def _missing(simulator: Simulator, future: Future[Any]) -> tuple[list[int], tuple[int, ...] | None]:
+def _missing_ranks(simulator: Simulator, future: Future[Any]) -> tuple[list[int], tuple[int, ...] | None]:
     """Return the ranks that have yet to call the collective that `future` waits for, and its group (None: all
     ranks).
     """

@@ -49,7 +49,7 @@ class Hosts(Engine):
         stem = re.sub(r"[^\w.-]+", "_", folder.resolve().name, flags=re.ASCII).lstrip(".-")[:80]
         note = HostsNote(f"{stem or 'run'}-{token_hex(4)}", self.names)
         asked = {"name": recipe.name, "recipe": recipe.to_toml(), "folder": str(recipe.folder.resolve())}
-        with handle_signals(), cluster.connected(self.names, log) as hosts:
+        with handle_signals(), cluster.connect_hosts(self.names, log) as hosts:
             for host in hosts:
                 host.open_run(note.name)
             with _noted(folder, note, hosts):
@@ -69,7 +69,7 @@ class Hosts(Engine):
         if before is None and (folder / "run.json").exists():
             raise RunError(f"`{folder}` was not started with --hosts", "leave out --hosts")
         note = HostsNote(folder.name if before is None else before.name, self.names)
-        with handle_signals(), cluster.connected(self.names, log) as hosts:
+        with handle_signals(), cluster.connect_hosts(self.names, log) as hosts:
             kept = [host.open_run(note.name if NAME.fullmatch(note.name) else "_") for host in hosts]
             _require_stopped(note, kept)
             if before is None:

@@ -19,7 +19,7 @@ from quorate.core.log import Problem
 from quorate.core.prng import Rand
 from quorate.engines.grpc.auditor_client import AuditorClient, AuditorRuntime
 from quorate.engines.grpc.auditor_protocol import AuditorHello
-from quorate.engines.grpc.protocol import PROTOCOL, Hello, fitting
+from quorate.engines.grpc.protocol import PROTOCOL, Hello, trim_facts
 from quorate.federated import Reply, Request
 from quorate.federated.client import client_of
 from quorate.federated.upload_auditor import UploadAuditor
@@ -180,7 +180,7 @@ def _load_runtime(recipe: Recipe, key: Unsealer, clients: Sequence[AuditedClient
 
     facts = fingerprints(recipe) | protection_of(function) | base_model_of(training.base_model)
     return AuditorRuntime(
-        Hello(protocol=PROTOCOL, configuration=configuration(recipe), facts=fitting(facts)),
+        Hello(protocol=PROTOCOL, configuration=configuration(recipe), facts=trim_facts(facts)),
         AuditorHello(
             tolerance=recipe.program.keywords.get("tolerance", 0.0),
             identities={client.number: client.key for client in clients},

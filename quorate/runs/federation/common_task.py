@@ -25,7 +25,7 @@ from safetensors.numpy import load_file
 from quorate.core.errors import DataError, Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.engines.grpc.connection import ClientRejected
-from quorate.engines.grpc.data_comparison import reply_of, report
+from quorate.engines.grpc.data_comparison import comparison_reply, report_differences
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.protocol import Compared
 from quorate.engines.grpc.questions import Answer, Question, ask
@@ -402,7 +402,7 @@ async def agreed(
             if left_out:
                 log(Problem(f'{left_out}; if yours has another heading, write from = "..." in {site}'))
             if recipe.federation.compare_data and not question.comparison:
-                report(list_suspect_columns(columns, _read_features(columns, answer), site), "the others'", log)
+                report_differences(list_suspect_columns(columns, _read_features(columns, answer), site), "the others'", log)
             for note in list_merged_categories(columns, _read_features(columns, answer)[:-1]):
                 log(Problem(note))
             *used, target = (each["name"] for each in answer.task["features"])
@@ -413,9 +413,9 @@ async def agreed(
         if answer.state == "wait" and answer.task and answer.task["comparison"] != question.comparison:
             given = answer.task if recipe.federation.compare_data else None
             differ = [] if given is None else deviations(columns, given, site, given["mixed"])
-            question = question.answering(answer.task["comparison"], reply_of(differ))
+            question = question.with_comparison(answer.task["comparison"], comparison_reply(differ))
             await _end(identity, question, recipe)
-            report(differ, "the others'", log)
+            report_differences(differ, "the others'", log)
         elif answer.state == "count" and answer != counted:
             left_out = answer.why
             counted, short = answer, counting(recipe, answer.task["columns"])

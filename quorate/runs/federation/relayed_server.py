@@ -98,7 +98,7 @@ def _end_revoked(server: RelayServer, identity: ServerIdentity) -> None:
     """Exclude clients that are revoked while the program runs."""
     for number, client in enumerate(identity.registry.clients[: server.ranks.clients]):
         if client.state == "revoked":
-            server.lose(number, f"`{client.name}` is revoked")
+            server.drop_client(number, f"`{client.name}` is revoked")
 
 
 async def run_server(

@@ -19,7 +19,7 @@ from quorate.core.memory import release_freed_memory
 from quorate.engines.grpc.auditor_protocol import METHOD as AUDIT
 from quorate.engines.grpc.auditor_sessions import AuditorSessions
 from quorate.engines.grpc.control_plane import ControlHandlers
-from quorate.engines.grpc.protocol import Refusal, differing
+from quorate.engines.grpc.protocol import Refusal, differing_keys
 from quorate.engines.grpc.questions import Answer
 from quorate.engines.grpc.server import FederationServer, Stopped, inform_absent_clients
 from quorate.engines.grpc.server_storage import ServerStore
@@ -162,7 +162,7 @@ def _disconnect_revoked(server: FederationServer, identity: ServerIdentity) -> N
             name = clients[session.number].name
             reason = f"client `{name}` ({session.number}) is revoked"
             session.name, session.refused = name, "it is revoked"
-            server.sessions.client_failed(session, reason)
+            server.sessions.fail_request(session, reason)
             if session.stream is not None:
                 session.stream.close(Refusal(why=reason, final=True))
 
@@ -293,7 +293,7 @@ def require_same_recipe(where: Path, recipe: Recipe) -> None:
     if facts["engine"] != ENGINE:
         raise RunError(f"`{where}` holds a run of another kind (`{facts['engine']}`)", "name another folder with --out")
     stored, given = configuration(_patient(run_folder.recipe_of(where))), configuration(_patient(recipe))
-    differ = differing(stored, given)
+    differ = differing_keys(stored, given)
     if differ:
         raise RunError(
             f"`{where}` holds a run of another recipe; it differs in {', '.join(differ)}",
@@ -325,7 +325,7 @@ async def _serve(
 
     def evaluated(step: int, measures: dict[str, float]) -> None:
         if server is not None:
-            server.evaluated(measures)
+            server.record_accuracy(measures)
         if run.progress is not None:
             run.progress(step, measures)
 
@@ -334,7 +334,7 @@ async def _serve(
         run_folder.update(where, {"id": store.run})
         checkpoint = store.checkpoint()
         facts: Mapping[str, Any] = {} if checkpoint is None else checkpoint.facts
-        exchange, resumed = recipe.attacked(recipe.exchange, size), None if checkpoint is None else checkpoint.of_run()
+        exchange, resumed = recipe.attacked(recipe.exchange, size), None if checkpoint is None else checkpoint.to_run_checkpoint()
         settings = recipe.record.model_copy(update={"checkpoint": 0})  # the store has them
         more: dict[str, Any] = {"progress": evaluated, "settings": settings, "initial": initial}
         with recorded_rounds(run, exchange, trace, resumed, ledger, **more) as rounds:

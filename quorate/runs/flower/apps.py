@@ -217,7 +217,7 @@ def _serve(run: OpenRun, grid: Any, poll: float) -> dict[str, Any]:
     with closing(ServerStore(where / "federation")) as store:
         run_folder.update(where, {"id": store.run})
         last, exchange = store.checkpoint(), recipe.attacked(recipe.exchange, size)
-        resumed = None if last is None else last.of_run()
+        resumed = None if last is None else last.to_run_checkpoint()
         settings = recipe.record.model_copy(update={"checkpoint": 0})  # the store has them
         with recorded_rounds(run, exchange, trace, resumed, settings=settings) as rounds:
             clients, records = rounds.clients, rounds.records

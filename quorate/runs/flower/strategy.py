@@ -31,7 +31,7 @@ try:
 except ImportError as error:
     raise RunError(f"Flower is not installed here: {error}", install_command("flower")) from error
 
-from quorate.engines.flower.messages import read_record, read_tensors, require_fitting
+from quorate.engines.flower.messages import read_record, read_tensors, validate_tensors
 from quorate.network.frames import Count, MalformedMessage, MessageHeader, Specs
 from quorate.network.serialization import Blob
 from quorate.runs.flower.apps import client_app as client_app
@@ -247,7 +247,7 @@ class UpdateCodec:
         if encoded is None:
             raise MalformedMessage("arrays without an encoded update")
         before, exchange, data = flat(start), Exchange(self.codec), bytes(encoded.data)
-        require_fitting(header.tensors, header.bytes, data, {UPDATE: exchange.emits(before)})
+        validate_tensors(header.tensors, header.bytes, data, {UPDATE: exchange.emits(before)})
         message = read_tensors(header.tensors, data)[UPDATE]
         floats = replaced(start, before - exchange.decode(message, before, self._context(header.step, node)))
         whole = ArrayRecord({name: arrays.get(name, array) for name, array in floats.items()})

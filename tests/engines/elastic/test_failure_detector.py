@@ -204,9 +204,9 @@ def test_the_others_continue_without_a_member_whose_call_does_not_end_when_abort
     pytest.importorskip("torchft")
     coordinator = Coordinator("127.0.0.1", minimum=1)
     stuck, other = (Membership(coordinator.address) for _ in range(2))
-    detector = FailureDetector(stuck.detector_store, stuck.name, stuck.observed)
+    detector = FailureDetector(stuck.detector_store, stuck.name, stuck.mark_observed)
     try:
-        stuck.observed()
+        stuck.mark_observed()
         detector.begin(MembershipView(epoch(0, stuck.name), lambda: (3, 1.0), abort=lambda: None))
         detector.end_epoch("over")
         alone = other.rendezvous(3, 10.0, lambda seconds: None)

@@ -68,7 +68,7 @@ def test_messages_may_take_longer_than_the_initialisation_of_the_process_group(a
     monkeypatch.setattr(packing.dist, "irecv", lambda *given, **named: Pending())
     node, _ = node_of(alone, nothing_committed())
     node.size, node.trace = 2, Trace(2)
-    node._communicate(node, range(2))
+    node._init_communication(node, range(2))
     node.send(1, (torch.ones(3),)).wait()
     with pytest.raises(QuorateError, match="received another message"):
         node.recv(1, (torch.ones(3),)).wait()
@@ -149,8 +149,8 @@ def epoch(rank: int, *names: str) -> Epoch:
 def test_a_workers_trace_is_mapped_to_its_new_rank():
     trace = Trace(3)
     trace.busy(1, "computing", 0.0, 2.0)
-    trace.sent(1, 0, 100, 2.0, 3.0)
-    trace.sent(1, 2, 10, 3.0, 4.0)
+    trace.record_send(1, 0, 100, 2.0, 3.0)
+    trace.record_send(1, 2, 10, 3.0, 4.0)
     trace.end(1, 5.0)
     after = remap_trace(trace, epoch(1, "a", "b", "c"), epoch(0, "b", "c", "d"))
     assert after.size == 3

@@ -13,7 +13,7 @@ from safetensors.torch import save
 from quorate.core.errors import RunError
 from quorate.engines.elastic.node import CommittedState, StateVersion, nothing_committed
 from quorate.engines.elastic.state_transfer import synchronize_state, unpack_state
-from quorate.engines.processes.coroutines import completed
+from quorate.engines.processes.coroutines import completed_work
 
 
 class Group:
@@ -55,11 +55,11 @@ class Node(SimpleNamespace):
     def all_gather(self, message):
         self.group.rows[self.rank] = message[0]
         self.group.barrier.wait(20)
-        return completed([(self.group.rows[rank],) for rank in range(self.size)])
+        return completed_work([(self.group.rows[rank],) for rank in range(self.size)])
 
     def send(self, dst, message):
         self.group.queues[self.rank, dst].append(message)
-        return completed(None)
+        return completed_work(None)
 
     def recv(self, src, like):
         queue = self.group.queues[src, self.rank]
@@ -67,7 +67,7 @@ class Node(SimpleNamespace):
             pass
         message = queue.popleft()
         assert [each.dtype for each in message] == [each.dtype for each in like]
-        return completed((src, message))
+        return completed_work((src, message))
 
 
 def state_of(number: int, stamp: int, step: int, value: float) -> CommittedState:

@@ -214,7 +214,7 @@ def test_the_largest_connected_group_continues_when_two_members_lose_each_other(
     with ThreadPoolExecutor(3) as threads:
         engines = sorted(threads.map(make, range(3)), key=lambda each: each._membership.name)
         ends = [each._membership.links.own for each in engines[1:]]
-        connects = links.Links._failures
+        connects = links.Links._probe_connections
         monkeypatch.setattr(  # no connection between the last two
             links.Links,
             "_failures",
@@ -243,9 +243,9 @@ def test_a_newcomer_is_left_out_until_it_can_connect_to_every_member(monkeypatch
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     coordinator = Coordinator("127.0.0.1", minimum=1)
     store, reachable, logged = coordinator.store, threading.Event(), []
-    connect = links._error_of_connecting
+    connect = links._try_connect
     monkeypatch.setattr(
-        links, "_error_of_connecting", lambda *given: connect(*given) if reachable.is_set() else "timed out"
+        links, "_try_connect", lambda *given: connect(*given) if reachable.is_set() else "timed out"
     )
     member = links.Links(store, "a00000-host", "host")
     detector = FailureDetector(store, member.own.name)  # it sends heartbeats
@@ -295,7 +295,7 @@ def test_only_a_worker_that_was_left_out_tests_its_connections_when_it_reconnect
         engine._reconnect(lost)
         engine._return_to_members()
         assert engine._membership._present
-        engine._stay_away()
+        engine._step_aside()
         engine._reconnect(lost)
         assert engine._outside
         assert not engine._membership._present

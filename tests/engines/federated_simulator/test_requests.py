@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from quorate.core.messages import Ragged
 from quorate.core.trees import flatten, nest
 from quorate.engines.federated_simulator.availability import Disconnection
-from quorate.engines.federated_simulator.requests import InFlightRequest, Phase, loaded, saved
+from quorate.engines.federated_simulator.requests import InFlightRequest, Phase, requests_from_tree, requests_to_tree
 from quorate.federated import InMemoryReply, Request
 
 times = st.floats(0, 1e9) | st.just(inf)
@@ -28,7 +28,7 @@ def test_a_saved_request_is_loaded_unchanged(phase, since, due, numbers, done, w
     pending = InFlightRequest(
         7, request, 12, Disconnection(since, due, why), since, phase, due, 3, result if done else None
     )
-    (found,) = loaded(nest(flatten(saved([pending]))))
+    (found,) = requests_from_tree(nest(flatten(requests_to_tree([pending]))))
     assert (found.client, found.number, found.phase, found.since, found.due, found.order) == (
         7,
         12,
@@ -53,6 +53,6 @@ def test_a_saved_request_is_loaded_unchanged(phase, since, due, numbers, done, w
 def test_requests_of_one_round_share_the_broadcast():
     request = Request(1, {"parameters": (torch.ones(1000),)})
     requests = [InFlightRequest(client, request, client + 1, Disconnection(inf, inf, ""), 0.0) for client in range(50)]
-    assert sum(tensor.numel() for tensor in flatten(saved(requests)).values()) < 2000
-    found = loaded(saved(requests))
+    assert sum(tensor.numel() for tensor in flatten(requests_to_tree(requests)).values()) < 2000
+    found = requests_from_tree(requests_to_tree(requests))
     assert all(each.request.tensors is found[0].request.tensors for each in found)

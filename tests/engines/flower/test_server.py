@@ -20,7 +20,7 @@ from quorate.engines.flower.messages import (
     read_record,
     read_tensors,
     request_id,
-    require_fitting,
+    validate_tensors,
     to_record,
 )
 from quorate.engines.grpc.protocol import Failed, ReplyHeader
@@ -233,11 +233,11 @@ def test_tensors_of_other_lengths_than_declared_are_refused(cut, more):
     content = (blob.read(0, blob.bytes) + bytes(more))[: max(0, blob.bytes + more - cut)]
     limits = {"update": (torch.zeros(200),)}
     if len(content) == blob.bytes:
-        require_fitting(blob.specs, blob.bytes, content, limits)
+        validate_tensors(blob.specs, blob.bytes, content, limits)
         assert len(read_tensors(blob.specs, content)["update"][0]) == 200
     else:
         with pytest.raises(MalformedMessage):
-            require_fitting(blob.specs, blob.bytes, content, limits)
+            validate_tensors(blob.specs, blob.bytes, content, limits)
 
 
 def test_flower_accepts_the_apps_folder(tmp_path):

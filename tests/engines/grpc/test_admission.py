@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.engines.grpc.admission import columns_problem, facts_of, recipe_problem
+from quorate.engines.grpc.admission import columns_problem, client_facts, recipe_problem
 from quorate.engines.grpc.protocol import PROTECTED_BUFFERS, PROTOCOL, Hello
 from quorate.runs.federation.agreement import columns_of, fingerprints_and_limits
 from quorate.runs.recipe.recipe import parse
@@ -29,7 +29,7 @@ def test_a_client_whose_table_has_other_columns_is_rejected(names, fits):
     hello = Hello(protocol=PROTOCOL, configuration={}, facts={"samples": 9.0, **columns_of(task_of(*names))})
     problem = columns_problem(hello, columns_of(task_of("age", "bmi")))
     assert (problem is None) == fits
-    assert facts_of(hello) == {"samples": 9.0}
+    assert client_facts(hello) == {"samples": 9.0}
 
 
 def recipe_of(program="", privacy=""):

@@ -28,10 +28,10 @@ def test_a_clients_memory_changes_only_when_its_reply_is_accepted(tmp_path):
     assert (store.memory(), store.reply()) == ({}, None)
 
     stored(tmp_path, 6.0)
-    store.reply_accepted()
+    store.commit_reply()
     assert torch.equal(leaf(store.memory()["codec"], "residual"), torch.full((2,), 6.0))
     assert store.reply() is None
-    store.reply_accepted()
+    store.commit_reply()
     assert torch.equal(leaf(ClientStore(tmp_path).memory()["codec"], "residual"), torch.full((2,), 6.0))
 
 
@@ -46,5 +46,5 @@ def test_a_record_that_a_crash_has_torn_is_written_again_on_a_line_of_its_own(tm
     store, header = stored(tmp_path, 5.0)
     store.save_reply(header, Blob({"update": (torch.full((4,), 5.0),)}, 8), {}, '{"round":2}')
     (tmp_path / "said.jsonl").write_text('{"round":1}\n{"rou')
-    store.reply_accepted()
+    store.commit_reply()
     assert (tmp_path / "said.jsonl").read_text() == '{"round":1}\n{"round":2}\n'

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.engines.grpc.protocol import COLUMNS, COMPARES, FROM_CLIENTS, FROM_SERVERS, Failed, ReplyHeader, fitting
+from quorate.engines.grpc.protocol import COLUMNS, COMPARES, FROM_CLIENTS, FROM_SERVERS, Failed, ReplyHeader, trim_facts
 from quorate.network.frames import HEADER_BYTES, MalformedMessage, frame, unframe
 
 REPLY = ReplyHeader(
@@ -88,9 +88,9 @@ def test_a_hello_has_room_for_what_the_server_must_know():
     settings = {f"setting {number}": 1.0 for number in range(52)}
     files = {f"file {number}.py": 1.0 for number in range(8)}
     others = {"samples": 9.0, "identity": 1.0, "peer port": 0.0, COLUMNS: 1.0, COMPARES: 1.0}
-    found = fitting(settings | files | others)
+    found = trim_facts(settings | files | others)
     assert len(found) == 64
     assert found.keys() >= settings.keys() | others.keys()
-    assert fitting(others) == others
+    assert trim_facts(others) == others
     many = {f"setting {number}": 1.0 for number in range(60)}
-    assert fitting(many | others).keys() == many.keys() | others.keys() - {COMPARES}
+    assert trim_facts(many | others).keys() == many.keys() | others.keys() - {COMPARES}

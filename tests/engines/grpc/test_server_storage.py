@@ -40,7 +40,7 @@ def test_an_accepted_reply_survives_a_crash_until_a_commit_uses_it(tmp_path):
     (stored,) = again.accepted()
     assert (stored.client, stored.round, dict(stored.numbers)) == (1, 0, {"loss": 0.1})
     assert torch.equal(stored.message("update")[0], torch.full((4,), 3.0))
-    assert again.requested(0) == [0, 1, 2]
+    assert again.requested_clients(0) == [0, 1, 2]
     assert [request.client for request in again.open_requests()] == [0, 2]
     assert again.add_requests([0, 1, 2], 0, "train", "0" * 32) == [0, 2]
     with pytest.raises(RunError, match="a reply of client 1 in round 1 has been accepted before"):
@@ -106,13 +106,13 @@ def test_a_prepared_result_survives_a_crash_until_it_is_committed(tmp_path):
     store.accept(later)
     store.prepare(1, {"parameters": torch.ones(2)}, [used], {"loss": 0.5})
     again = ServerStore(tmp_path)
-    prepared = again.prepared()
+    prepared = again.load_prepared_commit()
     assert again.checkpoint() is None
     assert (prepared.round, prepared.used, prepared.records) == (1, [used], {"loss": 0.5})
     again.commit(1, prepared.state, prepared.used, {})
     again.close()
     last = ServerStore(tmp_path)
-    assert (last.prepared(), last.accepted(), len([*tmp_path.glob("state-*")])) == (None, [later], 1)
+    assert (last.load_prepared_commit(), last.accepted(), len([*tmp_path.glob("state-*")])) == (None, [later], 1)
     assert last.checkpoint().state["parameters"].tolist() == [1.0, 1.0]
     store.close()
     last.close()
@@ -232,7 +232,7 @@ def test_rounds_that_run_ahead_of_the_commits_are_not_remembered_for_ever(tmp_pa
         store.accept(stored)
         store.refuse(1, round, "train")
         store.commit(round // 2, {"parameters": torch.ones(2)}, [stored], {})
-    assert store.requested(7) == []
+    assert store.requested_clients(7) == []
     for each in (store, ServerStore(tmp_path)):
         assert each.add_requests([0, 1, 2], 8, "train", "8" * 32) == [2]
 
@@ -245,13 +245,13 @@ def test_a_newcomer_with_the_number_of_another_client_has_none_of_its_state(tmp_
     store.mark_informed([0])
     newcomer = registration(0, 1)
     store.register(0, newcomer)
-    assert store.last_accepted() == store.excluded() == {}
-    assert store.informed() == set()
+    assert store.last_accepted() == store.excluded_clients() == {}
+    assert store.informed_clients() == set()
     assert store.add_requests([0], 0, "train", "0" * 32) == [0]
     new = replace(reply(store, 0, 0, 2.0), predecessors=1)
     store.accept(new)
     store.refuse(old.registration, 0, "train")
     for each in (store, ServerStore(tmp_path, [newcomer])):
         assert [(it.client, it.registration, it.path) for it in each.accepted()] == [(0, newcomer, new.path)]
-        assert each.requested(0) == [0]
+        assert each.requested_clients(0) == [0]
     assert ServerStore(tmp_path).last_accepted() == {0: old.id}

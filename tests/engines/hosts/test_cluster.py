@@ -118,10 +118,10 @@ def test_what_a_login_script_prints_is_skipped(tmp_path, monkeypatch):
     pretend(tmp_path, monkeypatch, f'{banner}; exec sh -c "$2"')
     host = cluster.Host("office")
     try:
-        assert host.answer(200)["versions"]["quorate"] == cluster.VERSION
+        assert host.read_message(200)["versions"]["quorate"] == cluster.VERSION
         host._process.kill()
         with pytest.raises(RunError, match="`office` can't be used: the connection is lost"):
-            host.answer(200)
+            host.read_message(200)
     finally:
         host.close()
 
@@ -150,7 +150,7 @@ def test_a_file_that_arrives_incomplete_replaces_nothing(tmp_path, monkeypatch):
 )
 def test_a_machine_that_can_not_be_used_is_named(tmp_path, monkeypatch, script, says):
     pretend(tmp_path, monkeypatch, script)
-    with pytest.raises(RunError, match=says.replace("(", r"\(")), cluster.connected(["office", "home"], print):
+    with pytest.raises(RunError, match=says.replace("(", r"\(")), cluster.connect_hosts(["office", "home"], print):
         pass
 
 
@@ -174,7 +174,7 @@ def test_machines_meet_by_the_interface_that_all_others_reach():
         Pretended("a", both, {"b docker0": "another machine has this address"}),
         Pretended("b", both | {"eth0": "10.0.0.2"}, {"a docker0": "another machine has this address"}),
     ]
-    found = cluster._met(hosts)
+    found = cluster._choose_addresses(hosts)
     assert [host.facts["address"] for host in found] == ["10.0.0.1", "10.0.0.2"]
     assert [host.facts["interface"] for host in found] == ["eth0", "eth0"]
 
@@ -183,7 +183,7 @@ def test_a_pair_that_can_not_meet_goes_through_a_third():
     hosts = [Pretended(name, {"eth0": f"10.0.0.{k}"}) for k, name in enumerate("abc")]
     hosts[2].errors = {"a eth0": "timed out"}
     a, b, c = hosts
-    assert cluster._met(hosts) == [b, a, c]
+    assert cluster._choose_addresses(hosts) == [b, a, c]
     assert [each.facts["unreachable"] for each in hosts] == [[c], [], [a]]
 
 
@@ -192,7 +192,7 @@ def test_a_pair_that_can_not_meet_is_named_if_no_machine_meets_all():
     hosts[2].errors = {"b eth0": "timed out"}
     hosts[1].errors = {"a eth0": "timed out"}
     with pytest.raises(RunError, match=r"`c` can't connect to `b` \(10.0.0.1\): timed out\nhint: allow TCP"):
-        cluster._met(hosts)
+        cluster._choose_addresses(hosts)
 
 
 def test_other_versions_of_quorate_are_refused_and_of_torch_are_logged():
@@ -202,17 +202,17 @@ def test_other_versions_of_quorate_are_refused_and_of_torch_are_logged():
         Pretended("a", {}, versions=same, ahead=0.0),
         Pretended("b", {}, versions=same | {"torch": "2.12"}, ahead=70.0),
     ]
-    cluster._compare(hosts, said.append)
+    cluster._check_versions_and_clocks(hosts, said.append)
     assert "a 2.13, b 2.12" in said[0]
     assert "b +70 s" in said[1]
     hosts[1].facts["versions"]["quorate"] = "0.1"
     with pytest.raises(RunError, match=r"`b` has Quorate 0.1, this machine"):
-        cluster._compare(hosts, said.append)
+        cluster._check_versions_and_clocks(hosts, said.append)
 
 
 @pytest.mark.parametrize("names", ["one", "one,one", "one,-oProxyCommand=x", "one,two words"])
 def test_names_that_are_no_two_machines_are_refused(names):
-    with pytest.raises(RecipeError), cluster.connected(names.split(","), print):
+    with pytest.raises(RecipeError), cluster.connect_hosts(names.split(","), print):
         pass
 
 
@@ -224,7 +224,7 @@ def test_a_machine_is_tried_before_it_loads_torch():
 
 def test_only_the_machine_itself_answers_for_its_address():
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        threading.Thread(target=remote._answer, args=(listening, b"mine"), daemon=True).start()
+        threading.Thread(target=remote._serve_token, args=(listening, b"mine"), daemon=True).start()
         port = listening.getsockname()[1]
-        found = remote._errors({"a": ["127.0.0.1", port, "mine"], "b": ["127.0.0.1", port, "hers"]})
+        found = remote._probe_peers({"a": ["127.0.0.1", port, "mine"], "b": ["127.0.0.1", port, "hers"]})
     assert found == {"a": None, "b": "another machine has this address"}

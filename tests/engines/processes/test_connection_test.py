@@ -27,7 +27,7 @@ def errors(size: int, timeout: float = 60.0, present: int | None = None) -> list
 def test_two_ranks_that_can_t_connect_are_named_on_all(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     assert errors(3) == ["", "", ""]
-    closed, connect = set[str](), links._error_of_connecting
+    closed, connect = set[str](), links._try_connect
 
     def behind_a_firewall(address, timeout):
         closed.add(min([*closed, address]))

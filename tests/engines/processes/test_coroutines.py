@@ -14,7 +14,7 @@ from quorate.engines.processes.coroutines import (
     OrderedCompletion,
     StartedCoroutine,
     Work,
-    completed,
+    completed_work,
     drive,
     interleave,
 )
@@ -29,7 +29,7 @@ def test_a_future_blocks_once_and_keeps_its_result():
 
 def test_a_completed_future_does_not_suspend_the_coroutine():
     async def program():
-        return await completed(3)
+        return await completed_work(3)
 
     with pytest.raises(StopIteration) as stop:
         program().send(None)
@@ -184,7 +184,7 @@ def test_another_coroutine_runs_only_while_one_waits_or_computes():
     go = threading.Event()
 
     def pause():
-        with coroutines.released():
+        with coroutines.release_lock():
             go.wait(10.0)
 
     async def background():

@@ -11,8 +11,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from quorate.engines.hosts.relay import VARIABLE, Relay, opened
-from quorate.engines.processes.detours import _Detoured, detoured
+from quorate.engines.hosts.relay import VARIABLE, Relay, open_tunnel
+from quorate.engines.processes.detours import _Detoured, wrap_store_for_relays
 
 FIRST, ONE, OTHER = "127.0.0.2", "127.0.0.3", "127.0.0.4"
 
@@ -55,13 +55,13 @@ def test_two_machines_that_can_not_meet_sum_through_a_third(relays):
 @pytest.mark.parametrize(("token", "to"), [("guessed", ONE), ("secret", "127.0.0.9")])
 def test_a_relay_forwards_for_machines_of_the_run_only(token, to, relays):
     with pytest.raises(ValueError, match="invalid literal"):
-        opened(("127.0.0.1", relays[1]), token, (to, 1))
+        open_tunnel(("127.0.0.1", relays[1]), token, (to, 1))
 
 
 def test_other_values_and_runs_without_detours_are_left_alone(monkeypatch):
     store = dist.HashStore()
-    assert detoured(store) is store
+    assert wrap_store_for_relays(store) is store
     monkeypatch.setenv(VARIABLE, json.dumps({"own": ONE, "unreachable": [OTHER], "relay": 1, "token": ""}))
-    made = detoured(store)
+    made = wrap_store_for_relays(store)
     made.set("key", "value")
     assert made.get("key") == b"value"

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from quorate.engines.processes import heartbeats
-from quorate.engines.processes.heartbeats import Heartbeat, HeartbeatMonitor, _parse
+from quorate.engines.processes.heartbeats import Heartbeat, HeartbeatMonitor, _parse_heartbeat
 from tests.commands import until
 
 
@@ -72,7 +72,7 @@ def test_a_heartbeat_holds_the_state_of_the_rank(store, monitor):
     ]
     assert heartbeat["beat"] >= 2
     mine.post(failed="a bad sample")
-    assert _parse(store.get("board/0")).failed == "a bad sample"
+    assert _parse_heartbeat(store.get("board/0")).failed == "a bad sample"
     mine.close()
     assert json.loads(store.held["board/0"])["ended"]
 
@@ -165,7 +165,7 @@ UNREADABLE = Heartbeat("unknown", 0, 0, "in an unreadable state", None, False, -
     [b"", b"\xff\xfe", b"{", b"[]", b"5", b"null", b"{}", b'{"host": 1}', b"[" * 100_000, b'{"step": 1e999}', b"NaN"],
 )
 def test_an_invalid_heartbeat_is_reported_as_unreadable(raw, store, monitor):
-    assert _parse(raw) == UNREADABLE
+    assert _parse_heartbeat(raw) == UNREADABLE
     store.held["board/1"] = raw.decode("latin1")
     store.get = lambda key: raw if key == "board/1" else FakeStore.get(store, key)
     assert "rank 1 (unknown)" in monitor(store, 2).diagnose(10)
@@ -173,10 +173,10 @@ def test_an_invalid_heartbeat_is_reported_as_unreadable(raw, store, monitor):
 
 def test_fields_of_a_forged_heartbeat_are_truncated(store):
     store.post(1, host="h" * 500, doing="d" * 500, failed="f" * 5000, step="12", beat=True)
-    heartbeat = _parse(store.get("board/1"))
+    heartbeat = _parse_heartbeat(store.get("board/1"))
     assert (len(heartbeat.host), len(heartbeat.doing), len(heartbeat.failed), heartbeat.step) == (80, 200, 500, 12)
     store.post(1, step=float("inf"))
-    assert _parse(store.get("board/1")) == UNREADABLE
+    assert _parse_heartbeat(store.get("board/1")) == UNREADABLE
 
 
 def test_a_lost_rank_is_reported_once_by_one_rank_of_each_machine(store, monkeypatch):

@@ -13,7 +13,7 @@ import pytest
 
 from quorate.core.errors import RunError
 from quorate.engines import PeerError
-from quorate.engines.processes.launcher import launch, report
+from quorate.engines.processes.launcher import launch, report_error
 from quorate.runs import run as runs
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import load
@@ -81,14 +81,14 @@ def test_a_worker_ends_if_its_launcher_is_not_its_parent():
 
 def test_a_worker_reports_its_error_to_the_launcher(monkeypatch, capsys, tmp_path):
     monkeypatch.setenv("QUORATE_ERRORS", str(tmp_path))
-    report(1, PeerError("rank 0 is late"))
+    report_error(1, PeerError("rank 0 is late"))
     assert json.loads((tmp_path / "error-1.json").read_text()) == {
         "problem": "rank 0 is late",
         "hint": None,
         "peer": True,
     }
     monkeypatch.delenv("QUORATE_ERRORS")
-    report(1, RunError("a bad sample", "look at it"))
+    report_error(1, RunError("a bad sample", "look at it"))
     assert capsys.readouterr().err == "error: a bad sample\nhint: look at it\n"
 
 

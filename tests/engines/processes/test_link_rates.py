@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from torch.distributed import HashStore
 
 from quorate.core.errors import RunError
-from quorate.engines.processes.link_rates import by_machine, measure_links, shared, steady_rate, to_switch
+from quorate.engines.processes.link_rates import by_machine, measure_links, lower_contended_rates, steady_rate, fit_switch_latencies
 from quorate.engines.processes.node import ProcessNode
 
 
@@ -41,18 +41,18 @@ def test_what_waits_behind_a_lost_packet_does_not_change_the_rate():
 @given(st.lists(st.floats(0, 0.1), min_size=3, max_size=6))
 def test_latencies_follow_from_round_trips(latencies):
     one_way = torch.tensor(latencies, dtype=torch.float64)
-    found = to_switch(2 * (one_way[:, None] + one_way), [f"host {rank}" for rank in range(len(latencies))])
+    found = fit_switch_latencies(2 * (one_way[:, None] + one_way), [f"host {rank}" for rank in range(len(latencies))])
     assert found == pytest.approx(latencies, abs=1e-9)
 
 
 def test_two_workers_have_half_of_the_latency_each():
-    assert to_switch(torch.tensor([[inf, 0.04], [0.04, inf]]), ["a", "b"]) == pytest.approx([0.01, 0.01])
+    assert fit_switch_latencies(torch.tensor([[inf, 0.04], [0.04, inf]]), ["a", "b"]) == pytest.approx([0.01, 0.01])
 
 
 def test_round_trips_within_a_machine_do_not_count_beside_others():
     trips = torch.full((4, 4), 0.04)
     trips[0, 1] = trips[1, 0] = trips[2, 3] = trips[3, 2] = 1e-5
-    assert to_switch(trips, ["a", "a", "b", "b"]) == pytest.approx([0.01] * 4)
+    assert fit_switch_latencies(trips, ["a", "a", "b", "b"]) == pytest.approx([0.01] * 4)
 
 
 def test_ranks_of_a_machine_have_one_link():
@@ -61,7 +61,7 @@ def test_ranks_of_a_machine_have_one_link():
 
 def test_links_that_share_something_are_as_fast_as_their_part():
     up, down, ring = [100.0, 100.0, 10.0], [100.0, 50.0, 100.0], [(0, 1), (1, 2), (2, 0)]
-    assert shared(up, down, ring, [46.0, 92.0, 9.2]) == (up, down)  # all that the clock lets pass in both directions
-    lowered_up, lowered_down = shared(up, down, ring, [23.0, 92.0, 9.2])
+    assert lower_contended_rates(up, down, ring, [46.0, 92.0, 9.2]) == (up, down)  # all that the clock lets pass in both directions
+    lowered_up, lowered_down = lower_contended_rates(up, down, ring, [23.0, 92.0, 9.2])
     assert lowered_up == pytest.approx([25.0, 100.0, 10.0])
     assert lowered_down == pytest.approx([100.0, 25.0, 100.0])

@@ -33,24 +33,24 @@ def make(monkeypatch) -> Iterator[Callable[[str], Links]]:
 @pytest.fixture
 def firewall(monkeypatch) -> set[str]:
     """Addresses to which no connection is possible."""
-    closed, connect = set[str](), links._error_of_connecting
+    closed, connect = set[str](), links._try_connect
     monkeypatch.setattr(
         links,
-        "_error_of_connecting",
+        "_try_connect",
         lambda address, timeout: "timed out" if address in closed else connect(address, timeout),
     )
     return closed
 
 
 def by_address(workers: list[Links]) -> list[Links]:
-    return sorted(workers, key=lambda each: links._key(each.own.address))
+    return sorted(workers, key=lambda each: links._address_order(each.own.address))
 
 
 def reported(workers: list[Links], key: str) -> list[list[BrokenLink]]:
     """Let all workers test their connections at once."""
     members = [each.own for each in workers]
     with ThreadPoolExecutor(len(workers)) as threads:
-        return list(threads.map(lambda each: each.broken_in(key, members, lambda: None), workers))
+        return list(threads.map(lambda each: each.find_broken_links(key, members, lambda: None), workers))
 
 
 def test_the_larger_address_connects_as_in_gloo():
@@ -111,12 +111,12 @@ def test_members_stop_to_wait_when_the_epoch_ends(make):
 
     alone = make("a")
     with pytest.raises(Ended):
-        alone.broken_in("epoch", [alone.own, Endpoint("b", "b", "127.0.0.1:1")], end)
+        alone.find_broken_links("epoch", [alone.own, Endpoint("b", "b", "127.0.0.1:1")], end)
 
 
 def test_connections_with_a_worker_of_an_older_release_are_not_tested(make):
     alone = make("a")
-    assert alone.broken_in("epoch", [alone.own, Endpoint("old", "old", "")], lambda: None) == []
+    assert alone.find_broken_links("epoch", [alone.own, Endpoint("old", "old", "")], lambda: None) == []
 
 
 @pytest.mark.parametrize("newcomer_connects", [True, False])
@@ -129,9 +129,9 @@ def test_both_sides_know_why_a_newcomer_is_left_out(make, firewall, newcomer_con
 
     workers = by_address([make(name, log) for name in "ab"])
     member, newcomer = workers if newcomer_connects else workers[::-1]
-    assert newcomer.broken_to([member.own]) == []
+    assert newcomer.find_broken_links_to([member.own]) == []
     firewall.add(workers[0].own.address)
-    (link,) = newcomer.broken_to([member.own])
+    (link,) = newcomer.find_broken_links_to([member.own])
     assert {link.source, link.target} == {member.own, newcomer.own}
     assert told.wait(20)
     assert logged == [
@@ -145,11 +145,11 @@ def test_forged_requests_of_newcomers_have_no_effect(make):
     for forged in ("", "3", "{}", json.dumps({"endpoint": {"name": "x"}, "members": [member.own.name]})):
         make.store.set(f"newcomer/{make.store.add('newcomers', 1)}", forged)
     make.store.add("newcomers", 1)  # this one was killed before it wrote its request
-    assert newcomer.broken_to([member.own]) == []
+    assert newcomer.find_broken_links_to([member.own]) == []
     assert make.store.check([f"newcomer/6/{member.own.name}"])
 
 
 def test_a_refused_connection_has_a_reason():
     with socket.socket() as bound:  # without listening
         bound.bind(("127.0.0.1", 0))
-        assert links._error_of_connecting(f"127.0.0.1:{bound.getsockname()[1]}", 1.0) == "Connection refused"
+        assert links._try_connect(f"127.0.0.1:{bound.getsockname()[1]}", 1.0) == "Connection refused"

@@ -47,17 +47,17 @@ def test_ranks_on_several_machines_are_not(monkeypatch):
 
 
 def test_processes_of_one_network_are_on_one_machine():
-    assert one_machine._machine() is not None
-    assert one_machine._machine() == one_machine._machine()
+    assert one_machine._machine_id() is not None
+    assert one_machine._machine_id() == one_machine._machine_id()
 
 
 def test_they_use_the_network_if_asked_to(monkeypatch):
     monkeypatch.setenv(one_machine.VARIABLE, "0")
-    assert one_machine._machine() is None
+    assert one_machine._machine_id() is None
 
 
 def test_who_does_not_know_the_token_is_not_taken_for_a_rank(monkeypatch):
-    exchange, strangers = one_machine._exchange, []
+    exchange, strangers = one_machine._gather_rank_info, []
 
     def found(rank, size, store, own, timeout):
         if rank == 0:

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import RunError
 from quorate.core.messages import Ragged, size_in_bytes
-from quorate.engines.processes.coroutines import completed
+from quorate.engines.processes.coroutines import completed_work
 from quorate.engines.processes.packing import gather_ragged, pack, receive_buffer, type_signature, unpack
 from tests.tiny import randn
 
@@ -74,7 +74,7 @@ def gathered(messages, like=None, forged_rows=None):
 
     def all_gather(message):
         sent.append(message)
-        return completed(results[len(sent) - 1])
+        return completed_work(results[len(sent) - 1])
 
     received = gather_ragged(all_gather, messages[0], like).wait()
     assert torch.equal(sent[1][0], results[1][0][0])

@@ -222,7 +222,7 @@ def test_a_worker_that_closes_does_not_keep_a_peer_waiting_for_a_receive(monkeyp
     monkeypatch.setattr(mailbox, "RAGGED_BYTES", 1000)
     with two_workers(monkeypatch) as (worker, peer):
         wait = peer.send(0, (torch.zeros(1000),), 4)
-        while not worker.mailbox.leaves_payloads(1):
+        while not worker.mailbox.has_unfetched_payloads(1):
             time.sleep(0.001)
         began = time.monotonic()
         worker.close()

@@ -11,7 +11,7 @@ from torch.distributed import FileStore, HashStore
 from quorate.core.errors import RunError
 from quorate.core.torchrun import under_torchrun
 from quorate.engines.processes.interfaces import interface_towards
-from quorate.engines.processes.process_group import _agreed_attempt, group, join
+from quorate.engines.processes.process_group import _agree_on_attempt, group, join
 
 
 def test_missing_variables_are_named_with_the_command_to_start(monkeypatch):
@@ -58,15 +58,15 @@ def test_processes_agree_on_an_attempt_though_one_has_restarted_more_often(tmp_p
 
     def start(ranks):
         with ThreadPoolExecutor(3) as pool:
-            return list(pool.map(lambda rank: _agreed_attempt(store, rank, 3, 20.0), ranks))
+            return list(pool.map(lambda rank: _agree_on_attempt(store, rank, 3, 20.0), ranks))
 
     first, again = start((0, 1, 2)), start((2, 0, 1))
     assert len(set(first)) == len(set(again)) == 1
     assert first != again
     with pytest.raises(RunError, match=r"rank 0: not all 3 processes have started within 0\.1 seconds"):
-        _agreed_attempt(store, 0, 3, 0.1)
+        _agree_on_attempt(store, 0, 3, 0.1)
 
 
 def test_processes_that_never_start_are_named():
     with pytest.raises(RunError, match=r"within 0\.1 seconds: no sign of rank 0, 2$"):
-        _agreed_attempt(HashStore(), 1, 3, 0.1)
+        _agree_on_attempt(HashStore(), 1, 3, 0.1)

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from quorate.core.pipeline_pass import PipelinePass
-from quorate.engines.processes.trace_gathering import _joined
+from quorate.engines.processes.trace_gathering import _merge_summaries
 from quorate.engines.trace import Trace
 
 
@@ -10,12 +10,12 @@ def test_a_summary_joins_each_ranks_own_trace_with_what_the_others_sent_to_it():
     for rank in range(2):
         trace = Trace(2)
         trace.hosts[rank] = f"host{rank}"
-        trace.sent(rank, 1 - rank, 10 * (rank + 1), 0.0, 1.0)
+        trace.record_send(rank, 1 - rank, 10 * (rank + 1), 0.0, 1.0)
         trace.busy(rank, "computing", 0.0, 1.0 + rank)
-        trace.passed(rank, PipelinePass(float, "forward", rank, 0), 0.0, 1.0)
+        trace.record_pass(rank, PipelinePass(float, "forward", rank, 0), 0.0, 1.0)
         trace.end(rank, 3.0 + rank)
         parts.append(trace.summary())
-    joined = _joined(parts)
+    joined = _merge_summaries(parts)
     assert (joined["size"], joined["seconds"]) == (2, 4.0)
     assert [worker["host"] for worker in joined["workers"]] == ["host0", "host1"]
     assert [worker["sent_bytes"] for worker in joined["workers"]] == [10, 20]

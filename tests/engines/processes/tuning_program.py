@@ -7,7 +7,7 @@ from torch import nn
 
 from quorate.engines.own_loop.overlap import Overlap
 from quorate.engines.own_loop.overlap_tuning import Tuning, tune
-from quorate.engines.processes.link_benchmark import gather_numbers, maximum, measure_link
+from quorate.engines.processes.link_benchmark import gather_numbers, all_reduce_max, measure_link
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
 from quorate.exchange.codec_choice import LinkModel
@@ -27,7 +27,7 @@ def agrees(node: ProcessNode) -> None:
     assert 1e6 < link.rate < 1e12
     assert 1e-6 < link.all_reduce < 1
     assert 1e-6 < link.all_gather < 1
-    assert maximum(node, 1.0 + node.rank) == 2.0
+    assert all_reduce_max(node, 1.0 + node.rank) == 2.0
 
 
 def model() -> nn.Module:

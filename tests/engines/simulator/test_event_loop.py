@@ -10,7 +10,7 @@ from quorate.engines.simulator.event_loop import (
     EventLoop,
     Future,
     collecting_less_garbage,
-    never_awaited,
+    collect_unawaited_warnings,
     suspended_at,
     track_origins,
 )
@@ -121,7 +121,7 @@ def test_settings_of_the_interpreter_are_restored_even_after_an_error():
     before = gc.get_threshold(), sys.get_coroutine_origin_tracking_depth()
 
     def fails():
-        with never_awaited(), collecting_less_garbage():
+        with collect_unawaited_warnings(), collecting_less_garbage():
             assert gc.get_threshold() != before[0]
             assert sys.get_coroutine_origin_tracking_depth() == 2
             track_origins(False)
@@ -141,7 +141,7 @@ def test_objects_that_the_caller_has_frozen_stay_frozen():
 
 
 def test_warnings_of_coroutines_that_were_never_awaited_are_collected_and_others_pass():
-    with never_awaited() as found:
+    with collect_unawaited_warnings() as found:
         forgotten()
         with pytest.warns(UserWarning, match="something else"):
             warnings.warn("something else", UserWarning, stacklevel=1)

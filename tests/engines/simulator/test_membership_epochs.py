@@ -21,7 +21,7 @@ from quorate.engines.simulator.membership_epochs import (
     EpochState,
     RemappedTrace,
     clock_tree,
-    epoch_of,
+    epoch_from_checkpoint,
     epoch_tree,
 )
 from quorate.engines.trace import Trace
@@ -322,7 +322,7 @@ def test_a_checkpoint_holds_the_state_of_an_epoch(last, tmp_path):
     own = {rank: {"state": {"a": torch.full((1,), rank)}, MINE: clock_tree(0.1 * rank + 0.7)} for rank in (0, 2)}
     checkpoint.write(tmp_path, 7, 0, 1, shared, own, {})
     saved = checkpoint.latest(tmp_path, 1)
-    found = epoch_of(saved.step, saved.shared, saved.own)
+    found = epoch_from_checkpoint(saved.step, saved.shared, saved.own)
     assert (found.number, found.members, found.step, found.position) == (3, (0, 2), 7, 140)
     assert (found.since, found.begin) == (1 / 3, 0.7)
     assert isnan(found.last_step_at) if isnan(last) else found.last_step_at == last
@@ -334,18 +334,18 @@ def test_a_checkpoint_holds_the_state_of_an_epoch(last, tmp_path):
 
 def test_a_checkpoint_without_epochs_is_refused():
     with pytest.raises(KeyError, match="times"):
-        epoch_of(3, {"parameters": torch.ones(2)}, {})
+        epoch_from_checkpoint(3, {"parameters": torch.ones(2)}, {})
 
 
 def test_an_epoch_s_trace_is_recorded_under_the_numbers_of_the_machines():
     whole = Trace(5)
     trace = RemappedTrace(whole, (1, 3, 4), [0.5, 0.25, 1.0])
     assert (trace.size, trace.ended) == (3, [0.5, 0.25, 1.0])
-    trace.sent(0, 2, 10, 0.0, 1.0)
+    trace.record_send(0, 2, 10, 0.0, 1.0)
     trace.busy(1, "computing", 0.0, 2.0)
     trace.busy(2, "sending", 1.0, 1.5)
     trace.end(2, 3.0)
-    trace.truncated_at(1, 1.5)
+    trace.truncate_computations(1, 1.5)
     assert whole.links == {(1, 4): [10, 1]}
     assert whole.computing_seconds == [0, 0, 0, 1.5, 0]
     assert whole.sending_seconds == [0, 0, 0, 0, 0.5]

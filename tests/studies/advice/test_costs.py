@@ -20,7 +20,7 @@ def test_costs_grow_with_time_computation_and_bytes():
     before = costs_at(cluster, trace, 1.0)
     assert before.keys() == OBJECTIVES.keys()
     trace.busy(0, "computing", 1.0, 2.0)
-    trace.sent(0, 1, 1000, 1.0, 2.0)
+    trace.record_send(0, 1, 1000, 1.0, 2.0)
     after = costs_at(cluster, trace, 2.0)
     assert after["bytes"] == 1000
     assert all(after[name] > before[name] for name in OBJECTIVES)

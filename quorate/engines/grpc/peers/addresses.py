@@ -13,7 +13,7 @@ from quorate.network.addresses import parse_address
 Address = IPv4Address | IPv6Address
 
 
-def plain(address: Address) -> Address:
+def unwrap_ipv4(address: Address) -> Address:
     """Convert an IPv4-mapped IPv6 address to IPv4; return any other address unchanged."""
     return getattr(address, "ipv4_mapped", None) or address
 
@@ -27,7 +27,7 @@ def remote_address(peer: str) -> Address | None:
     kind, _, rest = unquote(peer).partition(":")
     host = rest.rpartition(":")[0].strip("[]")
     with suppress(ValueError):
-        return plain(ip_address(host)) if kind in ("ipv4", "ipv6") else None
+        return unwrap_ipv4(ip_address(host)) if kind in ("ipv4", "ipv6") else None
     return None
 
 

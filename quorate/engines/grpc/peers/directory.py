@@ -96,7 +96,7 @@ class PeerDirectory:
             if member.check is not None:
                 member.check.cancel()
 
-    def expected(self, number: int) -> tuple[type[MessageHeader], ...]:
+    def allowed_messages(self, number: int) -> tuple[type[MessageHeader], ...]:
         """Return the chunk-exchange message types that a client may send; none if it does not take part."""
         return FROM_CLIENTS if number in self._members else ()
 
@@ -111,18 +111,18 @@ class PeerDirectory:
                 for number, member in self._members.items()
                 if local == (member.address is not None and member.address.is_loopback)
             }
-            missing = {number: streams[number].missing(broadcast) for number in members if number in streams}
+            missing = {number: streams[number].missing_chunks(broadcast) for number in members if number in streams}
             held = {
-                number: member.stream.held(broadcast)
+                number: member.stream.held_chunks(broadcast)
                 for number, member in members.items()
                 if missing and member.credentials is not None and len(self._accusers.get(number, ())) < _ACCUSERS
             }
             for number, share in plan(missing, held).items():
                 streams[number].send_request(broadcast, share.direct)
                 if share.sources:
-                    streams[number].send(self._peers(broadcast, share.sources))
+                    streams[number].send(self._build_peers_message(broadcast, share.sources))
 
-    def _peers(self, broadcast: Broadcast, sources: Mapping[str, Sequence[int]]) -> Peers:
+    def _build_peers_message(self, broadcast: Broadcast, sources: Mapping[str, Sequence[int]]) -> Peers:
         """Build the `Peers` message that tells a client which chunks to download from which other clients."""
         chunks: dict[int, list[int]] = {}
         for sha256, numbers in sources.items():
@@ -155,16 +155,16 @@ class PeerDirectory:
         """
         member = self._members[number]
         if isinstance(header, PortOffer):
-            self._check(number, member, header.credentials, authority)
+            self._check_port_offer(number, member, header.credentials, authority)
         elif isinstance(header, MissingChunks):
             member.stream.send_chunks(header.id, header.chunks)
         elif isinstance(header, Downloaded):
             for peer in header.wrong:
-                self._accuse(peer, number)
-            return member.stream.chunks_received(header.id, header.chunks)
+                self._record_corrupt_chunk(peer, number)
+            return member.stream.mark_chunks_received(header.id, header.chunks)
         return 0
 
-    def _accuse(self, peer: int, number: int) -> None:
+    def _record_corrupt_chunk(self, peer: int, number: int) -> None:
         """Record and log, once per pair, that client `number` has received a corrupt chunk from client `peer`."""
         accusers = self._accusers.get(peer, set())
         if peer in self._members and number not in accusers:
@@ -172,7 +172,7 @@ class PeerDirectory:
             text = f"client {number} has received a chunk from client {peer} that does not match its SHA-256"
             self.log(Problem(text))
 
-    def _check(self, number: int, member: _Member, credentials: PortCredentials, authority: bytes) -> None:
+    def _check_port_offer(self, number: int, member: _Member, credentials: PortCredentials, authority: bytes) -> None:
         """Validate the credentials of a client's port, and start testing its reachability before advertising it."""
         try:
             require_client(credentials, authority)
@@ -183,9 +183,9 @@ class PeerDirectory:
             raise MalformedMessage("credentials of another client's port")
         address = member.address
         if member.check is None and member.port and address is not None and may_connect(address, address):
-            member.check = start_task(self._reach(member, address, credentials), "check of a peer's port", self.log)
+            member.check = start_task(self._probe_port(member, address, credentials), "check of a peer's port", self.log)
 
-    async def _reach(self, member: _Member, address: Address, credentials: PortCredentials) -> None:
+    async def _probe_port(self, member: _Member, address: Address, credentials: PortCredentials) -> None:
         """Mark a client's port as reachable if a connection succeeds; otherwise notify the client."""
         if await is_reachable(address, member.port, credentials.authority):
             member.credentials = credentials
@@ -194,7 +194,7 @@ class PeerDirectory:
             member.stream.send(RequestState(id=NO_REQUEST, state="dropped", why=why))
 
     @asynccontextmanager
-    async def refusing(self, find: Callable[[], Sequence[str]]) -> AsyncIterator[None]:
+    async def publishing_blocklist(self, find: Callable[[], Sequence[str]]) -> AsyncIterator[None]:
         """While the context lasts, keep all clients informed of the excluded clients that they must not serve.
 
         Args:
@@ -203,8 +203,8 @@ class PeerDirectory:
         if not self.enabled:
             yield
             return
-        self._refuse(find)
-        task = start_task(self._keep_refusing(find), "list of refused peers", self.log)
+        self._refresh_blocklist(find)
+        task = start_task(self._poll_blocklist(find), "list of refused peers", self.log)
         try:
             yield
         finally:
@@ -213,13 +213,13 @@ class PeerDirectory:
                 if member.check is not None:
                     member.check.cancel()
 
-    async def _keep_refusing(self, find: Callable[[], Sequence[str]]) -> None:
+    async def _poll_blocklist(self, find: Callable[[], Sequence[str]]) -> None:
         """Periodically refresh the list of excluded certificates, and send any change to the clients."""
         while True:
             await asyncio.sleep(REFUSAL_SECONDS)
-            self._refuse(find)
+            self._refresh_blocklist(find)
 
-    def _refuse(self, find: Callable[[], Sequence[str]]) -> None:
+    def _refresh_blocklist(self, find: Callable[[], Sequence[str]]) -> None:
         """Send all clients the list of excluded certificates, if it has changed."""
         with suppress(QuorateError, OSError):  # of a registry that can't be read now
             refused = tuple(find())[-MAX_REFUSED:]

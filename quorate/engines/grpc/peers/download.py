@@ -86,7 +86,7 @@ class ChunkDownload:
             while self._open:
                 left = self._deadline() - time.monotonic()
                 if left <= 0:
-                    self._give_up()
+                    self._fall_back_to_server()
                 elif not self._unavailable:
                     self._changed.clear()
                     with suppress(TimeoutError):
@@ -94,11 +94,11 @@ class ChunkDownload:
                             await self._changed.wait()
                 self._request_unavailable()
                 if self._wrong or len(self._fetched) >= _REPORTED:
-                    self._report()
+                    self._report_progress()
         finally:
             for worker in workers:
                 worker.cancel()
-        self._report()
+        self._report_progress()
 
     def chunk_arrived(self, sha256: str) -> None:
         """Record that a chunk has been stored, whether it came from the server or from another client."""
@@ -117,7 +117,7 @@ class ChunkDownload:
         """
         return inf if self._from_server else self._progress + max(self._timeout, self._server_seconds)
 
-    def _give_up(self) -> None:
+    def _fall_back_to_server(self) -> None:
         """Mark all outstanding chunks to be requested from the server, and suspend the peers that did not deliver."""
         for peer in self._waited_for:
             self._actions.suspend(peer)
@@ -130,7 +130,7 @@ class ChunkDownload:
             self._open.difference_update(unavailable)
             self._actions.request(unavailable)
 
-    def _report(self) -> None:
+    def _report_progress(self) -> None:
         """Report the newly fetched chunks, and the peers that sent corrupt chunks, to the server."""
         if self._fetched or self._wrong:
             self._actions.report(self._fetched, self._wrong)

@@ -69,7 +69,7 @@ class PeerExchange:
         """The chunk-exchange message types that the server may send."""
         return FROM_SERVERS if self._settings.peers else ()
 
-    async def facts(self, server: str) -> dict[str, float]:
+    async def open_port(self, server: str) -> dict[str, float]:
         """Open the port for other clients, and return its number as a fact for this client's `Hello`.
 
         Args:
@@ -90,7 +90,7 @@ class PeerExchange:
                 self._log(Problem("can't open a port for other clients: this client only downloads from them"))
         return {PORT: float(self._number)}
 
-    def enter(self, cache: ChunkCache) -> None:
+    def serve_cached_chunks(self, cache: ChunkCache) -> None:
         """Offer other clients the chunks that this client had cached before it connected."""
         if self._port is not None and self._partial is None:
             self._port.share_cache(cache.locations())
@@ -121,7 +121,7 @@ class PeerExchange:
                 self._offered = True
                 self._send(PortOffer(credentials=self._own.credentials))
         elif isinstance(header, Peers) and self._partial is not None and header.id == self._partial.header.id:
-            self._begin(self._partial, header.peers)
+            self._start_download(self._partial, header.peers)
 
     def stop(self) -> None:
         """Stop downloading the current request, because it is complete, dropped or interrupted."""
@@ -137,7 +137,7 @@ class PeerExchange:
         if self._port is not None:
             await self._port.close()
 
-    def _begin(self, partial: PartialRequest, peers: Sequence[Peer]) -> None:
+    def _start_download(self, partial: PartialRequest, peers: Sequence[Peer]) -> None:
         """Start downloading chunks from the listed peers; chunks of unusable peers are requested from the server."""
         chunks, now = partial.header.chunks, time.monotonic()
         sources: dict[str, list[int]] = {}
@@ -145,18 +145,18 @@ class PeerExchange:
         for peer in peers:
             if any(number >= len(chunks) for number in peer.chunks):
                 raise MalformedMessage("a list of peers with chunks that are not part of the request")
-            if self._suspended.get(peer.number, 0.0) <= now and self._is_valid(peer):
+            if self._suspended.get(peer.number, 0.0) <= now and self._is_valid_peer(peer):
                 usable[peer.number] = peer
             for number in peer.chunks:
                 sources.setdefault(chunks[number], []).extend([peer.number] if peer.number in usable else [])
         size = partial.header.chunk
         timeout = 2 * PATIENCE + size / _RATE
         channels = PeerChannels(self._identity, self._settings, usable)
-        actions = self._actions(partial, channels)
+        actions = self._build_download_actions(partial, channels)
         self._download = ChunkDownload(partial, sources, actions, timeout, max(2, _IN_FLIGHT // size))
-        self._task = start_task(_run(self._download, channels), "download from peers", self._log)
+        self._task = start_task(_download_and_close(self._download, channels), "download from peers", self._log)
 
-    def _is_valid(self, peer: Peer) -> bool:
+    def _is_valid_peer(self, peer: Peer) -> bool:
         """Return whether a peer has an address that this client may connect to, and valid credentials."""
         if not any(may_connect(own, peer.host) for own in self._addresses):
             return False
@@ -167,7 +167,7 @@ class PeerExchange:
             return False
         return True
 
-    def _actions(self, partial: PartialRequest, channels: PeerChannels) -> DownloadActions:
+    def _build_download_actions(self, partial: PartialRequest, channels: PeerChannels) -> DownloadActions:
         id, numbers = partial.header.id, chunk_numbers(partial.header.chunks)
 
         def chunk_written() -> None:
@@ -178,7 +178,7 @@ class PeerExchange:
         def report(chunks: Sequence[str], wrong: Sequence[int]) -> None:
             for peer in wrong:
                 self._log(Problem(f"client {peer} has sent a chunk that does not match its SHA-256"))
-            self._send(Downloaded(id=id, chunks=_numbered(numbers, chunks), wrong=tuple(wrong)))
+            self._send(Downloaded(id=id, chunks=_chunk_indices(numbers, chunks), wrong=tuple(wrong)))
 
         def suspend(peer: int) -> None:
             self._suspended[peer] = time.monotonic() + _SUSPENSION
@@ -186,18 +186,18 @@ class PeerExchange:
         return DownloadActions(
             fetch=channels.fetch,
             on_chunk=chunk_written,
-            request=lambda chunks: self._send(MissingChunks(id=id, chunks=_numbered(numbers, chunks))),
+            request=lambda chunks: self._send(MissingChunks(id=id, chunks=_chunk_indices(numbers, chunks))),
             report=report,
             suspend=suspend,
         )
 
 
-def _numbered(numbers: Mapping[str, int], chunks: Sequence[str]) -> tuple[int, ...]:
+def _chunk_indices(numbers: Mapping[str, int], chunks: Sequence[str]) -> tuple[int, ...]:
     """Return the sorted indices of chunks, given their SHA-256 digests."""
     return tuple(sorted(numbers[sha256] for sha256 in chunks))
 
 
-async def _run(download: ChunkDownload, channels: PeerChannels) -> None:
+async def _download_and_close(download: ChunkDownload, channels: PeerChannels) -> None:
     try:
         await download.run()
     finally:

@@ -61,7 +61,7 @@ def _plan_group(missing: Mapping[int, Sequence[str]], held: Mapping[int, Collect
         for sha256 in holders.keys() & chunks:
             holders[sha256].append(client)
 
-    def send(client: int, sha256: str) -> None:
+    def assign_direct(client: int, sha256: str) -> None:
         """Plan that the server sends a chunk directly to a client, which becomes a source if it is reachable."""
         shares[client].direct.append(sha256)
         if client in held:
@@ -70,11 +70,11 @@ def _plan_group(missing: Mapping[int, Sequence[str]], held: Mapping[int, Collect
     lacking = {client: set(chunks) for client, chunks in missing.items()}
     for place, (client, chunks) in enumerate(missing.items()):
         if chunks:  # one chunk at least, which shows the client how fast the server is
-            send(client, chunks[place % len(chunks)])
+            assign_direct(client, chunks[place % len(chunks)])
     for sha256, clients in holders.items():
         candidates = [client for client in shares if client in held and sha256 in lacking[client]]
         if not clients and candidates:
-            send(min(candidates, key=lambda client: len(shares[client].direct)), sha256)
+            assign_direct(min(candidates, key=lambda client: len(shares[client].direct)), sha256)
     uploads = Counter[int]()
     for client, chunks in missing.items():
         direct = set(shares[client].direct)

@@ -95,7 +95,7 @@ class ChunkPort:
     def _location(self, sha256: str) -> ChunkLocation | None:
         return self._cached.get(sha256) if self._request is None else self._request.location(sha256)
 
-    def _expects(self, sha256: str) -> bool:
+    def _is_chunk_expected(self, sha256: str) -> bool:
         return self._receiving and self._request is not None and sha256 in self._request.missing
 
     async def _serve(self, request: bytes, context: Any) -> None:
@@ -106,22 +106,22 @@ class ChunkPort:
         sha256 = request.decode("ascii", "replace")
         with suppress(TimeoutError):
             async with asyncio.timeout(PATIENCE):
-                while self._expects(sha256):
+                while self._is_chunk_expected(sha256):
                     await self._arrival.wait()
         location = self._location(sha256)
         if location is None:
-            if not self._expects(sha256):
+            if not self._is_chunk_expected(sha256):
                 await context.abort(grpc.StatusCode.NOT_FOUND, "this client does not have the chunk")
             await context.write(b"")
             return
-        async with self._turn() as free:
-            content = await asyncio.to_thread(_read, location, sha256) if free else b""
+        async with self._upload_slot() as free:
+            content = await asyncio.to_thread(_read_verified_chunk, location, sha256) if free else b""
             if content is None:
                 await context.abort(grpc.StatusCode.NOT_FOUND, "this client's copy of the chunk is damaged")
             await context.write(content)
 
     @asynccontextmanager
-    async def _turn(self) -> AsyncIterator[bool]:
+    async def _upload_slot(self) -> AsyncIterator[bool]:
         """Wait up to `PATIENCE` seconds for a free upload slot, and yield whether one was acquired."""
         try:
             async with asyncio.timeout(PATIENCE):
@@ -135,7 +135,7 @@ class ChunkPort:
             self._uploads.release()
 
 
-def _read(location: ChunkLocation, sha256: str) -> bytes | None:
+def _read_verified_chunk(location: ChunkLocation, sha256: str) -> bytes | None:
     """Return a chunk from the disk; None if it is damaged there."""
     content = location.read()
     return content if hashlib.sha256(content).hexdigest() == sha256 else None

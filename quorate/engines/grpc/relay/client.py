@@ -18,8 +18,8 @@ import grpc
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, not_valid, read_message, reason_of
-from quorate.engines.grpc.data_comparison import Compare, first_message
+from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, invalid_certificate_error, read_message, describe_connection_error
+from quorate.engines.grpc.data_comparison import Compare, await_welcome
 from quorate.engines.grpc.protocol import (
     KEEPALIVE,
     METHOD,
@@ -31,7 +31,7 @@ from quorate.engines.grpc.protocol import (
     Hello,
     Refusal,
     Welcome,
-    fitting,
+    trim_facts,
 )
 from quorate.engines.grpc.relay.encryption import KeyAgreement
 from quorate.engines.grpc.relay.endpoint import Endpoint
@@ -134,14 +134,14 @@ class RelayClient:
             ClientRejected: if the server rejects this client.
             QuorateError: if the run has ended without a result, or the server is unreachable for too long.
         """
-        return await while_renewing(self._run(give_up), self._identity, self._settings, self._log)
+        return await while_renewing(self._connect_with_retries(give_up), self._identity, self._settings, self._log)
 
     async def wait_for_program(self, seconds: float) -> None:
         """Wait up to `seconds` for the program to end: Python aborts if it exits while a thread is inside PyTorch."""
         if self._result is not None:
             await asyncio.wait([self._result], timeout=seconds)
 
-    async def _run(self, give_up: float | None) -> dict[str, float | None]:
+    async def _connect_with_retries(self, give_up: float | None) -> dict[str, float | None]:
         """Connect, and reconnect after each failure, until the run is finished; return the final metrics."""
         attempt, self._last_contact = 0, time.monotonic()
         while True:
@@ -150,22 +150,22 @@ class RelayClient:
                 try:
                     return await self._connect(address)
                 except _FAILURES as error:
-                    reasons.append(f"{address}: {reason_of(error)}")
+                    reasons.append(f"{address}: {describe_connection_error(error)}")
                 except (QuorateError, asyncio.CancelledError) as error:
                     if self._participation is not None:
                         gone = error if isinstance(error, RunError) else RunError("this client has ended")
                         self._participation.endpoint.fail(gone)
                     raise
             if not self._server and all(map(is_certificate_mismatch, reasons)):
-                raise not_valid(self._identity, reasons[-1])
+                raise invalid_certificate_error(self._identity, reasons[-1])
             attempt = 0 if self._last_contact > contact_before else attempt + 1
             patience = give_up if self._participation is None else self._participation.start.absence
             self._outages.record_failure(reasons[-1], self._last_contact, patience)
             if attempt == 1 and not self._server and self._note is not None:
                 self._log(self._note)
-            await self._pause(attempt, reasons[-1], give_up)
+            await self._wait_before_retry(attempt, reasons[-1], give_up)
 
-    async def _pause(self, attempt: int, reason: str, give_up: float | None) -> None:
+    async def _wait_before_retry(self, attempt: int, reason: str, give_up: float | None) -> None:
         """Wait before the next attempt to connect.
 
         Raises:
@@ -193,13 +193,13 @@ class RelayClient:
         identity, settings = self._identity, self._settings
         async with open_channel(identity, address, channel_options(settings)) as channel:
             call: Any = channel.stream_stream(f"/{SERVICE}/{METHOD}")()
-            facts = fitting({**self._facts, KEEPALIVE: settings.keepalive})
+            facts = trim_facts({**self._facts, KEEPALIVE: settings.keepalive})
             hello = Hello(protocol=PROTOCOL, configuration=dict(self._configuration), facts=facts)
             await call.write(frame(hello))
-            welcome = await first_message(call, self._compare, self._log, settings.stall)
-            self._refused(welcome)
+            welcome = await await_welcome(call, self._compare, self._log, settings.stall)
+            self._raise_if_refused(welcome)
             assert isinstance(welcome, Welcome)
-            keys = self._enter(welcome)
+            keys = self._enter_run(welcome)
             received = self._session.received
             await call.write(frame(Attendance(process=self._process, received=received, key=keys.public)))
             admission = await self._receive(call, (Admission, Refusal))
@@ -214,10 +214,10 @@ class RelayClient:
             self._server = admission.process
             stream = ClientStream(call, lambda sent: None)
             writer = start_task(stream.write(), "stream writer", self._log)
-            signs = start_task(self._show_life(), "heartbeat", self._log)
+            signs = start_task(self._send_heartbeats(), "heartbeat", self._log)
             try:
                 self._session.connect(stream.send_bytes, admission.received)
-                measures = await self._take_part(call)
+                measures = await self._process_messages(call)
                 if self._participation is None:
                     self._missed(welcome.run)
                 return measures
@@ -226,13 +226,13 @@ class RelayClient:
                 signs.cancel()
                 writer.cancel()
 
-    async def _show_life(self) -> None:
+    async def _send_heartbeats(self) -> None:
         """Send periodic heartbeats, so that the server can detect a frozen process whose connection is still open."""
         while True:
             await asyncio.sleep(self._settings.keepalive)
-            self._session.confirm()
+            self._session.send_acknowledgement()
 
-    def _enter(self, welcome: Welcome) -> KeyAgreement:
+    def _enter_run(self, welcome: Welcome) -> KeyAgreement:
         """Return this client's key agreement for encrypting messages between clients; it is created once per run."""
         if self._welcome is None or self._welcome.run != welcome.run or self._keys is None:
             if self._participation is not None:
@@ -247,11 +247,11 @@ class RelayClient:
     async def _receive(self, call: Any, expected: Sequence[type[MessageHeader]]) -> MessageHeader:
         """Read the server's next handshake message; raise if it is a refusal."""
         header, _ = await read_message(call, expected, self._settings.stall)
-        self._refused(header)
+        self._raise_if_refused(header)
         self._last_contact = time.monotonic()
         return header
 
-    def _refused(self, header: MessageHeader) -> None:
+    def _raise_if_refused(self, header: MessageHeader) -> None:
         if isinstance(header, Refusal):
             if not header.final:
                 raise ServerUnreachable(header.why)
@@ -259,7 +259,7 @@ class RelayClient:
                 raise ClientRejected(f"the server rejects this client: {header.why}")
             raise RunError(f"the server has ended this client's run: {header.why}", self._again)
 
-    async def _take_part(self, call: Any) -> dict[str, float | None]:
+    async def _process_messages(self, call: Any) -> dict[str, float | None]:
         """Process messages until the run is finished or the connection breaks; end if this client's program fails."""
         reading = asyncio.create_task(read_message(call, FROM_SERVER))
         try:
@@ -274,10 +274,10 @@ class RelayClient:
                     self._last_contact = time.monotonic()
                     reading = asyncio.create_task(read_message(call, FROM_SERVER))
                     if isinstance(header, End):
-                        self._session.count(0, last=True)
+                        self._session.count_received(0, last=True)
                         await asyncio.wait([reading], timeout=_FAREWELL_SECONDS)  # until the server closes the stream
                         return header.measures
-                    self._handle(header, content)
+                    self._dispatch_message(header, content)
         except MalformedMessage as error:  # again after a reconnection, as the server would repeat it
             problem = RunError(f"the server has sent {error.problem}", "use its version of quorate")
             await self._leave(call, reading, problem)
@@ -307,14 +307,14 @@ class RelayClient:
                 return
             reading = asyncio.create_task(read_message(call, FROM_SERVER))  # to cancel one would end the stream
 
-    def _handle(self, header: MessageHeader, content: memoryview) -> None:
-        self._refused(header)
+    def _dispatch_message(self, header: MessageHeader, content: memoryview) -> None:
+        self._raise_if_refused(header)
         if isinstance(header, Acknowledgement):
             self._session.acknowledge(header.received)
             return
-        self._session.count(len(content))
+        self._session.count_received(len(content))
         if isinstance(header, Start) and self._participation is None:
-            self._begin(header)
+            self._start_rank(header)
             return
         if self._participation is None:
             raise MalformedMessage(f"`{header.kind}` before the start")
@@ -322,13 +322,13 @@ class RelayClient:
         if isinstance(header, Restoration) and not self._participation.restored.done():
             self._participation.restored.set_result(header.step)
         elif isinstance(header, Departure):
-            endpoint.left(header.rank, header.why, header.ended)
+            endpoint.mark_departed(header.rank, header.why, header.ended)
             if not header.ended:
                 self._log(Problem(f"rank {header.rank} has left: {header.why}"))
         elif isinstance(header, Envelope | Part | Credit):
-            endpoint.arrived(header, content)
+            endpoint.handle_frame(header, content)
 
-    def _begin(self, start: Start) -> None:
+    def _start_rank(self, start: Start) -> None:
         """Start this client's rank, now that all clients are connected."""
         welcome, keys, loop = self._welcome, self._keys, asyncio.get_running_loop()
         assert welcome is not None
@@ -345,7 +345,7 @@ class RelayClient:
         def transmit(dst: int, header: MessageHeader, content: bytes) -> None:
             self._session.send(frame(header, content))
 
-        def complain(src: int, error: MalformedMessage) -> None:
+        def report_invalid_message(src: int, error: MalformedMessage) -> None:
             """Report a client's invalid message to the server; fail this rank if the server's own rank has sent it."""
             if src < len(start.keys):
                 self._session.send(frame(Complaint(rank=src, why=error.problem[:500])))
@@ -353,13 +353,13 @@ class RelayClient:
                 endpoint.fail(RunError(f"the server's rank has sent {error.problem}", error.hint))
 
         # The run needs rank 0, so the sender of an invalid message is excluded instead of making rank 0 fail.
-        on_invalid = complain if welcome.number == 0 else None
+        on_invalid = report_invalid_message if welcome.number == 0 else None
         endpoint = Endpoint(welcome.number, welcome.size, transmit, welcome.chunk, ciphers, on_invalid)
         participation = Participation(welcome.run, start, endpoint, report, Future())
         self._participation = participation
-        self._result = asyncio.wrap_future(in_thread(lambda: self._finish(participation)))
+        self._result = asyncio.wrap_future(in_thread(lambda: self._run_program(participation)))
 
-    def _finish(self, participation: Participation) -> BaseException | None:
+    def _run_program(self, participation: Participation) -> BaseException | None:
         """Run the program and report its result; return any error instead of raising it, lest asyncio print it at
         exit.
         """

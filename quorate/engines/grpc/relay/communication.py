@@ -41,7 +41,7 @@ class RelayCommunication:
     rank: int
     size: int
 
-    def _communicate(self, worker: Worker, members: Sequence[int], tag_offset: int = 0) -> None:
+    def _init_communication(self, worker: Worker, members: Sequence[int], tag_offset: int = 0) -> None:
         """Prepare for communication.
 
         Args:
@@ -54,7 +54,7 @@ class RelayCommunication:
 
     # Messages.
 
-    def _departure(self, departed: Departed) -> Departed:
+    def _renumber_departure(self, departed: Departed) -> Departed:
         """Translate the global rank in a `Departed` error into this node's own numbering."""
         return departed
 
@@ -64,7 +64,7 @@ class RelayCommunication:
         validate_ragged(message, tag)
         peer = self._members[dst]
         sent = self._worker.endpoint.send(peer, message, tag + self._tag_offset)
-        return self._pending(f"send to rank {peer} (tag {tag})", sent, lambda _: None)
+        return self._make_work(f"send to rank {peer} (tag {tag})", sent, lambda _: None)
 
     def recv(self, src: int | None, like: Message, tag: int = 0) -> Work[tuple[int, Message]]:
         if src is not None and not 0 <= src < self.size:
@@ -73,11 +73,11 @@ class RelayCommunication:
         peer = None if src is None else self._members[src]
         who = "any rank" if peer is None else f"rank {peer}"
         received = self._worker.endpoint.receive(peer, like, tag + self._tag_offset, self._members)
-        return self._pending(
+        return self._make_work(
             f"recv from {who} (tag {tag})", received, lambda got: (self._members.index(got[0]), got[1])
         )
 
-    def _pending(self, what: str, future: Future[S], result: Callable[[S], T]) -> Work[T]:
+    def _make_work(self, what: str, future: Future[S], result: Callable[[S], T]) -> Work[T]:
         """Wrap an endpoint's future as `Work` whose value is mapped by `result`, renumbering any `Departed` error."""
         work = self._worker.pending(what, future)
 
@@ -85,7 +85,7 @@ class RelayCommunication:
             try:
                 work.wait()
             except Departed as error:
-                raise self._departure(error) from error
+                raise self._renumber_departure(error) from error
 
         return Work(lambda: result(work.wait()), block)
 
@@ -145,7 +145,7 @@ class RelayGroupNode(RelayCommunication, GroupNode):
 
     def __init__(self, worker: Worker, ranks: tuple[int, ...], tag_offset: int) -> None:
         GroupNode.__init__(self, worker, ranks)
-        self._communicate(worker, ranks, tag_offset)
+        self._init_communication(worker, ranks, tag_offset)
 
-    def _departure(self, departed: Departed) -> Departed:
+    def _renumber_departure(self, departed: Departed) -> Departed:
         return self.renumber_departure(departed)

@@ -69,7 +69,7 @@ class KeyAgreement:
     def __init__(self, identity: ClientIdentity, run: str) -> None:
         self._identity, self._run, self._private = identity, run, X25519PrivateKey.generate()
         self._public = self._private.public_key().public_bytes_raw()
-        signature = x509.sign(identity.key, _signed(run, identity.number, self._public))
+        signature = x509.sign(identity.key, _signature_payload(run, identity.number, self._public))
         self.public = SignedKey(key=self._public.hex(), certificate=identity.cert.decode(), signature=signature.hex())
 
     def ciphers(self, keys: Sequence[SignedKey | None]) -> tuple[dict[int, PairCipher], list[str]]:
@@ -88,9 +88,9 @@ class KeyAgreement:
             if signed is None:
                 continue
             try:
-                names.append(self._owner(other, signed))
+                names.append(self._verify_owner(other, signed))
                 if other != number:
-                    found[other] = self._cipher(bytes.fromhex(signed.key))
+                    found[other] = self._derive_cipher(bytes.fromhex(signed.key))
             except (DataError, ValueError) as error:
                 problem = error.problem if isinstance(error, DataError) else "its key is invalid"
                 raise RunError(
@@ -103,23 +103,23 @@ class KeyAgreement:
             )
         return found, names
 
-    def _owner(self, number: int, signed: SignedKey) -> str:
+    def _verify_owner(self, number: int, signed: SignedKey) -> str:
         """Verify a key's signature, and return the name of the client that has signed it."""
-        content = _signed(self._run, number, bytes.fromhex(signed.key))
+        content = _signature_payload(self._run, number, bytes.fromhex(signed.key))
         certificate, signature = signed.certificate.encode(), bytes.fromhex(signed.signature)
         return x509.client_that_signed(certificate, self._identity.ca, content, signature)
 
-    def _cipher(self, other: bytes) -> PairCipher:
+    def _derive_cipher(self, other: bytes) -> PairCipher:
         shared = self._private.exchange(X25519PublicKey.from_public_bytes(other))
         pairs = (self._public + other, other + self._public)
-        sending, receiving = (_derive(shared, self._run.encode() + pair) for pair in pairs)
+        sending, receiving = (_derive_key(shared, self._run.encode() + pair) for pair in pairs)
         return PairCipher(sending, receiving)
 
 
-def _signed(run: str, number: int, public: bytes) -> bytes:
+def _signature_payload(run: str, number: int, public: bytes) -> bytes:
     """Return the bytes that a client signs to bind its public key to a run and its client number."""
     return f"quorate key of client {number} in run {run}: ".encode() + public
 
 
-def _derive(shared: bytes, info: bytes) -> bytes:
+def _derive_key(shared: bytes, info: bytes) -> bytes:
     return HKDF(SHA256(), _KEY_BYTES, None, b"quorate messages between clients " + info).derive(shared)

@@ -21,7 +21,7 @@ from quorate.core.errors import DataError, RunError
 from quorate.core.messages import RAGGED_BYTES, Message, Ragged, describe_message
 from quorate.core.node import Departed
 from quorate.engines.grpc.relay.encryption import PairCipher
-from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
+from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, window_cost
 from quorate.network.frames import MalformedMessage, MessageHeader, Spec
 from quorate.network.serialization import Blob, byte_ranges, deserialize, describe_mismatch, message_specs
 
@@ -78,7 +78,7 @@ class _Call:
         """Return whether a rank is among the senders that this call allows."""
         return self.members is None or src in self.members
 
-    def require(self, src: int, spec: Spec) -> None:
+    def validate_spec(self, src: int, spec: Spec) -> None:
         """Check that a message's shapes and dtypes match those that this call expects.
 
         Raises:
@@ -147,7 +147,7 @@ class Endpoint:
         self.rank, self.size = rank, size
         self._loop = asyncio.get_running_loop()
         self._transmit, self._chunk, self._ciphers = transmit, chunk, ciphers or {}
-        self._on_invalid = on_invalid or self._fail_by
+        self._on_invalid = on_invalid or self._fail_on_invalid_message
         self._window = WINDOW * chunk
         self._peers = {peer: _Peer(self._window) for peer in range(size) if peer != rank}
         self._waiting = list[_Call]()
@@ -159,7 +159,7 @@ class Endpoint:
         """Start sending a message; the future completes when its tensors may be modified again."""
         sent: Future[None] = Future()
         if dst == self.rank:
-            self._loop.call_soon_threadsafe(self._deliver_own, tag, message)
+            self._loop.call_soon_threadsafe(self._deliver_to_self, tag, message)
             sent.set_result(None)
             return sent
         outgoing = _Outgoing(tag, Blob({_NAME: message}, self._chunk), sent)
@@ -175,7 +175,7 @@ class Endpoint:
             members: the ranks that may send it; None for all.
         """
         result: Future[Received] = Future()
-        self._loop.call_soon_threadsafe(self._expect, _Call(src, like, tag, result, members))
+        self._loop.call_soon_threadsafe(self._register_call, _Call(src, like, tag, result, members))
         return result
 
     # Sending.
@@ -196,7 +196,7 @@ class Endpoint:
             blob, start = message.blob, message.position
             stop = min(blob.bytes, start + self._chunk)
             cipher = self._ciphers.get(dst)
-            charge = cost(b"") + stop - start + (16 if cipher else 0)
+            charge = window_cost(b"") + stop - start + (16 if cipher else 0)
             if charge > peer.credit and not peer.ended:
                 return
             if not peer.ended:  # else nobody will receive it
@@ -205,7 +205,7 @@ class Endpoint:
                 if not start:
                     header = Envelope(src=self.rank, dst=dst, tag=message.tag, tensors=blob.specs[0])
                 content = blob.read(start, stop)
-                self._transmit(dst, header, content if cipher is None else cipher.encrypt(content, _label(header)))
+                self._transmit(dst, header, content if cipher is None else cipher.encrypt(content, _associated_data(header)))
             message.position = stop
             if stop == blob.bytes:
                 peer.outgoing.popleft()
@@ -218,7 +218,7 @@ class Endpoint:
 
     # Receiving.
 
-    def arrived(self, header: MessageHeader, content: bytes | memoryview) -> None:
+    def handle_frame(self, header: MessageHeader, content: bytes | memoryview) -> None:
         """Handle a message chunk or a credit that has arrived from another rank.
 
         Raises:
@@ -231,14 +231,14 @@ class Endpoint:
             if peer.credit > self._window:
                 self._on_invalid(header.src, MalformedMessage("more flow-control credit than its window allows"))
             self._transmit_next(header.src)
-        elif peer.pending + peer.consumed + cost(content) > self._window:
+        elif peer.pending + peer.consumed + window_cost(content) > self._window:
             self._on_invalid(header.src, MalformedMessage("more data than it had credit for"))
         else:
             peer.arrived.append((header, content))
-            peer.pending += cost(content)
-            self._advance(header.src)
+            peer.pending += window_cost(content)
+            self._consume_chunks(header.src)
 
-    def _advance(self, src: int) -> None:
+    def _consume_chunks(self, src: int) -> None:
         """Consume the chunks queued from a rank for as long as their messages are expected, and return credit to it."""
         peer = self._peers[src]
         try:
@@ -247,23 +247,23 @@ class Endpoint:
                 if peer.incoming is None:
                     if not isinstance(header, Envelope):
                         raise MalformedMessage("a message part without a preceding header")
-                    peer.incoming = self._begin(src, peer, header)
+                    peer.incoming = self._begin_message(src, peer, header)
                     if peer.incoming is None:
                         return
                 elif not isinstance(header, Part):
                     raise MalformedMessage("a new message before the previous one was complete")
                 peer.arrived.popleft()
-                peer.pending -= cost(content)
-                peer.consumed += cost(content)
+                peer.pending -= window_cost(content)
+                peer.consumed += window_cost(content)
                 if 4 * peer.consumed >= self._window:
                     self._transmit(src, Credit(src=self.rank, dst=src, bytes=peer.consumed), b"")
                     peer.consumed = 0
-                self._add(src, peer, peer.incoming, header, content)
+                self._append_chunk(src, peer, peer.incoming, header, content)
         except MalformedMessage as error:
             peer.arrived.clear()
             self._on_invalid(src, error)
 
-    def _begin(self, src: int, peer: _Peer, header: Envelope) -> _Incoming | None:
+    def _begin_message(self, src: int, peer: _Peer, header: Envelope) -> _Incoming | None:
         """Allocate the buffer for an incoming message; return None if nothing expects the message yet."""
         tag, spec = header.tag, header.tensors
         call = next((each for each in self._waiting if each.accepts(src, tag)), None)
@@ -272,18 +272,18 @@ class Endpoint:
             if peer.known.get(tag) != spec or ahead >= _AHEAD:
                 return None
         else:
-            call.require(src, spec)
+            call.validate_spec(src, spec)
             self._waiting.remove(call)
         peer.known[tag] = spec
         return _Incoming(tag, spec, torch.empty(byte_ranges([spec])[1], dtype=torch.uint8), call)
 
-    def _add(
+    def _append_chunk(
         self, src: int, peer: _Peer, incoming: _Incoming, header: MessageHeader, content: bytes | memoryview
     ) -> None:
         """Copy a chunk into its message's buffer, decrypting it if needed, and deliver the message once complete."""
         if src in self._ciphers:
             try:
-                content = self._ciphers[src].decrypt(content, _label(header))
+                content = self._ciphers[src].decrypt(content, _associated_data(header))
             except DataError as error:
                 raise MalformedMessage(f"a message that can't be decrypted: {error.problem}") from error
         start, incoming.position = incoming.position, incoming.position + len(content)
@@ -305,17 +305,17 @@ class Endpoint:
         if call is None:
             self._received.append((src, tag, message))
             return
-        call.require(src, message_specs({_NAME: message})[0])
+        call.validate_spec(src, message_specs({_NAME: message})[0])
         self._waiting.remove(call)
         call.result.set_result((src, message))
 
-    def _deliver_own(self, tag: int, message: Message) -> None:
+    def _deliver_to_self(self, tag: int, message: Message) -> None:
         try:
             self._deliver(self.rank, tag, message)
         except MalformedMessage as error:
-            self._fail_by(self.rank, error)
+            self._fail_on_invalid_message(self.rank, error)
 
-    def _expect(self, call: _Call) -> None:
+    def _register_call(self, call: _Call) -> None:
         """Register a receive call, and match it against the messages that have already arrived."""
         if self._error is not None:
             call.result.set_exception(self._error)
@@ -331,15 +331,15 @@ class Endpoint:
                 self._on_invalid(received[0], error)
         for src in self._peers if call.src is None else [call.src]:
             if src != self.rank:
-                self._advance(src)
+                self._consume_chunks(src)
         self._fail_receives()
 
-    def _fail_by(self, src: int, error: MalformedMessage) -> None:
+    def _fail_on_invalid_message(self, src: int, error: MalformedMessage) -> None:
         self.fail(RunError(f"rank {src} has sent {error.problem}", error.hint))
 
     # Ranks that leave, and the end.
 
-    def left(self, rank: int, why: str, ended: bool = False) -> None:
+    def mark_departed(self, rank: int, why: str, ended: bool = False) -> None:
         """Record that a rank will send nothing more; messages that it sent earlier can still be received.
 
         Args:
@@ -357,7 +357,7 @@ class Endpoint:
         """Fail the receive calls that wait for departed ranks; a receive from any rank fails once per departed rank."""
         for call in list(self._waiting):
             peers = [rank for rank in self._peers if call.is_member(rank)]
-            gone = [rank for rank in peers if self._peers[rank].gone and not self._may_come(rank, call.tag)]
+            gone = [rank for rank in peers if self._peers[rank].gone and not self._has_queued_message(rank, call.tag)]
             if call.src is not None:
                 chosen = call.src if call.src in gone else None
             else:
@@ -375,7 +375,7 @@ class Endpoint:
                 if incoming.call is not None:
                     incoming.call.result.set_exception(Departed(rank, peer.gone))
 
-    def _may_come(self, src: int, tag: int) -> bool:
+    def _has_queued_message(self, src: int, tag: int) -> bool:
         """Return whether a message with this tag has arrived from a rank, but has not been consumed yet."""
         return any(isinstance(header, Envelope) and header.tag == tag for header, _ in self._peers[src].arrived)
 
@@ -391,6 +391,6 @@ class Endpoint:
             self._transmit_next(rank)
 
 
-def _label(header: MessageHeader) -> bytes:
+def _associated_data(header: MessageHeader) -> bytes:
     """Return the header bytes that are authenticated together with an encrypted chunk."""
     return header.model_dump_json().encode()

@@ -71,7 +71,7 @@ class Member:
         self.bytes_down += len(data)
         self.stream.send_bytes(data)
 
-    def silence(self, now: float, keepalive: float) -> float | None:
+    def exceeded_heartbeat_timeout(self, now: float, keepalive: float) -> float | None:
         """Return the heartbeat timeout in seconds if this connected client has exceeded it, else None.
 
         The client may be frozen, its machine asleep, or its link so slow that one message takes longer than the

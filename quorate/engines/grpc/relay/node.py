@@ -19,10 +19,10 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import members, tag_offset
 from quorate.core.node import Node
 from quorate.core.trees import Tree, map_tree
-from quorate.engines import Recorder, stopped
+from quorate.engines import Recorder, make_stop_error
 from quorate.engines.grpc.relay.communication import RelayCommunication, RelayGroupNode
 from quorate.engines.grpc.relay.endpoint import Endpoint
-from quorate.engines.grpc.relay.shared_state import from_rank_0
+from quorate.engines.grpc.relay.shared_state import broadcast_shared_state
 from quorate.engines.processes.coroutines import Work, drive
 from quorate.engines.processes.real_rank import RealRank
 from quorate.engines.trace import Trace
@@ -52,7 +52,7 @@ class RelayNode(RealRank, RelayCommunication):
         super().__init__(recorder, trace)
         self.endpoint, self._timeout, self.now = endpoint, timeout, now
         self._groups: dict[tuple[int, ...], RelayGroupNode] = {}
-        self._communicate(self, range(self.size))
+        self._init_communication(self, range(self.size))
 
     def among(self, ranks: Sequence[int]) -> Node:
         chosen = members(self, ranks)
@@ -67,7 +67,7 @@ class RelayNode(RealRank, RelayCommunication):
             """Wait for the future; raise if it times out or a background coroutine fails."""
             with self._waiting():
                 until = time.monotonic() + self._timeout
-                while not _completes(future):
+                while not _wait_briefly(future):
                     if self._coroutines.error is not None:
                         raise RunError(f"rank {self.rank}: a background coroutine failed: {self._coroutines.error}")
                     if time.monotonic() > until:
@@ -82,14 +82,14 @@ class RelayNode(RealRank, RelayCommunication):
     def _waiting(self) -> Iterator[None]:
         """Run deferred computations, then let this rank's other coroutines run while this one waits."""
         self._coroutines.run_deferred()
-        with self._coroutines.released():
+        with self._coroutines.release_lock():
             yield
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         is_shared = bool(shared)
         self._step, shared, own = self._recorder.restore(self.rank, shared, own)
         if self._step and is_shared:
-            shared = drive(from_rank_0(self, shared))
+            shared = drive(broadcast_shared_state(self, shared))
         shared, own = (map_tree(lambda tensor: tensor.clone(), tree) for tree in (shared, own))
         return self._step, shared, own
 
@@ -104,7 +104,7 @@ class RelayNode(RealRank, RelayCommunication):
         except RunError:
             raise
         except QuorateError as error:
-            raise stopped(self.rank, self._step + 1, error) from error
+            raise make_stop_error(self.rank, self._step + 1, error) from error
         self.trace.end(self.rank, self.now())
         return result
 
@@ -124,7 +124,7 @@ def in_thread(function: Callable[[], T]) -> Future[T]:
     return result
 
 
-def _completes(future: Future[Any]) -> bool:
+def _wait_briefly(future: Future[Any]) -> bool:
     """Wait up to `_CHECK_SECONDS` for a future, and return whether it is done."""
     try:
         future.exception(_CHECK_SECONDS)

@@ -177,6 +177,6 @@ FROM_CLIENT = (*BETWEEN_RANKS, Acknowledgement, Checkpoints, Commit, Complaint, 
 FROM_SERVER = (*BETWEEN_RANKS, Acknowledgement, Admission, Start, Restoration, Departure, End, Refusal)
 
 
-def cost(content: bytes | memoryview) -> int:
+def window_cost(content: bytes | memoryview) -> int:
     """Return the bytes that a message with this payload counts against the flow-control window."""
     return len(content) + 1024

@@ -8,7 +8,7 @@ from math import prod
 
 from quorate.engines.grpc.relay.endpoint import Endpoint
 from quorate.engines.grpc.relay.members import Member
-from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
+from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, window_cost
 from quorate.engines.trace import Trace
 from quorate.network.frames import MalformedMessage, MessageHeader, Spec, frame
 from quorate.network.serialization import byte_ranges
@@ -49,15 +49,15 @@ class Router:
         if header.src != src or dst == src or dst >= clients + (self.endpoint is not None):
             raise MalformedMessage("a message with a wrong address")
         if isinstance(header, Envelope):
-            self._count(header)
+            self._trace_message(header)
         if dst == clients:
             assert self.endpoint is not None
-            self.endpoint.arrived(header, content)
+            self.endpoint.handle_frame(header, content)
             return
         if isinstance(header, Credit):
             self._under_way[dst, src] -= header.bytes
         else:
-            self._under_way[src, dst] += cost(content)
+            self._under_way[src, dst] += window_cost(content)
         if self._under_way[dst, src] < 0 or self._under_way[src, dst] > self._window:
             raise MalformedMessage("more data than it had credit for")
         if not self._members[dst].gone:
@@ -66,14 +66,14 @@ class Router:
     def send(self, dst: int, header: MessageHeader, content: bytes) -> None:
         """Send a client a message from the server's own rank."""
         if isinstance(header, Envelope):
-            self._count(header)
+            self._trace_message(header)
         if not self._members[dst].gone:
             self._members[dst].session.send(frame(header, content))
 
-    def _count(self, header: Envelope) -> None:
+    def _trace_message(self, header: Envelope) -> None:
         """Record a message's tensor bytes in the trace."""
         now = self._now()
-        self._trace.sent(header.src, header.dst, _tensor_bytes(header.tensors), now, now)
+        self._trace.record_send(header.src, header.dst, _tensor_bytes(header.tensors), now, now)
 
 
 def _tensor_bytes(spec: Spec) -> int:

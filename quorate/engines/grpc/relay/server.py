@@ -39,7 +39,7 @@ from quorate.engines.grpc.relay.protocol import (
 )
 from quorate.engines.grpc.relay.router import Router
 from quorate.engines.grpc.relay.session import Session
-from quorate.engines.grpc.sessions import SessionRules, pause
+from quorate.engines.grpc.sessions import SessionRules, sleep_and_measure_stall
 from quorate.engines.trace import Trace
 from quorate.network.background import start_task
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
@@ -122,7 +122,7 @@ class RelayServer:
         """Whether the run has ended with a result."""
         return self._end is not None
 
-    def enter(self, member: Member, process: str, key: SignedKey) -> None:
+    def start_session(self, member: Member, process: str, key: SignedKey) -> None:
         """Start a session with a client's new process; if the run has already ended, it is only sent `End`."""
         member.session, member.process, member.key = Session(), process, key
         if self._end is not None:
@@ -139,7 +139,7 @@ class RelayServer:
             QuorateError: if a step can't be recorded.
         """
         if isinstance(header, Failed):
-            self.lose(member.number, "".join(sign if sign.isprintable() else " " for sign in header.why))
+            self.drop_client(member.number, "".join(sign if sign.isprintable() else " " for sign in header.why))
         elif not self.started:
             raise MalformedMessage(f"`{header.kind}` before the start")
         elif member.gone:
@@ -148,17 +148,17 @@ class RelayServer:
             self._router.relay(member.number, header, content, data)
         elif isinstance(header, Checkpoints):
             self._saved[member.number] = header.steps
-            self._choose_step()
+            self._resume_if_ready()
         elif isinstance(header, Commit):
-            self._commit(member, header)
+            self._record_step(member, header)
         elif isinstance(header, Complaint) and member.number == 0 and 0 < header.rank < self.ranks.clients:
-            self.lose(header.rank, f"it has sent rank 0 {header.why}")
+            self.drop_client(header.rank, f"it has sent rank 0 {header.why}")
         elif isinstance(header, Finished):
             member.finished = header
-            self._tell(Departure(rank=member.number, why="its program has ended", ended=True))
+            self._notify_all(Departure(rank=member.number, why="its program has ended", ended=True))
             self.changed.set()
 
-    def _commit(self, member: Member, header: Commit) -> None:
+    def _record_step(self, member: Member, header: Commit) -> None:
         """Record a client's completed step, which must directly follow its previous one."""
         if not self._resumed.done() or header.step != member.steps + 1:
             raise MalformedMessage(f"step {header.step} after step {member.steps}")
@@ -170,14 +170,14 @@ class RelayServer:
             self._recorder.measured(header.step, header.measures)
         self._recorder.commit(member.number, header.step, now, header.loss, {}, {}, header.metrics)
 
-    def _tell(self, header: MessageHeader) -> None:
+    def _notify_all(self, header: MessageHeader) -> None:
         """Send a message to all active clients; a `Departure` skips its subject, and also goes to the server's rank."""
         about, data = header.rank if isinstance(header, Departure) else None, frame(header)
         for each in self.members:
             if not each.gone and each.number != about:
                 each.session.send(data)
         if isinstance(header, Departure) and self._router.endpoint is not None:
-            self._router.endpoint.left(header.rank, header.why, header.ended)
+            self._router.endpoint.mark_departed(header.rank, header.why, header.ended)
 
     # The run.
 
@@ -197,15 +197,15 @@ class RelayServer:
                         raise RunError(f"client `{client.name}` is revoked, but the program needs rank {number}")
             missing = [each.number for each in self.members if each.stream is None and not each.gone]
             if not missing:
-                return self._begin()
+                return self._announce_start()
             if time.monotonic() - reminded > _REMIND:
                 reminded = time.monotonic()
                 names = ", ".join(f"`{registered[number].name}`" for number in missing)
                 self._rules.log(f"the run begins when all clients are connected; missing: {names}")
-            await self._change(5 * _TICK)
+            await self._wait_for_change(5 * _TICK)
         raise self._error
 
-    def _begin(self) -> Start:
+    def _announce_start(self) -> Start:
         """Send all clients the `Start` message and the departures so far, and return `Start`."""
         present = [None if each.gone else each for each in self.members]
         self._start = Start(
@@ -215,10 +215,10 @@ class RelayServer:
             checkpoint=self._record.checkpoint,
             absence=self._rules.settings.absence,
         )
-        self._tell(self._start)
+        self._notify_all(self._start)
         for each in self.members:
             if each.gone:
-                self._tell(Departure(rank=each.number, why=each.gone))
+                self._notify_all(Departure(rank=each.number, why=each.gone))
         return self._start
 
     async def run(self, program: Callable[[RelayNode], Coroutine[Any, Any, Any]] | None) -> Finished:
@@ -233,10 +233,10 @@ class RelayServer:
         timeouts = start_task(self._enforce_timeouts(), "client timeouts", self._rules.log)
         own: Future[Any] | None = None
         if program is not None:
-            node = self._own_node()
+            node = self._create_own_node()
             own = in_thread(lambda: node.run(program(node)))
         else:
-            self._choose_step()
+            self._resume_if_ready()
         try:
             while self._error is None:
                 if own is not None and own.done():
@@ -244,26 +244,26 @@ class RelayServer:
                 first, ended = self.members[0].finished, all(each.gone or each.finished for each in self.members)
                 if first is not None and ended and (own is None or own.done()):
                     return first
-                await self._change(_TICK)
+                await self._wait_for_change(_TICK)
             raise self._error
         finally:
             timeouts.cancel()
 
-    def _own_node(self) -> RelayNode:
+    def _create_own_node(self) -> RelayNode:
         """Create the node for the rank that runs in the server's process, and attach it to the router."""
         rank, size, settings = self.ranks.clients, self.ranks.size, self._rules.settings
 
         def on_invalid(src: int, error: MalformedMessage) -> None:
-            self.lose(src, f"it has sent {error.problem}")
+            self.drop_client(src, f"it has sent {error.problem}")
 
         endpoint = Endpoint(rank, size, self._router.send, settings.chunk, on_invalid=on_invalid)
         self._router.endpoint = endpoint
         for each in self.members:
             if each.gone:
-                endpoint.left(each.number, each.gone)
+                endpoint.mark_departed(each.number, each.gone)
         return RelayNode(endpoint, _OwnRecorder(self, self._recorder), self._trace, settings.answer, self.now)
 
-    def _choose_step(self) -> None:
+    def _resume_if_ready(self) -> None:
         """Once all ranks have reported their checkpoints, resume all of them from the latest common step."""
         needed = {each.number for each in self.members if not each.gone}
         if self.ranks.hosted:
@@ -287,15 +287,15 @@ class RelayServer:
             each.steps = step
             if each.gone:
                 self._recorder.leave(each.number, self.now())
-        self._tell(Restoration(step=step))
+        self._notify_all(Restoration(step=step))
         self._resumed.set_result(step)
 
-    def choose_step(self) -> None:
+    def await_resume_step(self) -> None:
         """Report the checkpoints of the server's rank, and block until the step to resume from has been chosen."""
 
         def choose() -> None:
             self._saved[self.ranks.clients] = self._recorder.saved
-            self._choose_step()
+            self._resume_if_ready()
 
         self.on_loop(choose)
         self._resumed.result()
@@ -315,7 +315,7 @@ class RelayServer:
         self._loop.call_soon_threadsafe(call)
         done.result()
 
-    async def _change(self, seconds: float) -> None:
+    async def _wait_for_change(self, seconds: float) -> None:
         """Wait up to `seconds` for the `changed` event."""
         self.changed.clear()
         with suppress(TimeoutError):
@@ -326,14 +326,14 @@ class RelayServer:
         """Disconnect silent clients, and give up those disconnected for too long; runs until it is cancelled."""
         absence = self._rules.settings.absence
         while True:
-            stopped = await pause(_TICK)
+            stopped = await sleep_and_measure_stall(_TICK)
             for each in self.members:
                 each.disconnected_at += stopped
                 each.last_seen = None if each.last_seen is None else each.last_seen + stopped
                 now = time.monotonic()
                 if each.stream is None and now - each.disconnected_at > absence:
-                    self.lose(each.number, f"it was disconnected for {absence:g} seconds")
-                elif (silence := each.silence(now, self._rules.settings.keepalive)) is not None:
+                    self.drop_client(each.number, f"it was disconnected for {absence:g} seconds")
+                elif (silence := each.exceeded_heartbeat_timeout(now, self._rules.settings.keepalive)) is not None:
                     self._disconnect(each, f"nothing has arrived from it for {silence:g} seconds")
 
     def _disconnect(self, member: Member, why: str) -> None:
@@ -343,7 +343,7 @@ class RelayServer:
         self._rules.log(Problem(f"client {member.number} `{member.name}` is disconnected: {why}"))
         member.stream.close(Refusal(why=f"this client was disconnected: {why}", final=False))
 
-    def lose(self, number: int, why: str) -> None:
+    def drop_client(self, number: int, why: str) -> None:
         """Remove a client from the run, and fail the run if the program can't continue without it."""
         member = self.members[number]
         if not self.started or self._over or member.gone or member.finished is not None:
@@ -359,8 +359,8 @@ class RelayServer:
         self._rules.log(Problem(f"{text}; the others continue"))
         if self._resumed.done():
             self._recorder.leave(number, self.now())
-        self._tell(Departure(rank=number, why=member.gone))
-        self._choose_step()
+        self._notify_all(Departure(rank=number, why=member.gone))
+        self._resume_if_ready()
         self.changed.set()
 
     def fail(self, error: RunError) -> None:
@@ -380,11 +380,11 @@ class RelayServer:
             grace: seconds for clients to reconnect; None: `absence`.
         """
         self._over, self._end = True, End(measures=dict(measures))
-        self._tell(self._end)
+        self._notify_all(self._end)
         patience = self._rules.settings.absence if grace is None else grace
         until = time.monotonic() + max(_END_SECONDS, patience)
         while time.monotonic() < until and any(self._is_uninformed(each, patience) for each in self.members):
-            await self._change(_TICK / 2)
+            await self._wait_for_change(_TICK / 2)
         await self.abort("the run is finished")
 
     def _is_uninformed(self, member: Member, patience: float) -> bool:
@@ -402,7 +402,7 @@ class RelayServer:
                 each.stream.close(Refusal(why=why, final=True))
         until = time.monotonic() + _CLOSE_SECONDS
         while any(each.stream is not None for each in self.members) and time.monotonic() < until:
-            await self._change(_TICK)
+            await self._wait_for_change(_TICK)
 
     def status(self) -> Status:
         """Return the state of the run and its clients; the steps done are rank 0's."""
@@ -421,7 +421,7 @@ class _OwnRecorder:
         self._server, self._recorder = server, recorder
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
-        self._server.choose_step()
+        self._server.await_resume_step()
         return self._recorder.restore(rank, shared, own)
 
     def should_checkpoint(self, step: int) -> bool:

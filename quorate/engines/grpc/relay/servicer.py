@@ -10,13 +10,13 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.engines.grpc.admission import (
     UNCHECKED_BASE,
-    facts_of,
+    client_facts,
     is_base_unchecked,
-    other_code,
+    differing_code_files,
     recipe_problem,
     version_problem,
 )
-from quorate.engines.grpc.data_comparison import compared
+from quorate.engines.grpc.data_comparison import request_comparison
 from quorate.engines.grpc.protocol import KEEPALIVE, Hello, Refusal, Welcome
 from quorate.engines.grpc.relay.members import Member
 from quorate.engines.grpc.relay.protocol import FROM_CLIENT, Acknowledgement, Admission, Attendance
@@ -57,7 +57,7 @@ class RelayServicer:
                     self._server.fail(problem)
         except MalformedMessage as error:
             if member is not None and member.stream is stream:
-                self._server.lose(member.number, f"it has sent {error.problem}")
+                self._server.drop_client(member.number, f"it has sent {error.problem}")
             stream.close(Refusal(why=f"this client has sent {error.problem}", final=member is not None))
         except StreamClosed:
             pass
@@ -78,10 +78,10 @@ class RelayServicer:
             stream.close(Refusal(why=error.problem, final=True))
             return None
         hello = await stream.expect(Hello, self._rules.settings.stall)
-        if not isinstance(hello, Hello) or self._rejects(self._problem(number, name, hello), number, name, stream):
+        if not isinstance(hello, Hello) or self._reject_if_problem(self._admission_problem(number, name, hello), number, name, stream):
             return None
-        data = await compared(stream, hello, self._rules)
-        if data is None or self._rejects(data.why if data.ends else None, number, name, stream):
+        data = await request_comparison(stream, hello, self._rules)
+        if data is None or self._reject_if_problem(data.why if data.ends else None, number, name, stream):
             return None
         if data.why:
             self._rules.log(Problem(f"client {number} `{name}` may have other data than the server: {data.why}"))
@@ -96,11 +96,11 @@ class RelayServicer:
             why = "this client's program has ended, but other clients are still running"
             stream.close(Refusal(why=why, final=False))  # it tries again until it is informed of the end
             return None
-        if self._rejects(self._absent(member, name, attendance.process), number, name, stream):
+        if self._reject_if_problem(self._rejoin_problem(member, name, attendance.process), number, name, stream):
             return None
         if is_base_unchecked(hello.facts, self._rules.fingerprints):
             self._rules.log(Problem(f"client {number} `{name}` may have another base model: {UNCHECKED_BASE}"))
-        for file in other_code(hello, self._rules.fingerprints):
+        for file in differing_code_files(hello, self._rules.fingerprints):
             self._rules.log(
                 Problem(f"client {number} `{name}` trains with different code: its `{file}` is not the server's")
             )
@@ -108,8 +108,8 @@ class RelayServicer:
             why = "another process has connected with the same certificate"
             member.stream.close(Refusal(why=why, final=member.process != attendance.process))
         if member.process != attendance.process:
-            self._server.enter(member, attendance.process, attendance.key)
-        member.name, member.facts, member.stream = name, facts_of(hello), stream
+            self._server.start_session(member, attendance.process, attendance.key)
+        member.name, member.facts, member.stream = name, client_facts(hello), stream
         member.last_seen, member.interval = time.monotonic(), hello.facts.get(KEEPALIVE)
         stream.send(Admission(process=self._process, received=member.session.received))
         try:
@@ -120,14 +120,14 @@ class RelayServicer:
         self._server.changed.set()
         return member
 
-    def _rejects(self, problem: str | None, number: int, name: str, stream: ClientStream) -> bool:
+    def _reject_if_problem(self, problem: str | None, number: int, name: str, stream: ClientStream) -> bool:
         """If there is a `problem`, log it and refuse the client's stream; return whether the client was rejected."""
         if problem is not None:
             self._rules.log(Problem(f"client {number} `{name}` was rejected: {problem}"))
             stream.close(Refusal(why=problem, final=True))
         return problem is not None
 
-    def _problem(self, number: int, name: str, hello: Hello) -> str | None:
+    def _admission_problem(self, number: int, name: str, hello: Hello) -> str | None:
         """Return why a client can't take part in this run; None if it can."""
         ranks = self._server.ranks
         if (problem := version_problem(hello)) is not None:
@@ -137,7 +137,7 @@ class RelayServicer:
             return f"the recipe has {ranks.size} workers, {others}, but `{name}` has number {number}"
         return recipe_problem(hello, self._rules.configuration, self._rules.fingerprints)
 
-    def _absent(self, member: Member, name: str, process: str) -> str | None:
+    def _rejoin_problem(self, member: Member, name: str, process: str) -> str | None:
         """Return why a client's process can't rejoin, or None if it can; a client that restarted mid-run is dropped."""
         if self._server.finished:
             ended = f"the run has ended without `{name}`: {member.gone}; the other clients have the trained model"
@@ -146,7 +146,7 @@ class RelayServicer:
             return None
         if not member.gone and member.stream is not None:
             return f"another process is already taking part as `{name}`"
-        self._server.lose(member.number, "its process was restarted, and has lost its state")
+        self._server.drop_client(member.number, "its process was restarted, and has lost its state")
         return f"the run continues without `{name}`: {member.gone}"
 
     def _receive(self, member: Member, data: bytes) -> None:
@@ -157,5 +157,5 @@ class RelayServicer:
         if isinstance(header, Acknowledgement):
             member.session.acknowledge(header.received)
         else:
-            member.session.count(len(data))
+            member.session.count_received(len(data))
             self._server.handle(member, header, content, data)

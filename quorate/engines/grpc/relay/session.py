@@ -58,14 +58,14 @@ class Session:
         """Whether the other side has acknowledged all that was sent."""
         return not self._kept
 
-    def count(self, size: int, last: bool = False) -> None:
+    def count_received(self, size: int, last: bool = False) -> None:
         """Count a received message of `size` bytes; acknowledgements are batched, or sent at once if `last` is set."""
         self.received += 1
         self._new, self._new_bytes = self._new + 1, self._new_bytes + size
         if last or self._new >= _MESSAGES or self._new_bytes >= _BYTES:
-            self.confirm()
+            self.send_acknowledgement()
 
-    def confirm(self) -> None:
+    def send_acknowledgement(self) -> None:
         """Send the number of messages received so far; a repeated acknowledgement also serves as a heartbeat."""
         if self._write is not None:
             self._new, self._new_bytes = 0, 0

@@ -16,7 +16,7 @@ _TAG = (1 << 20) + 4
 _MOST_BYTES = 1 << 36  # that a rank accepts
 
 
-async def from_rank_0(node: Node, shared: Tree) -> Tree:
+async def broadcast_shared_state(node: Node, shared: Tree) -> Tree:
     """Broadcast rank 0's shared state, and return it on all ranks.
 
     Args:

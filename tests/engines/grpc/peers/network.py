@@ -34,7 +34,7 @@ def broadcast(chunks: int, seed: int = 0) -> Broadcast:
     """Return a request of so many different chunks."""
     generator = torch.Generator().manual_seed(seed)
     tensors = {"parameters": (torch.rand(chunks * CHUNK // 4, generator=generator),)}
-    return Broadcast.of(Request(0, tensors), Blob(tensors, CHUNK))
+    return Broadcast.from_request(Request(0, tensors), Blob(tensors, CHUNK))
 
 
 def content(request: Broadcast, sha256: str) -> bytes:

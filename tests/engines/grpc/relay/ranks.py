@@ -25,7 +25,7 @@ def endpoints(size: int, chunk: int = CHUNK, **settings: Any) -> list[Endpoint]:
     loop, made = asyncio.get_running_loop(), list[Endpoint]()
 
     def transmit(dst: int, header: Any, content: bytes) -> None:
-        loop.call_soon(lambda: made[dst].arrived(header, content))
+        loop.call_soon(lambda: made[dst].handle_frame(header, content))
 
     made += [Endpoint(rank, size, transmit, chunk, **settings) for rank in range(size)]
     return made

@@ -9,7 +9,7 @@ from quorate.core.errors import RunError
 from quorate.core.messages import Ragged
 from quorate.core.node import Departed
 from quorate.engines.grpc.relay.endpoint import Endpoint
-from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
+from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, window_cost
 from quorate.network.frames import MalformedMessage
 from quorate.network.serialization import message_specs
 from tests.engines.grpc.relay.ranks import CHUNK, endpoints
@@ -43,7 +43,7 @@ async def test_a_sender_waits_until_a_slow_receiver_expects_its_message():
     sent = one.send(1, (large,), 1)
     await settled()
     assert not sent.done()
-    waiting = sum(cost(content) for _, content in other._peers[0].arrived)
+    waiting = sum(window_cost(content) for _, content in other._peers[0].arrived)
     assert WINDOW * CHUNK / 2 < waiting <= WINDOW * CHUNK
     _, (received,) = await asyncio.wrap_future(other.receive(0, (large,), 1))
     assert torch.equal(received, large)
@@ -55,7 +55,7 @@ async def test_memory_is_allocated_for_expected_shapes_only():
     seen = []
     one = Endpoint(0, 2, lambda *message: None, CHUNK, on_invalid=lambda src, error: seen.append((src, error.problem)))
     huge = envelope(torch.empty(1 << 50, device="meta"))
-    one.arrived(huge, b"")
+    one.handle_frame(huge, b"")
     assert not seen  # it waits, without memory
     one.receive(1, (torch.zeros(3),), 1)
     await settled()
@@ -83,10 +83,10 @@ async def test_messages_that_break_the_protocol_are_reported():
                 one.receive(1, (like,), 1)
         await settled()
         for header, content in messages:
-            one.arrived(header, content)
+            one.handle_frame(header, content)
         assert {error.problem for error in seen} == {problem}
     with pytest.raises(MalformedMessage, match="rank 7, which does not exist"):
-        one.left(7, "why")
+        one.mark_departed(7, "why")
 
 
 @on_loop
@@ -95,7 +95,7 @@ async def test_what_a_rank_has_sent_before_it_left_is_received():
     one.send(1, (torch.ones(2),), 1)
     await settled()
     for endpoint in (other, third):
-        endpoint.left(0, "it was unplugged")
+        endpoint.mark_departed(0, "it was unplugged")
     assert (await asyncio.wrap_future(other.receive(None, (torch.zeros(2),), 1)))[0] == 0
     for src in (None, 0, 0):
         with pytest.raises(Departed, match="rank 0 has left: it was unplugged"):

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from quorate.engines.grpc.relay.members import Member
-from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, cost
+from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, window_cost
 from quorate.engines.grpc.relay.router import Router
 from quorate.engines.trace import Trace
 from quorate.network.frames import MalformedMessage, Spec, frame
@@ -33,8 +33,8 @@ def test_messages_reach_their_receiver_unchanged_and_are_counted():
 def test_the_server_holds_no_more_than_a_sender_has_credit_for():
     content = bytes(CHUNK)
     part = (0, Part(src=0, dst=1), content)
-    fitting = WINDOW * CHUNK // cost(content)
-    credit = (1, Credit(src=1, dst=0, bytes=cost(content)), b"")
+    fitting = WINDOW * CHUNK // window_cost(content)
+    credit = (1, Credit(src=1, dst=0, bytes=window_cost(content)), b"")
     routed(*[part] * fitting, credit, part)
     with pytest.raises(MalformedMessage, match="more data than it had credit for"):
         routed(*[part] * (fitting + 1))

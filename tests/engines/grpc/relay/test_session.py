@@ -52,7 +52,7 @@ def test_all_messages_arrive_once_and_in_order_whenever_the_stream_fails(acts):
             out, back = connected()
     out.move(there, here, received, len(sent))
     assert received == sent
-    there.count(0, last=True)
+    there.count_received(0, last=True)
 
 
 def test_what_is_acknowledged_is_forgotten():
