@@ -31,8 +31,8 @@ if __name__ == "__main__":
     cloud = roles.NextSettings(provisioning.invite(run / "net", "camera").bundle, cut="2", codec="int8")
     table = Table("digit", "seen as", "computed by", "time")
     with ExitStack() as stack:
-        stack.enter_context(roles.tier_for_others(run, None, "cloud", run / "net", address, BatchSettings()))
-        camera = stack.enter_context(roles.device(run, None, cloud, BatchSettings()))
+        stack.enter_context(roles.serve_upper_tier(run, None, "cloud", run / "net", address, BatchSettings()))
+        camera = stack.enter_context(roles.serve_device_tier(run, None, cloud, BatchSettings()))
         with Live(table):
             classify(camera, images.x[:8], images.y[:8], table)
             provisioning.revoke(run / "net", "camera")  # from here on, the camera is on its own

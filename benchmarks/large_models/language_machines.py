@@ -41,7 +41,7 @@ from quorate.cli import commands
 from quorate.core.tiers import Tier
 from quorate.network.identity import provisioning
 from quorate.serving.language import model
-from quorate.serving.language.placement import Division, costs_of, divide, placement_of
+from quorate.serving.language.placement import Division, measure_costs, divide, to_placement
 from quorate.serving.placement import plan
 from quorate.tasks.language.generation import Sampling, text_after, tokens_after
 
@@ -217,7 +217,7 @@ def measure(url: str, run: str, tokens: int) -> float:
 def on_a_network(folder: Path, name: str, tokens: int, netlab: str) -> None:
     """Compare the speed on two and three machines with the forecast."""
     run, short = trained(folder, 1, model=name, length=16, lora={"r": 2}), name.rpartition("/")[2]
-    costs = costs_of(run, timed=True)
+    costs = measure_costs(run, timed=True)
     for count in (2, 3):
         names = ["laptop", "desk", "attic"][:count]
         its = -(-costs.blocks // count) * costs.block.read * 1.01
@@ -227,7 +227,7 @@ def on_a_network(folder: Path, name: str, tokens: int, netlab: str) -> None:
             Tier(name=each, measured_factor=1.0, memory=room, **more)
             for each, room, more in zip(names, memory, link[:count], strict=True)
         ]
-        plan.write(run, placement_of(division := divide(costs, tiers), tiers))
+        plan.write(run, to_placement(division := divide(costs, tiers), tiers))
         with machines(run, names, netlab) as made:
             words = [*python_command(__file__), "--measure", made.url, run.name, tokens]
             text = subprocess.run(made.within(names[0], words), capture_output=True, check=True).stdout
@@ -247,7 +247,7 @@ def killed(folder: Path, kills: int, tokens: int, length: int) -> None:
     run = trained(folder, min(40, kills), layers=6, width=128, length=256)
     names = ["laptop", "desk", "attic"]
     tiers = [Tier(name=each, speed=1e9, uplink=1e6) for each in names]
-    plan.write(run, placement_of(Division((2, 2, 2), (None, 0, 0), 0.1), tiers))
+    plan.write(run, to_placement(Division((2, 2, 2), (None, 0, 0), 0.1), tiers))
     rand, texts, arrivals, count = random.Random(0), dict[int, str](), list[float](), 0
     moments, calm = list[float](), list[float]()
     with machines(run, names) as made:

@@ -35,9 +35,9 @@ from quorate.runs.final_model import Final
 from quorate.runs.recipe.cluster_file import load_tiers
 from quorate.runs.recipe.recipe import load
 from quorate.serving.placement import exits
-from quorate.serving.placement.activation_messages import exchange_of, sent_bytes
+from quorate.serving.placement.activation_messages import build_activation_exchange, sent_bytes
 from quorate.serving.placement.forecast import Costs
-from quorate.serving.placement.model_units import Work, units_of
+from quorate.serving.placement.model_units import Work, split_into_units
 from quorate.serving.placement.options import Option, Plan
 from quorate.serving.placement.planning import Settings, make_plan
 from quorate.tasks import Data, Task
@@ -142,10 +142,10 @@ def search() -> None:
     """Time the search for ResNet-18's tiers."""
     data = Data(torch.zeros(2, 3, 224, 224), torch.arange(2))
     task = Task(resnet18, functional.cross_entropy, data, data)
-    units, tiers = units_of(Final(resnet18().eval(), task, Path(), None)), load_tiers(Path("home"))
-    works, began = units.works(timed=False), time.process_time()
+    units, tiers = split_into_units(Final(resnet18().eval(), task, Path(), None)), load_tiers(Path("home"))
+    works, began = units.unit_costs(timed=False), time.process_time()
     for name in (None, "bf16", "int8"):
-        sent = [sent_bytes(exchange_of(name), each) for each in units.shapes[:-1]]
+        sent = [sent_bytes(build_activation_exchange(name), each) for each in units.shapes[:-1]]
         Costs(tiers, [[work] for work in works], sent, [Work(0.0)] * len(sent), [1.0] * len(sent)).best("latency")
     taken = time.process_time() - began
     figure("ResNet-18: processor seconds of the search", taken, 0.5, at_least=False, units=len(works))

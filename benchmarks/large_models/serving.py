@@ -96,10 +96,10 @@ def main() -> None:
         folder_of_run, net = quorate.run("first_run", out=Path(folder) / "run").folder, Path(folder) / "net"
         provisioning.init(net, hosts=[f"127.0.0.1:{link.port}"])
         following = roles.NextSettings(provisioning.invite(net, "device").bundle, cut="2")
-        with roles.tier_for_others(folder_of_run, None, "cloud", net, "127.0.0.1:0", alone) as cloud:
+        with roles.serve_upper_tier(folder_of_run, None, "cloud", net, "127.0.0.1:0", alone) as cloud:
             assert cloud.address is not None
             link.target = int(cloud.address.rpartition(":")[2])
-            with roles.device(folder_of_run, None, following, alone) as device:
+            with roles.serve_device_tier(folder_of_run, None, following, alone) as device:
                 measure(requests, device, link, final_model.load(folder_of_run))
 
 

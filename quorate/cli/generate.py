@@ -64,7 +64,7 @@ def generate(
     """Generate text with a run's language model: each prompt and its continuation, or with --chat only the answers."""
     from quorate.serving.endpoint.access import read_key
     from quorate.serving.language import model as language_model
-    from quorate.serving.language.client import text_from
+    from quorate.serving.language.client import stream_from_server
     from quorate.tasks.language.documents import Message
     from quorate.tasks.language.generation import Sampling, text_after
 
@@ -89,7 +89,7 @@ def generate(
     for prompt in prompts or [sys.stdin.read()]:
         if model is None:
             assert server is not None
-            pieces = text_from(server, run.resolve().name, prompt, chat, sampling, api_key)
+            pieces = stream_from_server(server, run.resolve().name, prompt, chat, sampling, api_key)
         else:
             tokens = model.tokens.question([Message("user", prompt)]) if chat else model.tokens.encode(prompt)
             if len(tokens) >= model.context:

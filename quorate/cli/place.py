@@ -51,16 +51,16 @@ def place(
     from quorate.runs import final_model
     from quorate.runs.recipe.cluster_file import load_tiers
     from quorate.serving.endpoint import tasks
-    from quorate.serving.placement.activation_messages import NONE, exchange_of
+    from quorate.serving.placement.activation_messages import NONE, build_activation_exchange
     from quorate.serving.placement.planning import Settings, make_plan
 
     tiers = load_tiers(cluster)
-    if (own := tasks.of_run(run)) is not None:
+    if (own := tasks.find_task_module(run)) is not None:
         _place_by_task(own.placed(run, tiers), as_json)
         return
     codecs = [None if name == NONE else name for name in codec or ("bf16", "int8")]
     for name in codecs:
-        exchange_of(name)  # refuses it before the model is loaded
+        build_activation_exchange(name)  # refuses it before the model is loaded
     settings = Settings(objective, codecs, max_loss / 100, exits)  # type: ignore[arg-type]
     final = final_model.load(run, data)
     with err_console.status("") as status:

@@ -43,7 +43,7 @@ def read(path: Path) -> tuple[Tensor, Tensor | None]:
         DataError: if there is no such file, it is of another kind or damaged, or x and y don't fit together.
     """
     try:
-        held = _arrays(path)
+        held = _load_arrays(path)
     except FileNotFoundError as error:
         raise DataError(f"there is no file `{path}`") from error
     except _UNREADABLE as error:
@@ -139,7 +139,7 @@ def _write_cell(sheet: Any, row: int, column: int, cell: Any) -> None:
         sheet.write_string(row, column, text)  # `write` makes a formula of `{=...}`, whatever the options say
 
 
-def _arrays(path: Path) -> dict[str, Tensor]:
+def _load_arrays(path: Path) -> dict[str, Tensor]:
     """Load the tensors of an .npy, .npz or .safetensors file by name, within the memory limits."""
     if path.suffix not in ARRAYS:
         raise DataError(f"`{path}` is not a file of inputs", "write inputs with numpy.save, as .npy")

@@ -141,7 +141,7 @@ def test_a_model_is_used_alike_whatever_becomes_of_its_table(folder, monkeypatch
     shutil.rmtree(folder / "data")
     assert call(monkeypatch, "export", run, "--format", "torch-export") == 0
     assert torch.equal(torch.export.load(run / "model.pt2").module()(x), expected)
-    with roles.whole(run, None, None, BatchSettings()) as running:
+    with roles.serve_whole_model(run, None, None, BatchSettings()) as running:
         assert torch.equal(running.service.predict(x).output, expected)
 
 

@@ -25,7 +25,7 @@ class Cut(NamedTuple):
     exits: tuple[EarlyExit, ...] = ()
 
 
-def cut_of(run: Path, units: InferenceUnits, tier: str, unit: str | None = None, codec: str | None = None) -> Cut:
+def resolve_cut(run: Path, units: InferenceUnits, tier: str, unit: str | None = None, codec: str | None = None) -> Cut:
     """Return the `Cut` at which a tier hands over: at the given unit, or as the run's placement says.
 
     Args:

@@ -117,7 +117,7 @@ class Handler(RequestHandler):
 
     def respond(self, path: str, body: bytes) -> None:
         """Answer a request for a known path; /health also reports failed background tasks."""
-        result, status = self._result(path, body), HTTPStatus.OK
+        result, status = self._compute_response(path, body), HTTPStatus.OK
         if path == "/health":
             if problem := background.failures():
                 result, status = {**result, "status": "failed", "problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE
@@ -125,7 +125,7 @@ class Handler(RequestHandler):
                 result = {"status": result.get("status", "ok")}
         self.answer(status, result)
 
-    def _result(self, path: str, body: bytes) -> Mapping[str, Any]:
+    def _compute_response(self, path: str, body: bytes) -> Mapping[str, Any]:
         """Return the JSON content of the response to /health, /metrics or /predict."""
         endpoint = self.server.endpoint
         if path == "/health":
@@ -136,8 +136,8 @@ class Handler(RequestHandler):
             raise Refused(HTTPStatus.NOT_FOUND, "this tier takes requests from other tiers only", "GET /metrics")
         if (rows := request_body.find_rows(body)) is not None:
             answer, more = endpoint.service.predict_rows(rows)
-            return described(answer) | more
-        return described(endpoint.service.predict(request_body.read(body, MAX_BODY, endpoint.service.floating)))
+            return prediction_to_json(answer) | more
+        return prediction_to_json(endpoint.service.predict(request_body.read(body, MAX_BODY, endpoint.service.floating)))
 
     def refuse(self, refused: Refused) -> None:
         """Send a JSON error response for a refused request, and close the connection."""
@@ -151,7 +151,7 @@ class Handler(RequestHandler):
         self.send(status, "application/json", to_json(content).encode() + b"\n", headers)
 
 
-def described(answer: Prediction) -> dict[str, Any]:
+def prediction_to_json(answer: Prediction) -> dict[str, Any]:
     """Convert a `Prediction` to JSON values; float32 values are preserved exactly."""
     return {
         "prediction": answer.prediction.tolist(),

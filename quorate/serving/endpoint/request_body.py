@@ -33,7 +33,7 @@ def read(body: bytes, most: int, floating: bool) -> Tensor:
         DataError: if it has no valid inputs.
     """
     try:
-        x = _inputs(body, most, floating)
+        x = _parse_inputs(body, most, floating)
     except (
         ValueError,
         TypeError,
@@ -62,29 +62,29 @@ def find_rows(body: bytes) -> Any:
     return None if "x" in held else held.get("rows")
 
 
-def _inputs(body: bytes, most: int, floating: bool) -> Tensor:
+def _parse_inputs(body: bytes, most: int, floating: bool) -> Tensor:
     """Detect a body's format (.npz, .npy, safetensors or JSON), and parse its input tensor."""
     if body.startswith(b"PK"):
-        return _in_npz(body, most)
+        return _parse_npz(body, most)
     if body.startswith(b"\x93NUMPY"):
-        return _in_npy(body)
+        return _parse_npy(body)
     if body[8:9] == b"{" and int.from_bytes(body[:8], "little") <= len(body) - 8:
-        found: Tensor = _x(load(body))
+        found: Tensor = _require_x(load(body))
         return found
-    x = _in_json(body)
+    x = _parse_json(body)
     return x.float() if floating else x
 
 
-def _x(held: Any) -> Any:
+def _require_x(held: Any) -> Any:
     """Return the entry `x` of a mapping; raise ValueError if it is missing."""
     if "x" not in held:
         raise ValueError(f"there is no `x`; found {', '.join(sorted(held)[:8])[:100] or 'nothing'}")
     return held["x"]
 
 
-def _in_json(body: bytes) -> Tensor:
+def _parse_json(body: bytes) -> Tensor:
     held = json.loads(body, parse_constant=_refuse_constant)
-    x = _x(held) if isinstance(held, dict) else held
+    x = _require_x(held) if isinstance(held, dict) else held
     if not isinstance(x, list):
         raise ValueError("`x` is not a list of numbers")
     return torch.tensor(x)
@@ -95,18 +95,18 @@ def _refuse_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not a valid JSON number")
 
 
-def _in_npz(body: bytes, most: int) -> Tensor:
+def _parse_npz(body: bytes, most: int) -> Tensor:
     """Return the array `x` of an .npz archive as a tensor; raise if it is larger than `most` bytes."""
     with zipfile.ZipFile(io.BytesIO(body)) as archive:
         names = {info.filename.removesuffix(".npy"): info for info in archive.infolist()}
-        entry = _x(names)
+        entry = _require_x(names)
         if entry.file_size > most:
             raise ValueError(f"`x` has {entry.file_size} bytes, more than {most}")
         with archive.open(entry) as file:
-            return _in_npy(file.read(most + 1))
+            return _parse_npy(file.read(most + 1))
 
 
-def _in_npy(content: bytes) -> Tensor:
+def _parse_npy(content: bytes) -> Tensor:
     file = io.BytesIO(content)
     version = np.lib.format.read_magic(file)
     if version not in ((1, 0), (2, 0)):

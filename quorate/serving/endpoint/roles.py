@@ -12,7 +12,7 @@ from torch import Tensor
 
 from quorate.runs import final_model, run_folder
 from quorate.runs.final_model import Final
-from quorate.serving.endpoint.cut import cut_of
+from quorate.serving.endpoint.cut import resolve_cut
 from quorate.serving.endpoint.http_endpoint import Handler
 from quorate.serving.endpoint.service import Service
 from quorate.serving.tiers.activation_codec import ActivationCodec
@@ -98,18 +98,18 @@ class Running(NamedTuple):
         return own if state is None else own | {"next": state._asdict()}
 
 
-def _digest(final: Final) -> str:
+def _model_digest(final: Final) -> str:
     """Return the SHA-256 of the model's `state_dict` values."""
     return run_folder.sha256(*final.module.state_dict().values())
 
 
 @contextmanager
-def whole(
+def serve_whole_model(
     run: Path, data: Path | None, client: int | None, settings: BatchSettings, device: str = "cpu"
 ) -> Iterator[Running]:
     """Serve the whole model; see `final_model.load` for the arguments and errors."""
     final = final_model.load_for_inputs(run, data, client)
-    digest = _digest(final)
+    digest = _model_digest(final)
     final.module.to(device)
 
     def compute(x: Tensor) -> Answer:
@@ -124,7 +124,7 @@ def whole(
 
 
 @contextmanager
-def _tier(name: str, final: Final, following: NextSettings | None, log: Log) -> Iterator[Tier]:
+def _open_tier(name: str, final: Final, following: NextSettings | None, log: Log) -> Iterator[Tier]:
     """Yield a tier that is connected to the next one, if there is one."""
     units = InferenceUnits(final.module, final.task)
     if following is None:
@@ -134,13 +134,13 @@ def _tier(name: str, final: Final, following: NextSettings | None, log: Log) -> 
     from quorate.serving.tiers.link import Link
     from quorate.serving.tiers.protocol import activation_limit
 
-    cut = cut_of(final.run, units, name, following.cut, following.codec)
-    codec, identity = ActivationCodec(cut.codec, _seed(final)), ClientIdentity.load(following.invitation)
+    cut = resolve_cut(final.run, units, name, following.cut, following.codec)
+    codec, identity = ActivationCodec(cut.codec, _run_seed(final)), ClientIdentity.load(following.invitation)
     if cut.first == len(units.names):
         log("the placement leaves nothing to the next tier: this one computes everything")
         yield Tier(name, units, exits=cut.exits)
         return
-    link = Link(identity, _digest(final), following.timeout, log, limit=activation_limit(units))
+    link = Link(identity, _model_digest(final), following.timeout, log, limit=activation_limit(units))
     try:
         link.open()
         yield Tier(name, units, NextTier(link, cut.first, codec, following.fastest), cut.exits, log)
@@ -148,12 +148,12 @@ def _tier(name: str, final: Final, following: NextSettings | None, log: Log) -> 
         link.close()
 
 
-def _seed(final: Final) -> int:
+def _run_seed(final: Final) -> int:
     return int(run_folder.read(final.run)["seed"])
 
 
 @contextmanager
-def device(
+def serve_device_tier(
     run: Path, data: Path | None, following: NextSettings, settings: BatchSettings, log: Log = lambda text: None
 ) -> Iterator[Running]:
     """Serve a model as the device tier, which computes the first units and sends the rest to the next tier.
@@ -162,16 +162,16 @@ def device(
         QuorateError: if the model can't be loaded or cut, or the next tier refuses this one.
     """
     final = final_model.load_for_inputs(run, data)
-    with _tier("device", final, following, log) as tier:
+    with _open_tier("device", final, following, log) as tier:
         service = Service(final, lambda x: tier.compute(x, 0, len(x)), settings._replace(workers=_UNDER_WAY))
         try:
-            yield Running("device", run, _digest(final), service.latencies, service.waiting, service, link=_link(tier))
+            yield Running("device", run, _model_digest(final), service.latencies, service.waiting, service, link=_next_tier_link(tier))
         finally:
             service.close()
 
 
 @contextmanager
-def tier_for_others(
+def serve_upper_tier(
     run: Path,
     data: Path | None,
     role: str,
@@ -198,14 +198,14 @@ def tier_for_others(
     own = ServerIdentity.load(identity)
     host, given_port = parse_address(listen or f"0.0.0.0:{own.registry.port}", own.registry.port, min_port=0)
     final, latencies = final_model.load_for_inputs(run, data), Latencies()
-    with _tier(role, final, following, log) as tier:
+    with _open_tier(role, final, following, log) as tier:
         settings = settings._replace(workers=1 if tier.following is None else _UNDER_WAY)
-        port = TierPort(tier, _digest(final), _seed(final), own, latencies, settings)
+        port = TierPort(tier, _model_digest(final), _run_seed(final), own, latencies, settings)
         with port.listening(format_address(host, given_port)) as taken:
             address = format_address(host, taken)
-            waiting, link = port.batcher.waiting, _link(tier)
-            yield Running(role, run, _digest(final), latencies, waiting, address=address, link=link)
+            waiting, link = port.batcher.waiting, _next_tier_link(tier)
+            yield Running(role, run, _model_digest(final), latencies, waiting, address=address, link=link)
 
 
-def _link(tier: Tier) -> Link | None:
+def _next_tier_link(tier: Tier) -> Link | None:
     return None if tier.following is None else tier.following.link

@@ -14,7 +14,7 @@ from torch import Tensor
 from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.runs import final_model, run_folder
 from quorate.runs.final_model import Final
-from quorate.serving.tiers.answer import Answer, joined
+from quorate.serving.tiers.answer import Answer, format_places
 from quorate.serving.tiers.batching import Batcher, BatchSettings, Busy
 from quorate.serving.tiers.latencies import Latencies
 from quorate.tasks import Data
@@ -76,7 +76,7 @@ class Service:
         self.floating = isinstance(x, Tensor) and x.is_floating_point()
         """Whether the model takes inputs of floating point."""
         self._is_table = (final.run / "run.json").exists() and run_folder.read(final.run)["task"] == "table"
-        self._batcher = Batcher(self._computed, settings)
+        self._batcher = Batcher(self._compute_batch, settings)
 
     def waiting(self) -> int:
         """Return the number of queued requests."""
@@ -98,17 +98,17 @@ class Service:
             future = self._batcher.submit(x, len(x))
             answer = future.result(_SECONDS)
         except Busy:
-            self.latencies.refused()
+            self.latencies.record_refusal()
             raise
         except FutureTimeout as error:
             future.cancel()
-            self.latencies.failed()
+            self.latencies.record_failure()
             raise Overdue(f"there was no answer within {_SECONDS:.0f} seconds", "send fewer samples") from error
         except QuorateError:
-            self.latencies.failed()
+            self.latencies.record_failure()
             raise
-        seconds, place = time.monotonic() - began, joined(answer.places)
-        self.latencies.answered(place, seconds)
+        seconds, place = time.monotonic() - began, format_places(answer.places)
+        self.latencies.record_answer(place, seconds)
         return Prediction(answer.output, final_model.predictions(self._final, answer.output), place, seconds)
 
     def predict_rows(self, rows: Any) -> tuple[Prediction, dict[str, Any]]:
@@ -127,13 +127,13 @@ class Service:
 
             found = encode_rows(rows, self._final.task.read_rows)
         except QuorateError:
-            self.latencies.failed()
+            self.latencies.record_failure()
             raise
         answer = self.predict(found.x)
         labels = {"label": [found.classes[each] for each in answer.prediction.tolist()]} if found.classes else {}
         return answer, {**labels, **found.decide(answer.output), **({"notes": found.notes} if found.notes else {})}
 
-    def _computed(self, inputs: Sequence[Tensor]) -> list[Answer]:
+    def _compute_batch(self, inputs: Sequence[Tensor]) -> list[Answer]:
         """Run the model once on the concatenated inputs of several requests, and split the result by request."""
         answer = self._compute(torch.cat(list(inputs)) if len(inputs) > 1 else inputs[0])
         found, start = list[Answer](), 0

@@ -51,20 +51,20 @@ def running(asked: Asked) -> AbstractContextManager[Running]:
     Raises:
         QuorateError: if the model can't be served in this way.
     """
-    own = tasks.of_run(asked.run)
+    own = tasks.find_task_module(asked.run)
     if own is not None:
         found: AbstractContextManager[Running] = own.running(asked)
         return found
     if asked.role is None:
-        return roles.whole(asked.run, asked.data, asked.client, asked.settings, asked.device)
+        return roles.serve_whole_model(asked.run, asked.data, asked.client, asked.settings, asked.device)
     if asked.device != "cpu" and asked.role in ("device", "edge", "cloud"):
         raise RecipeError(f"--as {asked.role} computes on the CPU only", "leave out --device, or --as")
     if asked.role == "device":
         assert asked.following is not None
-        return roles.device(asked.run, asked.data, asked.following, asked.settings, asked.log)
+        return roles.serve_device_tier(asked.run, asked.data, asked.following, asked.settings, asked.log)
     if asked.role in ("edge", "cloud"):
         assert asked.identity is not None
-        return roles.tier_for_others(
+        return roles.serve_upper_tier(
             asked.run, asked.data, asked.role, asked.identity, asked.listen, asked.settings, asked.following, asked.log
         )
     raise RecipeError(f"--as {asked.role} is for language models", "--as device, --as edge or --as cloud")

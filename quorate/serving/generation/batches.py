@@ -30,7 +30,7 @@ class Stopping(RunError):
         super().__init__(problem, hint)
 
 
-class _Asked:
+class _GenerationRequest:
     """A requested text, and the queue through which its tokens reach the reader.
 
     Attributes:
@@ -50,7 +50,7 @@ class TokenStream(Iterator[int]):
         read: The tokens that were read.
     """
 
-    def __init__(self, asked: _Asked, check: Callable[[], None]) -> None:
+    def __init__(self, asked: _GenerationRequest, check: Callable[[], None]) -> None:
         self._asked, self._check, self.text, self.read = asked, check, asked.text, list[int]()
 
     def __next__(self) -> int:
@@ -84,11 +84,11 @@ class Batches:
 
     def __init__(self, model: LanguageModel, computer: Computer, most: int = 32) -> None:
         self._model, self._computer, self.most = model, computer, most
-        self._waiting, self._under_way = deque[_Asked](), list[_Asked]()
+        self._waiting, self._under_way = deque[_GenerationRequest](), list[_GenerationRequest]()
         self._changed, self._closed, self._count = threading.Condition(), False, 0
-        self._thread = start_thread(self._work, "text generation")
+        self._thread = start_thread(self._run_scheduler, "text generation")
 
-    def tokens_after(
+    def generate(
         self, prompt: Sequence[int], sampling: Sampling, check: Callable[[], None] = lambda: None
     ) -> TokenStream:
         """Start generating from a prompt, and return the stream of its tokens, up to the one that ends the text.
@@ -103,7 +103,7 @@ class Batches:
             if self._closed:
                 raise Stopping
             self._count += 1
-            asked = _Asked(Continuation(self._model, self._count, prompt, sampling))
+            asked = _GenerationRequest(Continuation(self._model, self._count, prompt, sampling))
             if asked.text.over:
                 asked.tokens.put(None)
             else:
@@ -118,7 +118,7 @@ class Batches:
             self._changed.notify()
         self._thread.join()
 
-    def _work(self) -> None:
+    def _run_scheduler(self) -> None:
         """Admit waiting texts and run decoding steps until the batcher is closed."""
         while True:
             with self._changed:
@@ -131,7 +131,7 @@ class Batches:
                 joins = self._waiting.popleft() if self._waiting and len(self._under_way) < self.most else None
             if joins is not None:
                 self._under_way.append(joins)
-            for together in self._steps():
+            for together in self._group_into_steps():
                 self._step(together)
             for each in [each for each in self._under_way if each.text.over or each.left]:
                 self._under_way.remove(each)
@@ -139,13 +139,13 @@ class Batches:
         for each in (*self._waiting, *self._under_way):
             each.tokens.put(Stopping())
 
-    def _steps(self) -> list[list[_Asked]]:
+    def _group_into_steps(self) -> list[list[_GenerationRequest]]:
         """Group the active texts into batches; prompts are computed alone, so that they don't depend on other texts."""
         alone = [[each] for each in self._under_way if len(each.text.new) > 1 or each.is_alone]
         others = [each for each in self._under_way if len(each.text.new) == 1 and not each.is_alone]
         return [*alone, *([others] if others else [])]
 
-    def _step(self, asked: Sequence[_Asked]) -> None:
+    def _step(self, asked: Sequence[_GenerationRequest]) -> None:
         """Compute the next token of some texts; a failure ends only the text that has caused it."""
         live = [each for each in asked if not (each.text.over or each.left)]
         if not live:
@@ -176,7 +176,7 @@ class Batches:
                 each.tokens.put(None)
 
 
-def _fail(asked: _Asked, error: Exception) -> None:
+def _fail(asked: _GenerationRequest, error: Exception) -> None:
     """End a text, and pass the error to its reader."""
     asked.text.over = True
     asked.tokens.put(error if isinstance(error, QuorateError) else RunError(f"the model failed: {short(error)}"))

@@ -80,11 +80,11 @@ class Stage:
         """Drop the recorded steps that are needed only for a finished text."""
         self.steps = [kept for each in self.steps if (kept := each.without(text)) is not None]
 
-    def behind(self, machine: str) -> int:
+    def steps_behind(self, machine: str) -> int:
         """Return how many of the recorded steps a machine has yet to compute."""
-        return min(self.number - self.done(machine), len(self.steps))
+        return min(self.number - self.last_answered_step(machine), len(self.steps))
 
-    def done(self, machine: str) -> int:
+    def last_answered_step(self, machine: str) -> int:
         """Return the latest step that a machine has answered."""
         return self.answers[machine][0] if machine in self.answers else 0
 
@@ -122,7 +122,7 @@ class Chain:
 
     # Machines
 
-    def joined(self, name: str, machine: Machine) -> None:
+    def add_machine(self, name: str, machine: Machine) -> None:
         """Register a machine that has loaded its blocks, and replay to it the steps that it has missed."""
         with self._changed:
             self._machines[name] = machine
@@ -134,7 +134,7 @@ class Chain:
             self._changed.notify_all()
         self._log(f"{name} has joined")
 
-    def left(self, name: str, machine: Machine) -> None:
+    def remove_machine(self, name: str, machine: Machine) -> None:
         """Remove a machine whose connection is lost, unless it has already reconnected."""
         with self._changed:
             if self._machines.get(name) is not machine:
@@ -143,11 +143,11 @@ class Chain:
             self._changed.notify_all()
         self._log(f"{name} is lost")
 
-    def answered(self, name: str, begin: int, number: int, hidden: Tensor) -> None:
+    def record_answer(self, name: str, begin: int, number: int, hidden: Tensor) -> None:
         """Store a machine's output for step `number` of the stage that starts at block `begin`, and wake up waiters."""
         with self._changed:
             for stage in self.stages:
-                if stage.begin == begin and name in stage.machines and number >= stage.done(name):
+                if stage.begin == begin and name in stage.machines and number >= stage.last_answered_step(name):
                     stage.answers[name] = number, hidden
             self._changed.notify_all()
 
@@ -158,7 +158,7 @@ class Chain:
             return {
                 name: {
                     "connected": name == self.name or name in self._machines,
-                    "behind": max(stage.behind(name) for stage in self.stages if name in stage.machines),
+                    "behind": max(stage.steps_behind(name) for stage in self.stages if name in stage.machines),
                     "blocks": [
                         f"{stage.begin} to {stage.end - 1}" + ("" if stage.machines[0] == name else " (spare)")
                         for stage in self.stages
@@ -182,7 +182,7 @@ class Chain:
                 self.forget(text)
         hidden = self._ends.compute(tokens, rows, 0, 0)
         for stage in self.stages:
-            hidden = self._through(stage, hidden, rows)
+            hidden = self._run_stage(stage, hidden, rows)
         return hidden
 
     def forget(self, text: int) -> None:
@@ -194,7 +194,7 @@ class Chain:
         for own in (self._ends, *self._own.values()):
             own.forget(text)
 
-    def _through(self, stage: Stage, hidden: Tensor, rows: Sequence[Rows]) -> Tensor:
+    def _run_stage(self, stage: Stage, hidden: Tensor, rows: Sequence[Rows]) -> Tensor:
         """Pass hidden states through one stage, locally or on its machines, and wait for the output."""
         if stage.machines == (self.name,):
             return self._own[stage].compute(hidden, rows, stage.begin, stage.end)
@@ -206,52 +206,52 @@ class Chain:
         began = time.monotonic()
         while True:
             with self._changed:
-                found = self._answer(stage, step.number, time.monotonic() - began > self._patience)
+                found = self._find_answer(stage, step.number, time.monotonic() - began > self._patience)
                 if found is not None:
                     return found
                 if self._closed:
                     raise Stopping
-                behind = self._behind(stage)
+                behind = self._next_local_step(stage)
                 if behind is None:
                     self._changed.wait(0.05)
             if behind is not None:  # compute locally meanwhile, in case the other machines are lost
                 self._catch_up(*behind)
             if time.monotonic() - began > self._patience:
-                self._tell_of_waiting(stage)
+                self._log_waiting(stage)
 
-    def _answer(self, stage: Stage, number: int, late: bool) -> Tensor | None:
+    def _find_answer(self, stage: Stage, number: int, late: bool) -> Tensor | None:
         """Return a stage's output for a step from its primary machine, or from any if `late`; None if it is not
         there.
         """
         there = [name for name in stage.machines if name == self.name or name in self._machines]
-        ready = [name for name in there if stage.done(name) >= number - 1] or there
+        ready = [name for name in there if stage.last_answered_step(name) >= number - 1] or there
         for name in ready if late else ready[:1]:
-            if stage.done(name) == number:
+            if stage.last_answered_step(name) == number:
                 return stage.answers[name][1]
         return None
 
-    def _behind(self, wanted: Stage) -> tuple[Stage, Step] | None:
+    def _next_local_step(self, wanted: Stage) -> tuple[Stage, Step] | None:
         """Return the next (stage, step) that the leader has yet to compute itself, as a spare or as the only one left.
 
         Args:
             wanted: the stage that has priority.
         """
         for stage in sorted(self._own, key=lambda each: each is not wanted):
-            place = bisect_right(stage.steps, stage.done(self.name), key=lambda step: step.number)
+            place = bisect_right(stage.steps, stage.last_answered_step(self.name), key=lambda step: step.number)
             if place < len(stage.steps):
                 return stage, stage.steps[place]
         return None
 
     def _catch_up(self, stage: Stage, step: Step) -> None:
         """Compute a recorded step of a stage on the leader, and store the output as its answer."""
-        self.answered(
+        self.record_answer(
             self.name,
             stage.begin,
             step.number,
             self._own[stage].compute(step.hidden, step.rows, stage.begin, stage.end),
         )
 
-    def _tell_of_waiting(self, stage: Stage) -> None:
+    def _log_waiting(self, stage: Stage) -> None:
         """Log, at a limited rate, that none of a stage's machines is connected."""
         now = time.monotonic()
         if now - self._told > _QUIET and not any(name in (self.name, *self._machines) for name in stage.machines):

@@ -27,8 +27,8 @@ from quorate.serving.generation.protocol import (
     Hello,
     Hold,
     channel_options,
-    framed,
-    hidden_of,
+    frame_hidden_states,
+    parse_hidden_states,
 )
 
 _MOST = 64  # machines at a time
@@ -48,7 +48,7 @@ class _Connection:
         header = Compute(number=step.number, begin=stage.begin, end=stage.end, rows=rows, answers=answers)  # type: ignore[arg-type]
         if answers:
             self.asked[stage.begin, step.number] = len(step.hidden)
-        self.outgoing.put(framed(header, step.hidden))
+        self.outgoing.put(frame_hidden_states(header, step.hidden))
 
     def forget(self, text: int) -> None:
         self.outgoing.put(frame(Forget(text=text)))
@@ -83,23 +83,23 @@ class LeaderPort:
         Raises:
             RunError: if the server can't listen at the address.
         """
-        methods = {METHOD: grpc.stream_stream_rpc_method_handler(self._work)}
+        methods = {METHOD: grpc.stream_stream_rpc_method_handler(self._serve_machine)}
         options = channel_options()
         with secure_server.listening(
             address, self._identity, SERVICE, methods, options, threads=_MOST, grace=0
         ) as port:
             yield port
 
-    def _work(self, messages: Iterator[bytes], context: Any) -> Iterator[bytes]:
+    def _serve_machine(self, messages: Iterator[bytes], context: Any) -> Iterator[bytes]:
         """Serve one machine's stream: admit it, then yield the messages for it until the connection is lost."""
-        name, blocks = self._welcomed(messages, context)
+        name, blocks = self._admit(messages, context)
         connection = _Connection()
         connection.outgoing.put(frame(Hold(blocks=tuple(blocks))))
-        start_thread(lambda: self._read(name, connection, messages), f"messages from {name}")
-        start_thread(lambda: self._watch(connection, context), f"heartbeat to {name}")
+        start_thread(lambda: self._read_messages(name, connection, messages), f"messages from {name}")
+        start_thread(lambda: self._run_heartbeat(connection, context), f"heartbeat to {name}")
         yield from iter(connection.outgoing.get, None)
 
-    def _welcomed(self, messages: Iterator[bytes], context: Any) -> tuple[str, Sequence[int]]:
+    def _admit(self, messages: Iterator[bytes], context: Any) -> tuple[str, Sequence[int]]:
         """Authenticate a machine and check its model; return its name and blocks, or abort the call."""
         certificate = context.auth_context().get("x509_pem_cert", (b"",))[0]
         try:
@@ -118,7 +118,7 @@ class LeaderPort:
             context.abort(grpc.StatusCode.FAILED_PRECONDITION, problem)
         return name, self._blocks[name]
 
-    def _read(self, name: str, connection: _Connection, messages: Iterator[bytes]) -> None:
+    def _read_messages(self, name: str, connection: _Connection, messages: Iterator[bytes]) -> None:
         """Pass a machine's messages on to the chain, and remove the machine when its stream ends."""
         try:
             for data in messages:
@@ -126,18 +126,18 @@ class LeaderPort:
                 header, content = unframe(data, (Computed, Alive, Hold))
                 if isinstance(header, Hold):
                     connection.has_joined = True
-                    self._chain.joined(name, connection)
+                    self._chain.add_machine(name, connection)
                 elif isinstance(header, Computed):
                     rows = connection.asked.pop((header.begin, header.number), 0)
-                    hidden = hidden_of(content, rows, self._width)
-                    self._chain.answered(name, header.begin, header.number, hidden)
+                    hidden = parse_hidden_states(content, rows, self._width)
+                    self._chain.record_answer(name, header.begin, header.number, hidden)
         except (grpc.RpcError, QuorateError):  # the connection has ended, or what it sends is invalid
             pass
         finally:
-            self._chain.left(name, connection)
+            self._chain.remove_machine(name, connection)
             connection.outgoing.put(None)
 
-    def _watch(self, connection: _Connection, context: Any) -> None:
+    def _run_heartbeat(self, connection: _Connection, context: Any) -> None:
         """Send heartbeats to a machine, and cancel its connection if it stays silent for too long."""
         while context.is_active():
             time.sleep(ALIVE_EVERY)

@@ -84,12 +84,12 @@ class Alive(MessageHeader):
     kind = "alive"
 
 
-def framed(header: MessageHeader, hidden: Tensor) -> bytes:
+def frame_hidden_states(header: MessageHeader, hidden: Tensor) -> bytes:
     """Serialize a header and hidden states (rows, width) as one message, in float32."""
     return frame(header, hidden.float().contiguous().numpy().tobytes())
 
 
-def hidden_of(content: memoryview, rows: int, width: int) -> Tensor:
+def parse_hidden_states(content: memoryview, rows: int, width: int) -> Tensor:
     """Return the hidden states (rows, width) of a message.
 
     Raises:
@@ -100,7 +100,7 @@ def hidden_of(content: memoryview, rows: int, width: int) -> Tensor:
     return torch.frombuffer(bytearray(content), dtype=torch.float32).view(rows, width)
 
 
-def rows_of(sizes: Sequence[tuple[int, int, int]]) -> int:
+def count_rows(sizes: Sequence[tuple[int, int, int]]) -> int:
     """Return the total number of token rows in a message, given each text's (text, start, tokens)."""
     return sum(tokens for _, _, tokens in sizes)
 

@@ -27,9 +27,9 @@ from quorate.serving.generation.protocol import (
     Hello,
     Hold,
     channel_options,
-    framed,
-    hidden_of,
-    rows_of,
+    frame_hidden_states,
+    parse_hidden_states,
+    count_rows,
 )
 from quorate.tasks.language.generation import OneMachine
 from quorate.tasks.language.model import LanguageModel
@@ -96,29 +96,29 @@ class Worker:
         outgoing.put(frame(Hello(model=self._digest)))
         with open_channel(self._identity, address, channel_options(), blocking=True) as channel:
             self._call = channel.stream_stream(f"/{SERVICE}/{METHOD}")(iter(outgoing.get, None))
-            beating = start_thread(partial(self._beat, outgoing, ended, self._call), "heartbeat", self._log)
+            beating = start_thread(partial(self._run_heartbeat, outgoing, ended, self._call), "heartbeat", self._log)
             try:
-                self._compute(self._call, outgoing, address)
+                self._handle_messages(self._call, outgoing, address)
             finally:
                 ended.set()
                 outgoing.put(None)
                 beating.join()
 
-    def _beat(self, outgoing: SimpleQueue[bytes | None], ended: threading.Event, call: Any) -> None:
+    def _run_heartbeat(self, outgoing: SimpleQueue[bytes | None], ended: threading.Event, call: Any) -> None:
         """Send heartbeats to the leader, and cancel the connection if it stays silent for too long."""
         while not ended.wait(ALIVE_EVERY):
             outgoing.put(frame(Alive()))
             if self._last_message and time.monotonic() - self._last_message > _SILENT:
                 call.cancel()
 
-    def _compute(self, messages: Iterator[bytes], outgoing: SimpleQueue[bytes | None], address: str) -> None:
+    def _handle_messages(self, messages: Iterator[bytes], outgoing: SimpleQueue[bytes | None], address: str) -> None:
         """Handle the leader's messages: load blocks, compute steps, and free the caches of finished texts."""
         texts = dict[int, OneMachine]()  # by the first block: a machine may have several parts of the model
         for data in messages:
             self._last_message = time.monotonic()
             header, content = unframe(data, (Compute, Forget, Alive, Hold))
             if isinstance(header, Hold):
-                self._hold(frozenset(header.blocks))
+                self._load_blocks(frozenset(header.blocks))
                 self._log(f"connected to {address}, for which this machine has {len(header.blocks)} blocks")
                 outgoing.put(frame(header))
             elif isinstance(header, Forget):
@@ -130,13 +130,13 @@ class Worker:
                         f"the leader asks for blocks {header.begin} to {header.end - 1}, which this machine has not"
                         " loaded"
                     )
-                x = hidden_of(content, rows_of(header.rows), self._model.width)
+                x = parse_hidden_states(content, count_rows(header.rows), self._model.width)
                 own = texts.setdefault(header.begin, OneMachine(self._model))
                 found = own.compute(x, [Rows(*each) for each in header.rows], header.begin, header.end)
                 if header.answers:
-                    outgoing.put(framed(Computed(number=header.number, begin=header.begin), found))
+                    outgoing.put(frame_hidden_states(Computed(number=header.number, begin=header.begin), found))
 
-    def _hold(self, blocks: frozenset[int]) -> None:
+    def _load_blocks(self, blocks: frozenset[int]) -> None:
         """Load the given blocks of the model, unless exactly these are loaded already."""
         if self._model is None or blocks != self._held:
             self._model = None  # frees its memory first

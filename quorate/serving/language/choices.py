@@ -52,7 +52,7 @@ def _name_token(content: bytes) -> str:
         return "bytes:" + "".join(f"\\x{each:02x}" for each in content)
 
 
-def _group(pieces: Iterable[Written], is_whole: bool) -> Iterator[Written]:
+def _merge_pieces(pieces: Iterable[Written], is_whole: bool) -> Iterator[Written]:
     """Yield the pieces that contain text or finish it; if `is_whole`, a single piece with the whole text."""
     text = list[str]()
     for piece in pieces:
@@ -101,7 +101,7 @@ class TextChoices:
         given = tokens.spell(prompt.tokens) if prompt.text is None else prompt.text
         decoder, offset, done = Decoder(tokens.decode, prompt.tokens), len(given), 0
         echoes = self.request.echo
-        for piece in _group(text_after(self._model, prompt.tokens, sampling, stream), not self.request.stream):
+        for piece in _merge_pieces(text_after(self._model, prompt.tokens, sampling, stream), not self.request.stream):
             logprobs: Json | None = None
             if sampling.logprobs is not None:
                 logprobs = {"tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": []}
@@ -173,23 +173,23 @@ class ChatChoices:
         if is_stream:
             yield {"delta": {"role": "assistant", "content": ""}, "logprobs": None, "finish_reason": None}
         # Only a complete answer shows whether it is a valid call, or text.
-        for piece in _group(
+        for piece in _merge_pieces(
             text_after(self._model, prompt.tokens, sampling, stream), not is_stream or bool(self._tools)
         ):
-            message: Json = {"content": piece.text} | self._read_calls(stream.read, sampling.stop)
+            message: Json = {"content": piece.text} | self._parse_tool_calls(stream.read, sampling.stop)
             scores = [
                 each for each in stream.text.scores[done : piece.tokens] if each.token not in self._model.tokens.ends
             ]
             done = piece.tokens
             yield {
                 **({"delta": message} if is_stream else {"message": {"role": "assistant", **message}}),
-                "logprobs": {"content": list(map(self._describe, scores)), "refusal": None}
+                "logprobs": {"content": list(map(self._score_to_json, scores)), "refusal": None}
                 if self.request.logprobs
                 else None,
                 "finish_reason": "tool_calls" if "tool_calls" in message and piece.finish == "stop" else piece.finish,
             }
 
-    def _read_calls(self, written: Sequence[int], stops: Sequence[str]) -> Json:
+    def _parse_tool_calls(self, written: Sequence[int], stops: Sequence[str]) -> Json:
         """Parse a complete answer into `content` and `tool_calls`; return {} if it has no tool calls."""
         if self._parser is None:
             return {}
@@ -210,7 +210,7 @@ class ChatChoices:
         ]
         return {"content": text or None, "tool_calls": listed} if listed else {}
 
-    def _describe(self, score: Score) -> Json:
+    def _score_to_json(self, score: Score) -> Json:
         """Return a token's log-probability and top alternatives in the format of OpenAI's chat API."""
 
         def describe(token: int, logprob: float) -> Json:

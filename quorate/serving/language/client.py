@@ -18,7 +18,7 @@ _SECONDS = 300.0  # without a further part, at most
 _OPTIONAL = ("top_k", "min_p", "repetition_penalty", "frequency_penalty", "presence_penalty")
 
 
-def text_from(
+def stream_from_server(
     server: str, model: str, prompt: str, chat: bool, sampling: Sampling, api_key: str | None = None
 ) -> Iterator[Written]:
     """Yield a server's continuation of a prompt, or its chat answer, piece by piece; see `text_after`.

@@ -84,13 +84,13 @@ class Completions:
         head = {"id": f"{choices.prefix}-{secrets.token_hex(12)}", "created": int(time.time()), "model": self.name}
         asked = sum(len(each.tokens) for each in choices.prompts)
         usage = {"prompt_tokens": asked, "completion_tokens": 0, "total_tokens": asked}
-        written, head = self._write(choices, usage, check), head | {"object": kind}
+        written, head = self._generate_choices(choices, usage, check), head | {"object": kind}
         if request.stream:
             return _stream(head, written, usage if request.stream_options.include_usage else None, notes)
         return head | {"choices": list(written), "usage": usage} | _take_notes(notes)
 
     @contextmanager
-    def _counted(self) -> Iterator[None]:
+    def _track_request(self) -> Iterator[None]:
         """Count a request as active within this context, and record its latency or failure.
 
         Raises:
@@ -98,17 +98,17 @@ class Completions:
         """
         with self._lock:
             if self._count >= self._most:
-                self.latencies.refused()
+                self.latencies.record_refusal()
                 raise Refused(HTTPStatus.SERVICE_UNAVAILABLE, f"{self._most} requests are being answered; try later")
             self._count += 1
         began = time.monotonic()
         try:
             yield
-            self.latencies.answered("server", time.monotonic() - began)
+            self.latencies.record_answer("server", time.monotonic() - began)
         except OSError:  # the client has left
             raise
         except Exception as error:
-            self.latencies.failed()
+            self.latencies.record_failure()
             status = HTTPStatus.SERVICE_UNAVAILABLE if isinstance(error, Stopping) else HTTPStatus.INTERNAL_SERVER_ERROR
             prefix = "" if isinstance(error, QuorateError) else "the server has failed: "
             raise Refused(status, prefix + describe(error)) from error
@@ -116,7 +116,7 @@ class Completions:
             with self._lock:
                 self._count -= 1
 
-    def _write(
+    def _generate_choices(
         self, choices: TextChoices | ChatChoices, usage: dict[str, int], check: Callable[[], None]
     ) -> Generator[Json]:
         """Yield all choices, or their streamed parts, and add their token counts to `usage`.
@@ -125,11 +125,11 @@ class Completions:
         """
         asked = product(choices.prompts, [choices.make_sampling(number) for number in range(choices.request.n)])
         begun = deque[tuple[Prompt, Sampling, TokenStream]]()
-        with self._counted():
+        with self._track_request():
             try:
                 for index in range(len(choices.prompts) * choices.request.n):
                     for prompt, sampling in islice(asked, self._batches.most - len(begun)):
-                        begun.append((prompt, sampling, self._batches.tokens_after(prompt.tokens, sampling, check)))
+                        begun.append((prompt, sampling, self._batches.generate(prompt.tokens, sampling, check)))
                     stream = begun[0][2]
                     for part in choices.write(*begun[0]):
                         cut = stream.text.first_cut

@@ -31,13 +31,13 @@ def running(asked: Asked) -> Iterator[Running]:
         whole = model.load(asked.run, asked.client)
         digest = run_folder.sha256(*whole.state_dict().values())
         whole.to(asked.device)
-        with _answering(asked, whole, OneMachine(whole)) as completions:
-            yield _running(asked, "server", digest, completions)
+        with _open_completions(asked, whole, OneMachine(whole)) as completions:
+            yield _build_running(asked, "server", digest, completions)
     elif asked.role == "leader":
-        with _leader(asked) as found:
+        with _serve_as_leader(asked) as found:
             yield found
     elif asked.role == "worker":
-        with _worker(asked) as found:
+        with _serve_as_worker(asked) as found:
             yield found
     else:
         raise RecipeError(
@@ -46,7 +46,7 @@ def running(asked: Asked) -> Iterator[Running]:
 
 
 @contextmanager
-def _answering(asked: Asked, whole: LanguageModel, computer: Computer) -> Iterator[Completions]:
+def _open_completions(asked: Asked, whole: LanguageModel, computer: Computer) -> Iterator[Completions]:
     """Yield a `Completions` service with its own batcher, which is closed when the context exits."""
     for note in whole.generation_notes:
         asked.log(note)
@@ -57,7 +57,7 @@ def _answering(asked: Asked, whole: LanguageModel, computer: Computer) -> Iterat
         batches.close()
 
 
-def _running(asked: Asked, role: str, digest: str, completions: Completions, **more: Any) -> Running:
+def _build_running(asked: Asked, role: str, digest: str, completions: Completions, **more: Any) -> Running:
     """Build the `Running` state of a language model server from its `Completions`."""
     handler = endpoint.handler(completions)
     waiting = completions.waiting
@@ -65,7 +65,7 @@ def _running(asked: Asked, role: str, digest: str, completions: Completions, **m
 
 
 @contextmanager
-def _leader(asked: Asked) -> Iterator[Running]:
+def _serve_as_leader(asked: Asked) -> Iterator[Running]:
     """Serve as the leader, which answers requests and has workers compute blocks as `placement.json` says."""
     from quorate.network.addresses import format_address, parse_address
     from quorate.network.identity.credentials import ServerIdentity
@@ -76,7 +76,7 @@ def _leader(asked: Asked) -> Iterator[Running]:
     own = ServerIdentity.load(asked.identity)
     host, given_port = parse_address(asked.listen or f"0.0.0.0:{own.registry.port}", own.registry.port, min_port=0)
     placement = plan.read(asked.run)
-    name, held = placement.tiers[0].name, held_by(placement)
+    name, held = placement.tiers[0].name, blocks_by_machine(placement)
     part = model.load_part(asked.run, Held(frozenset(held[name]), ends=True))
     model.require_divisible(asked.run, part)
     if part.blocks != len(placement.units):
@@ -84,21 +84,21 @@ def _leader(asked: Asked) -> Iterator[Running]:
             f"`{asked.run / plan.FILE}` lists different units than the model has", "make it again: quorate place"
         )
     part.to(asked.device)
-    chain, digest = Chain(part, name, stages_of(placement), asked.timeout, asked.log), model.digest(asked.run)
+    chain, digest = Chain(part, name, build_stages(placement), asked.timeout, asked.log), model.digest(asked.run)
     port = LeaderPort(chain, held, digest, part.width, own, asked.timeout)
     with (
         port.listening(format_address(host, given_port)) as taken,
-        _answering(asked, part, chain) as completions,
+        _open_completions(asked, part, chain) as completions,
     ):
         more: dict[str, Any] = {"address": format_address(host, taken), "machines": chain.state}
         try:
-            yield _running(asked, "leader", digest, completions, **more)
+            yield _build_running(asked, "leader", digest, completions, **more)
         finally:
             chain.close()
 
 
 @contextmanager
-def _worker(asked: Asked) -> Iterator[Running]:
+def _serve_as_worker(asked: Asked) -> Iterator[Running]:
     """Compute blocks for a leader, until it is stopped."""
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.serving.generation.worker import Worker
@@ -113,13 +113,13 @@ def _worker(asked: Asked) -> Iterator[Running]:
         worker.close()
 
 
-def held_by(placement: Placement) -> Mapping[str, list[int]]:
+def blocks_by_machine(placement: Placement) -> Mapping[str, list[int]]:
     """Return the numbers of the blocks that each machine holds, as the primary or as a spare."""
     numbers = {unit: number for number, unit in enumerate(placement.units)}
     return {tier.name: sorted(numbers[unit] for unit in (*tier.units, *tier.spares)) for tier in placement.tiers}
 
 
-def stages_of(placement: Placement) -> list[Stage]:
+def build_stages(placement: Placement) -> list[Stage]:
     """Return a placement's stages in the model's order, each with its primary machine and its spares."""
     from quorate.serving.generation.chain import Stage
 

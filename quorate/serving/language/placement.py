@@ -65,7 +65,7 @@ class Division(NamedTuple):
     seconds: float
 
 
-def costs_of(run: Path, timed: bool) -> Costs:
+def measure_costs(run: Path, timed: bool) -> Costs:
     """Return the per-token costs of a run's language model.
 
     Args:
@@ -76,21 +76,21 @@ def costs_of(run: Path, timed: bool) -> Costs:
     """
     part = model.load_part(run, Held(frozenset([0]), ends=True))
     model.require_divisible(run, part)
-    one, none = (_measure(model.load_part(run, Held(frozenset(each), ends=False))) for each in ([0], []))
+    one, none = (_count_parameters_and_bytes(model.load_part(run, Held(frozenset(each), ends=False))) for each in ([0], []))
     block, block_bytes = one[0] - none[0], one[1] - none[1]
-    whole = _measure(part)
+    whole = _count_parameters_and_bytes(part)
     ends, read = whole[0] - block, (block_bytes, whole[1] - block_bytes)
-    seconds = (_seconds(part, 0, 1), _seconds(part, part.blocks, None)) if timed else (0.0, 0.0)
+    seconds = (_time_one_token(part, 0, 1), _time_one_token(part, part.blocks, None)) if timed else (0.0, 0.0)
     its, others = (Work(2 * each, size, took) for each, size, took in zip((block, ends), read, seconds, strict=True))
     return Costs(part.blocks, its, others, _NUMBER * part.width + _HEADER)
 
 
-def _measure(part: nn.Module) -> tuple[int, int]:
+def _count_parameters_and_bytes(part: nn.Module) -> tuple[int, int]:
     """Return the number of parameters, and the bytes of the weights as they are stored."""
     return sum(each.numel() for each in part.parameters()), count_bytes(part)
 
 
-def _seconds(part: LanguageModel, begin: int, end: int | None) -> float:
+def _time_one_token(part: LanguageModel, begin: int, end: int | None) -> float:
     """Return the median seconds that this machine takes to compute blocks `begin` to `end` for one token."""
     machine, times = OneMachine(part), list[float]()
     for token in range(_REPEATS):
@@ -106,7 +106,7 @@ def divide(costs: Costs, tiers: Sequence[Tier]) -> Division:
     Raises:
         RecipeError: if the machines have too little memory.
     """
-    room = [_room(costs, tiers, number) for number in range(len(tiers))]
+    room = [_block_capacity(costs, tiers, number) for number in range(len(tiers))]
     if sum(room) < costs.blocks or tiers[0].memory < costs.ends.read:
         needed = units.size(costs.ends.read + costs.blocks * costs.block.read)
         problem = f"the model needs {needed}, of which {units.size(costs.ends.read)} on `{tiers[0].name}`"
@@ -114,17 +114,17 @@ def divide(costs: Costs, tiers: Sequence[Tier]) -> Division:
     # Some machines may use all of their memory, others half of it or none, so that there is room for spares.
     shares = product(*(dict.fromkeys((most, most // 2, 0)) for most in room[1:_SEARCHED]))
     limits = [[room[0], *its, *room[_SEARCHED:]] for its in shares]
-    found = [_fastest(costs, tiers, each, room) for each in limits if sum(each) >= costs.blocks]
-    return min(found, key=lambda each: (_unprotected(each), each.seconds))
+    found = [_fastest_division(costs, tiers, each, room) for each in limits if sum(each) >= costs.blocks]
+    return min(found, key=lambda each: (_count_without_spare(each), each.seconds))
 
 
-def _unprotected(division: Division) -> int:
+def _count_without_spare(division: Division) -> int:
     """Return how many machines besides the first hold blocks that no spare has."""
     others = zip(division.blocks[1:], division.spares[1:], strict=True)
     return sum(bool(blocks) and spare is None for blocks, spare in others)
 
 
-def _fastest(costs: Costs, tiers: Sequence[Tier], most: Sequence[int], room: Sequence[int]) -> Division:
+def _fastest_division(costs: Costs, tiers: Sequence[Tier], most: Sequence[int], room: Sequence[int]) -> Division:
     """Return the division with the least time for a token.
 
     Args:
@@ -132,33 +132,33 @@ def _fastest(costs: Costs, tiers: Sequence[Tier], most: Sequence[int], room: Seq
         room: number of blocks that each machine can hold, including spare copies.
     """
     # Best time and blocks per tier, by the number of blocks assigned so far.
-    best: dict[int, tuple[float, tuple[int, ...]]] = {0: (costs.ends.on(tiers[0]), ())}
+    best: dict[int, tuple[float, tuple[int, ...]]] = {0: (costs.ends.seconds_on(tiers[0]), ())}
     for number, tier in enumerate(tiers):
         found = dict[int, tuple[float, tuple[int, ...]]]()
         for given, (seconds, before) in best.items():
             for its in range(min(most[number], costs.blocks - given), -1, -1):
-                total = seconds + its * costs.block.on(tier) + (_sending(costs, tiers, number) if its else 0.0)
+                total = seconds + its * costs.block.seconds_on(tier) + (_round_trip_seconds(costs, tiers, number) if its else 0.0)
                 if total < found.get(given + its, (inf, ()))[0]:
                     found[given + its] = total, (*before, its)
         best = found
     seconds, blocks = best[costs.blocks]
-    return Division(blocks, _spares(room, blocks), seconds)
+    return Division(blocks, _assign_spares(room, blocks), seconds)
 
 
-def _room(costs: Costs, tiers: Sequence[Tier], number: int) -> int:
+def _block_capacity(costs: Costs, tiers: Sequence[Tier], number: int) -> int:
     """Return how many blocks fit into the memory of tier `number`."""
     left = tiers[number].memory - (0 if number else costs.ends.read)
     return costs.blocks if not isfinite(left) else max(0, min(costs.blocks, int(left // costs.block.read)))
 
 
-def _sending(costs: Costs, tiers: Sequence[Tier], number: int) -> float:
+def _round_trip_seconds(costs: Costs, tiers: Sequence[Tier], number: int) -> float:
     """Return the seconds to send a token's hidden states to a machine and back, over all links on the way."""
     links = tiers[:number]
     rate = min((each.uplink or inf for each in links), default=inf)
     return sum(each.round_trip for each in links) + 2 * costs.sent / rate
 
 
-def _spares(room: Sequence[int], blocks: Sequence[int]) -> tuple[int | None, ...]:
+def _assign_spares(room: Sequence[int], blocks: Sequence[int]) -> tuple[int | None, ...]:
     """Return for each machine the index of another with memory for a spare copy of its blocks; None for the first."""
     left, found = [most - its for most, its in zip(room, blocks, strict=True)], list[int | None]([None])
     for number in range(1, len(room)):
@@ -170,7 +170,7 @@ def _spares(room: Sequence[int], blocks: Sequence[int]) -> tuple[int | None, ...
     return tuple(found)
 
 
-def placement_of(division: Division, tiers: Sequence[Tier]) -> Placement:
+def to_placement(division: Division, tiers: Sequence[Tier]) -> Placement:
     """Convert a `Division` into the `Placement` that is stored in `placement.json`."""
     names, begin = list[list[str]](), 0
     for its in division.blocks:
@@ -204,18 +204,18 @@ class Placed(NamedTuple):
 
 def placed(run: Path, tiers: Sequence[Tier]) -> Placed:
     """Divide a run's language model among the tiers, write `placement.json`, and return the report."""
-    costs = costs_of(run, any(tier.speed is None for tier in tiers))
+    costs = measure_costs(run, any(tier.speed is None for tier in tiers))
     division = divide(costs, tiers)
-    placement = placement_of(division, tiers)
+    placement = to_placement(division, tiers)
     rows = dict[str, float]()
-    if _room(costs, tiers, 0) == costs.blocks:
-        rows[f"all on {tiers[0].name}"] = 1 / (costs.ends.on(tiers[0]) + costs.blocks * costs.block.on(tiers[0]))
+    if _block_capacity(costs, tiers, 0) == costs.blocks:
+        rows[f"all on {tiers[0].name}"] = 1 / (costs.ends.seconds_on(tiers[0]) + costs.blocks * costs.block.seconds_on(tiers[0]))
     rows["this plan"] = 1 / division.seconds
     facts = {"placement": placement.model_dump(mode="json"), "tokens_per_second": rows}
-    return Placed(plan.write(run, placement), rows, _lines(placement), facts)
+    return Placed(plan.write(run, placement), rows, _describe_placement(placement), facts)
 
 
-def _lines(placement: Placement) -> list[str]:
+def _describe_placement(placement: Placement) -> list[str]:
     """Return report lines on each tier's blocks, and on what happens if a tier is lost."""
     lines, tiers = list[str](), placement.tiers
     for number, tier in enumerate(tiers):

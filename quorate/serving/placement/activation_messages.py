@@ -21,7 +21,7 @@ NONE = "none"
 """The codec name on the command line that means that activations are not encoded."""
 
 
-def exchange_of(name: str | None) -> Exchange:
+def build_activation_exchange(name: str | None) -> Exchange:
     """Return an `Exchange` that encodes activations with the named codec's defaults; with None it sends them unchanged.
 
     Raises:
@@ -48,11 +48,11 @@ def sent_bytes(exchange: Exchange, activations: Activations) -> int:
     )
 
 
-def received(exchange: Exchange, activations: Activations) -> Activations:
+def encode_and_decode(exchange: Exchange, activations: Activations) -> Activations:
     """Return activations (n, ...) as the next tier would decode them, with each sample encoded separately."""
     context = StepContext(0, 0, 2, Rand(0).fold("activations"))
 
-    def decoded(tensor: Tensor) -> Tensor:
+    def round_trip(tensor: Tensor) -> Tensor:
         """Encode and decode each sample of one tensor; tensors that the codec does not apply to are returned
         unchanged.
         """
@@ -64,4 +64,4 @@ def received(exchange: Exchange, activations: Activations) -> Activations:
             place.copy_(exchange.decode(message, sample, context))
         return found
 
-    return map_activations(decoded, activations)
+    return map_activations(round_trip, activations)

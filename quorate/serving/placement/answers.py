@@ -14,7 +14,7 @@ from torch import Tensor
 from quorate.core.normalizer import IGNORED
 from quorate.core.prng import Rand
 from quorate.exchange.exchange import Exchange
-from quorate.serving.placement.activation_messages import received
+from quorate.serving.placement.activation_messages import encode_and_decode
 from quorate.serving.placement.exits import ExitHead
 from quorate.serving.placement.model_units import ModelUnits
 from quorate.tasks import Data, class_dimension
@@ -41,7 +41,7 @@ class Answers:
     sure: Mapping[str, Tensor]
     right_at: Mapping[str, Tensor]
 
-    def leaving(self, exits: Sequence[str], threshold: float) -> tuple[Tensor, list[float]]:
+    def apply_exits(self, exits: Sequence[str], threshold: float) -> tuple[Tensor, list[float]]:
         """Return which answers are right (n,) if samples exit early at `threshold`, and the fraction leaving at each
         exit.
         """
@@ -62,7 +62,7 @@ def activations(
     The next unit may change an output in place.
     """
     for x, y in _batches(data, indices):
-        for number, output in _passed(units, x, exchange, sent):
+        for number, output in _forward_units(units, x, exchange, sent):
             yield number, output, y
 
 
@@ -73,11 +73,11 @@ def _batches(data: Data, indices: Tensor) -> Iterator[tuple[Any, Tensor]]:
 
 
 @torch.no_grad()
-def _passed(units: ModelUnits, x: Any, exchange: Exchange, sent: Collection[int]) -> Iterator[tuple[int, Activations]]:
+def _forward_units(units: ModelUnits, x: Any, exchange: Exchange, sent: Collection[int]) -> Iterator[tuple[int, Activations]]:
     """Run a batch through the units, yielding each unit's number and output; inputs of `sent` units pass the codec."""
     for number, unit in enumerate(units.modules.values()):
         if number in sent:
-            x = received(exchange, x)
+            x = encode_and_decode(exchange, x)
         x = apply(unit, x)
         yield number, x
 
@@ -120,7 +120,7 @@ def answer(
     )
 
 
-def loss(before: Tensor, after: Tensor) -> float:
+def accuracy_loss_bound(before: Tensor, after: Tensor) -> float:
     """Return an upper confidence bound on the accuracy lost between two per-sample results (n,).
 
     It is the bound of a one-sided 95 % confidence interval, so that it holds for other samples too.
@@ -137,7 +137,7 @@ def least_threshold(answers: Answers, exits: Sequence[str], before: Tensor, most
     """
     found = None
     for threshold in reversed(_THRESHOLDS):
-        if loss(before, answers.leaving(exits, threshold)[0]) > most:
+        if accuracy_loss_bound(before, answers.apply_exits(exits, threshold)[0]) > most:
             break
         found = threshold
     return found

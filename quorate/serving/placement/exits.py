@@ -49,7 +49,7 @@ class ExitHead(nn.Module):
         return functional.linear(features(activations, self.weight.shape[1]), self.weight, self.bias)
 
 
-def suits(activations: object) -> bool:
+def can_attach_exit(activations: object) -> bool:
     """Return whether an exit can take a unit's output: one floating-point tensor, (n, k) or (n, channels, h, w)."""
     return isinstance(activations, Tensor) and activations.is_floating_point() and activations.dim() in (2, 4)
 
@@ -94,7 +94,7 @@ def train(x: Tensor, y: Tensor, classes: int) -> ExitHead:
         return ExitHead(scaled, bias - scaled @ mean)
 
 
-def file_of(unit: str) -> str:
+def exit_file_name(unit: str) -> str:
     """Return the name of the file of the exit after a unit."""
     return f"exit-{re.sub(r'[^A-Za-z0-9_.-]', '_', unit)}.safetensors"
 

@@ -12,7 +12,7 @@ from math import inf
 
 from quorate.core.tiers import Tier
 from quorate.serving.placement.bottleneck import least_bottleneck
-from quorate.serving.placement.minimum_cut import Operation, cheapest, total_cost
+from quorate.serving.placement.minimum_cut import Operation, cheapest_assignment, total_cost
 from quorate.serving.placement.model_units import Work
 from quorate.serving.placement.plan import Objective
 
@@ -33,7 +33,7 @@ class Forecast:
     interval: float
     joules: float | None
 
-    def of(self, objective: Objective) -> float:
+    def objective_value(self, objective: Objective) -> float:
         """Return the quantity that an objective minimises: latency, interval between answers, or energy."""
         if objective == "energy":
             assert self.joules is not None
@@ -58,39 +58,39 @@ class Costs:
     coding: Sequence[Work]
     reaching: Sequence[float]
 
-    def _computing(self, unit: int, tier: int) -> float:
+    def _compute_seconds(self, unit: int, tier: int) -> float:
         """Return the mean seconds per sample that a unit takes on a tier."""
-        return self.reaching[unit] * sum(work.on(self.tiers[tier]) for work in self.computing[unit])
+        return self.reaching[unit] * sum(work.seconds_on(self.tiers[tier]) for work in self.computing[unit])
 
-    def _coding(self, unit: int, tier: int) -> float:
+    def _coding_seconds(self, unit: int, tier: int) -> float:
         """Return the mean seconds per sample that a tier takes to encode, or to decode, a unit's input."""
-        return self.reaching[unit] * self.coding[unit].on(self.tiers[tier]) / 2
+        return self.reaching[unit] * self.coding[unit].seconds_on(self.tiers[tier]) / 2
 
-    def _transfer(self, unit: int, link: int) -> float:
+    def _transfer_seconds(self, unit: int, link: int) -> float:
         """Return the mean seconds per sample to transfer a unit's input over a link."""
         rate = self.tiers[link].uplink
         assert rate is not None
         return self.reaching[unit] * self.sent[unit] / rate
 
-    def _sending(self, unit: int, link: int, watts: tuple[float, float, float]) -> float:
+    def _sending_cost(self, unit: int, link: int, watts: tuple[float, float, float]) -> float:
         """Return the weighted cost of sending a unit's input over a link: encoding, transfer and waiting.
 
         Args:
             watts: weights of a second in which the first tier computes, waits, and sends.
         """
         busy, idle, radio = watts
-        waiting = self.reaching[unit] * self.tiers[link].round_trip + self._coding(unit, link + 1)
+        waiting = self.reaching[unit] * self.tiers[link].round_trip + self._coding_seconds(unit, link + 1)
         own, sends = (busy, radio) if link == 0 else (idle, idle)
-        return own * self._coding(unit, link) + sends * self._transfer(unit, link) + idle * waiting
+        return own * self._coding_seconds(unit, link) + sends * self._transfer_seconds(unit, link) + idle * waiting
 
     def _operations(self, watts: tuple[float, float, float]) -> dict[str, Operation]:
         """Return the units as a chain of operations, which begins with the input on the first tier."""
         count, links = len(self.sent), range(len(self.tiers) - 1)
-        sending = [tuple(self._sending(unit, link, watts) for link in links) for unit in range(count)]
+        sending = [tuple(self._sending_cost(unit, link, watts) for link in links) for unit in range(count)]
         sending.append((0.0,) * len(links))
         operations = {"": Operation((0.0, *(inf for _ in links)), sending[0])}
         for unit in range(count):
-            costs = [watts[min(tier, 1)] * self._computing(unit, tier) for tier in range(len(self.tiers))]
+            costs = [watts[min(tier, 1)] * self._compute_seconds(unit, tier) for tier in range(len(self.tiers))]
             operations[f"{unit}"] = Operation(tuple(costs), sending[unit + 1], (f"{unit - 1}" if unit else "",))
         return operations
 
@@ -106,17 +106,17 @@ class Costs:
         """Return the tier of each unit in the placement that is best for an objective."""
         count, tiers = len(self.sent), range(len(self.tiers))
         if objective == "throughput":
-            computing = [[self._computing(unit, tier) for unit in range(count)] for tier in tiers]
-            return tuple(least_bottleneck(computing, [self._occupied(link) for link in tiers[:-1]]))
+            computing = [[self._compute_seconds(unit, tier) for unit in range(count)] for tier in tiers]
+            return tuple(least_bottleneck(computing, [self._link_busy_seconds(link) for link in tiers[:-1]]))
         watts = self._watts if objective == "energy" else (1.0, 1.0, 1.0)
         assert watts is not None
-        found = cheapest(self._operations(watts))
+        found = cheapest_assignment(self._operations(watts))
         return tuple(found[f"{unit}"] for unit in range(count))
 
-    def _occupied(self, link: int) -> list[float]:
+    def _link_busy_seconds(self, link: int) -> list[float]:
         """Return for each unit the seconds to encode its input, transfer it over a link, and decode it."""
         return [
-            self._transfer(unit, link) + self._coding(unit, link) + self._coding(unit, link + 1)
+            self._transfer_seconds(unit, link) + self._coding_seconds(unit, link) + self._coding_seconds(unit, link + 1)
             for unit in range(len(self.sent))
         ]
 
@@ -128,8 +128,8 @@ class Costs:
         ]
         busy = [0.0] * len(self.tiers)
         for unit, tier in enumerate(places):
-            busy[tier] += self._computing(unit, tier)
-        links = [self._occupied(link)[unit] for unit, link in crossings]
+            busy[tier] += self._compute_seconds(unit, tier)
+        links = [self._link_busy_seconds(link)[unit] for unit, link in crossings]
         return Forecast(
             total_cost(self._operations((1.0, 1.0, 1.0)), tiers),
             sum(self.reaching[unit] * self.sent[unit] for unit, _ in crossings),

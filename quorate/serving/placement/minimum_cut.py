@@ -46,18 +46,18 @@ def total_cost(operations: Mapping[str, Operation], tiers: Mapping[str, int]) ->
     return cost + sum(sum(operations[name].sending[tiers[name] : last]) for name, last in farthest.items())
 
 
-def cheapest(operations: Mapping[str, Operation]) -> dict[str, int]:
+def cheapest_assignment(operations: Mapping[str, Operation]) -> dict[str, int]:
     """Return the tier of each operation in the assignment with the lowest total cost.
 
     Args:
         operations: the operations by name, in topological order.
     """
-    merged, members = _merged(operations)
-    found = _cut(merged)
+    merged, members = _merge_operations(operations)
+    found = _solve_minimum_cut(merged)
     return {name: found[kept] for kept, its in members.items() for name in its}
 
 
-def _merged(operations: Mapping[str, Operation]) -> tuple[dict[str, Operation], dict[str, list[str]]]:
+def _merge_operations(operations: Mapping[str, Operation]) -> tuple[dict[str, Operation], dict[str, list[str]]]:
     """Merge each operation into its only consumer if a cut between the two can't be the cheapest.
 
     That is the case if the operation costs no more on later tiers, and sending its only input is no more expensive than
@@ -82,7 +82,7 @@ def _merged(operations: Mapping[str, Operation]) -> tuple[dict[str, Operation], 
     return left, members
 
 
-def _cut(operations: Mapping[str, Operation]) -> dict[str, int]:
+def _solve_minimum_cut(operations: Mapping[str, Operation]) -> dict[str, int]:
     """Return the cheapest tier of each operation, from a minimum cut of the layered flow graph."""
     import networkx  # which takes some tenths of a second
 

@@ -38,7 +38,7 @@ class Work(NamedTuple):
     read: float = 0.0
     measured: float = 0.0
 
-    def on(self, tier: Tier) -> float:
+    def seconds_on(self, tier: Tier) -> float:
         """Return the estimated seconds that this work takes on a tier."""
         if tier.speed is None:
             assert tier.measured_factor is not None
@@ -65,7 +65,7 @@ class ModelUnits:
         """The units' names."""
         return tuple(self.modules)
 
-    def works(self, timed: bool) -> list[Work]:
+    def unit_costs(self, timed: bool) -> list[Work]:
         """Return the `Work` of each unit for one sample.
 
         Args:
@@ -74,11 +74,11 @@ class ModelUnits:
         found = list[Work]()
         for unit, like, operations in zip(self.modules.values(), self.shapes, self.operations, strict=False):
             read = sum(each.numel() * each.element_size() for each in unit.parameters())
-            found.append(Work(operations, read, seconds_of(partial(apply, unit), like) if timed else 0.0))
+            found.append(Work(operations, read, time_function(partial(apply, unit), like) if timed else 0.0))
         return found
 
 
-def units_of(final: Final) -> ModelUnits:
+def split_into_units(final: Final) -> ModelUnits:
     """Split a run's model into units, which share its parameters.
 
     Raises:
@@ -116,7 +116,7 @@ def _require_equal(model: nn.Module, units: ModelUnits, example: Tensor) -> None
 
 
 @torch.no_grad()
-def seconds_of(function: Callable[[Any], object], like: Activations) -> float:
+def time_function(function: Callable[[Any], object], like: Activations) -> float:
     """Return the shortest of several wall times of a function on this machine, in seconds.
 
     Args:

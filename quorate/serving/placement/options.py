@@ -67,12 +67,12 @@ class Plan:
             objective=self.objective,
             tiers=tuple(TierUnits(name=tier.name, units=its) for tier, its in zip(self.tiers, names, strict=True)),
             codec=best.codec if best.sent else None,
-            exits=tuple(Exit(after=name, threshold=best.threshold, weights=exits.file_of(name)) for name in best.exits),
+            exits=tuple(Exit(after=name, threshold=best.threshold, weights=exits.exit_file_name(name)) for name in best.exits),
             seconds=best.forecast.seconds,
         )
 
     def write(self, run: Path) -> Path:
         """Write `placement.json` and the exits into a run's folder."""
         for name in self.best.exits:
-            exits.write(run / exits.file_of(name), self.heads[name])
+            exits.write(run / exits.exit_file_name(name), self.heads[name])
         return plan.write(run, self.placement())

@@ -71,7 +71,7 @@ class Placement(_Part):
     seconds: float = Field(ge=0, allow_inf_nan=False)
 
     @model_validator(mode="after")
-    def _fits(self) -> Placement:
+    def _check_consistency(self) -> Placement:
         """Check that tier names and units are unique, and that spares and exits refer to existing units in order."""
         names, units = [tier.name for tier in self.tiers], self.units
         if len(set(names)) < len(names):

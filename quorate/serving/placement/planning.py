@@ -26,11 +26,11 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.runs.final_model import Final
 from quorate.serving.placement import exits
-from quorate.serving.placement.activation_messages import exchange_of, received, sent_bytes
-from quorate.serving.placement.answers import Answers, activations, answer, least_threshold, loss
+from quorate.serving.placement.activation_messages import build_activation_exchange, encode_and_decode, sent_bytes
+from quorate.serving.placement.answers import Answers, activations, answer, least_threshold, accuracy_loss_bound
 from quorate.serving.placement.exits import ExitHead
 from quorate.serving.placement.forecast import Costs
-from quorate.serving.placement.model_units import ModelUnits, Work, seconds_of, units_of
+from quorate.serving.placement.model_units import ModelUnits, Work, time_function, split_into_units
 from quorate.serving.placement.options import Option, Plan
 from quorate.serving.placement.plan import Objective
 from quorate.training.activations import activation_tensors, activation_bytes
@@ -83,7 +83,7 @@ def make_plan(final: Final, tiers: Sequence[Tier], settings: Settings, progress:
             "a placed model is tried on test data, and the run's task has none", "give the task `test` data"
         )
     progress("measuring the costs of the model's units")
-    return _Planner(final, units_of(final), tiers, settings, progress).plan()
+    return _Planner(final, split_into_units(final), tiers, settings, progress).plan()
 
 
 class _Planner:
@@ -94,12 +94,12 @@ class _Planner:
     ) -> None:
         self._final, self._units, self._tiers, self._settings, self._progress = final, units, tiers, settings, progress
         timed = any(tier.speed is None for tier in tiers)
-        self._works = units.works(timed)
-        self._classes, single = _classes(final)
+        self._works = units.unit_costs(timed)
+        self._classes, single = _detect_classes(final)
         codecs = dict.fromkeys((None, *settings.codecs)) if self._classes else {None: None}
-        self._exchanges = {name: exchange_of(name) for name in codecs}
+        self._exchanges = {name: build_activation_exchange(name) for name in codecs}
         self._sent = {name: [sent_bytes(each, x) for x in units.shapes[:-1]] for name, each in self._exchanges.items()}
-        self._coding = {name: _coding(each, units, timed) for name, each in self._exchanges.items()}
+        self._coding = {name: _coding_costs(each, units, timed) for name, each in self._exchanges.items()}
         samples = len(final.task.test)
         self._affordable = max(_FEWEST, int(_OPERATIONS / sum(units.operations)))
         order, most = torch.randperm(samples, generator=Rand(0).fold("placement").generator()), self._affordable
@@ -113,32 +113,32 @@ class _Planner:
 
     def plan(self) -> Plan:
         """Run the search, and return the best option together with its alternatives."""
-        options = sorted(self._options(), key=self._value)
-        best = self._first_accurate(options)
-        without = self._first_accurate([option for option in options if not option.exits])
-        if self._value(best) > _WORTH * self._value(without):
+        options = sorted(self._candidate_options(), key=self._objective_value)
+        best = self._best_accurate_option(options)
+        without = self._best_accurate_option([option for option in options if not option.exits])
+        if self._objective_value(best) > _WORTH * self._objective_value(without):
             best = without
         alternatives = dict[str, Option]()
         for tier, each in enumerate(self._tiers):
             places = (tier,) * len(self._works)
-            ways = [Option(places, codec, self._costs(codec).forecast(places)) for codec in self._exchanges]
-            alternatives[f"all on {each.name}"] = self._first_accurate(sorted(ways, key=self._value))
+            ways = [Option(places, codec, self._build_costs(codec).forecast(places)) for codec in self._exchanges]
+            alternatives[f"all on {each.name}"] = self._best_accurate_option(sorted(ways, key=self._objective_value))
         if best.exits:
             alternatives["without early exits"] = without
         if self._classes:
             self._progress("measuring the accuracy on held-out data")
-            best = self._reported(best)
-            alternatives = {name: self._reported(option) for name, option in alternatives.items()}
+            best = self._with_test_accuracy(best)
+            alternatives = {name: self._with_test_accuracy(option) for name, option in alternatives.items()}
         return Plan(self._settings.objective, self._tiers, self._units.names, best, alternatives, self._heads)
 
-    def _value(self, option: Option) -> float:
-        return option.forecast.of(self._settings.objective)
+    def _objective_value(self, option: Option) -> float:
+        return option.forecast.objective_value(self._settings.objective)
 
     # Exits
 
     def _train_exits(self, timed: bool) -> None:
         """Train an exit after some units, on a part of the training data."""
-        after = _candidates(self._units, [work.on(self._tiers[0]) for work in self._works])
+        after = _exit_candidates(self._units, [work.seconds_on(self._tiers[0]) for work in self._works])
         if not after:
             return
         self._progress(f"training early exits after {', '.join(self._units.names[unit] for unit in after)}")
@@ -156,11 +156,11 @@ class _Planner:
             self._heads[self._units.names[unit]] = exits.train(torch.cat(parts), torch.cat(y), self._classes)
         for name, head in self._heads.items():
             like, size = self._units.shapes[self._units.names.index(name) + 1], head.weight.numel()
-            self._exit_works[name] = Work(2 * size, 4 * size, seconds_of(head, like) if timed else 0.0)
+            self._exit_works[name] = Work(2 * size, 4 * size, time_function(head, like) if timed else 0.0)
 
     # Costs
 
-    def _costs(self, codec: str | None, after: Sequence[str] = (), shares: Sequence[float] = ()) -> Costs:
+    def _build_costs(self, codec: str | None, after: Sequence[str] = (), shares: Sequence[float] = ()) -> Costs:
         """Return the `Costs` for a codec, with early exits `after` some units at which `shares` of the samples
         leave.
         """
@@ -174,11 +174,11 @@ class _Planner:
         ]
         return Costs(self._tiers, computing, self._sent[codec], self._coding[codec], reaching)
 
-    def _options(self) -> Iterator[Option]:
+    def _candidate_options(self) -> Iterator[Option]:
         """Yield the best placement for each codec and set of exits, using exit rates that were measured without a
         codec.
         """
-        before = self._answers(None, ()) if self._heads else None
+        before = self._evaluate(None, ()) if self._heads else None
         for count in range(len(self._heads) + 1):
             for after in combinations(self._heads, count):
                 threshold, shares = 1.0, list[float]()
@@ -186,17 +186,17 @@ class _Planner:
                     found = least_threshold(before, after, before.right, self._settings.most_loss)
                     if found is None:
                         continue
-                    threshold, (_, shares) = found, before.leaving(after, found)
+                    threshold, (_, shares) = found, before.apply_exits(after, found)
                     if min(shares) < _LEAVING:
                         continue
                 for codec in self._exchanges:
-                    costs = self._costs(codec, after, shares)
+                    costs = self._build_costs(codec, after, shares)
                     places = costs.best(self._settings.objective)
                     yield Option(places, codec, costs.forecast(places), after, threshold, tuple(shares))
 
     # Accuracy
 
-    def _answers(self, codec: str | None, sent: tuple[int, ...], others: bool = False) -> Answers:
+    def _evaluate(self, codec: str | None, sent: tuple[int, ...], others: bool = False) -> Answers:
         """Return the cached results of the model with a codec and cuts: on validation data, or held-out data if
         `others`.
         """
@@ -210,7 +210,7 @@ class _Planner:
             )
         return self._known[key]
 
-    def _first_accurate(self, options: Sequence[Option]) -> Option:
+    def _best_accurate_option(self, options: Sequence[Option]) -> Option:
         """Return the best option that keeps enough accuracy; `options` must include one without codec and exits.
 
         Args:
@@ -218,15 +218,15 @@ class _Planner:
         """
         best: Option | None = None
         for option in options:
-            if best is not None and self._value(option) >= self._value(best):
+            if best is not None and self._objective_value(option) >= self._objective_value(best):
                 break
-            found = self._tried(option)
-            if found is not None and (best is None or self._value(found) < self._value(best)):
+            found = self._validate_option(option)
+            if found is not None and (best is None or self._objective_value(found) < self._objective_value(best)):
                 best = found
         assert best is not None
         return best
 
-    def _tried(self, option: Option) -> Option | None:
+    def _validate_option(self, option: Option) -> Option | None:
         """Evaluate an option and return it with the exit threshold that it needs; None if it loses too much
         accuracy.
         """
@@ -237,26 +237,26 @@ class _Planner:
             if option.codec
             else "measuring the accuracy with early exits"
         )
-        before, after = self._answers(None, ()).right, self._answers(option.codec, option.sent)
+        before, after = self._evaluate(None, ()).right, self._evaluate(option.codec, option.sent)
         if not option.exits:
-            return option if loss(before, after.right) <= self._settings.most_loss else None
+            return option if accuracy_loss_bound(before, after.right) <= self._settings.most_loss else None
         threshold = least_threshold(after, option.exits, before, self._settings.most_loss)
         if threshold is None:
             return None
-        _, shares = after.leaving(option.exits, threshold)
+        _, shares = after.apply_exits(option.exits, threshold)
         if min(shares) < _LEAVING:
             return None
-        forecast = self._costs(option.codec, option.exits, shares).forecast(option.places)
+        forecast = self._build_costs(option.codec, option.exits, shares).forecast(option.places)
         return replace(option, threshold=threshold, shares=tuple(shares), forecast=forecast)
 
-    def _reported(self, option: Option) -> Option:
+    def _with_test_accuracy(self, option: Option) -> Option:
         """Return the option with its accuracy on the held-out half of the test data."""
-        right, _ = self._answers(option.codec, option.sent, others=True).leaving(option.exits, option.threshold)
+        right, _ = self._evaluate(option.codec, option.sent, others=True).apply_exits(option.exits, option.threshold)
         return replace(option, accuracy=float(right.mean()))
 
 
 @torch.no_grad()
-def _classes(final: Final) -> tuple[int, bool]:
+def _detect_classes(final: Final) -> tuple[int, bool]:
     """Return the number of classes that the model predicts, and whether a sample has one target.
 
     The number is 0 if it predicts something else.
@@ -267,18 +267,18 @@ def _classes(final: Final) -> tuple[int, bool]:
     return (int(output.shape[1]), y.dim() == 1) if classes else (0, False)
 
 
-def _candidates(units: ModelUnits, seconds: Sequence[float]) -> list[int]:
+def _exit_candidates(units: ModelUnits, seconds: Sequence[float]) -> list[int]:
     """Return the units to try an exit after: the one with the smallest output in each third of the compute time."""
     total, passed, found = sum(seconds), 0.0, dict[int, int]()
     for unit, its in enumerate(seconds[:-1]):
         passed += its
         output, part = units.shapes[unit + 1], int(_EXITS * passed / total) if total else 0
-        if exits.suits(output) and (part not in found or activation_bytes(output) <= activation_bytes(units.shapes[found[part] + 1])):
+        if exits.can_attach_exit(output) and (part not in found or activation_bytes(output) <= activation_bytes(units.shapes[found[part] + 1])):
             found[part] = unit
     return sorted(found.values())
 
 
-def _coding(exchange: Exchange, units: ModelUnits, timed: bool) -> list[Work]:
+def _coding_costs(exchange: Exchange, units: ModelUnits, timed: bool) -> list[Work]:
     """Return the `Work` of encoding and decoding each unit's input."""
     if isinstance(exchange.codec, Identity):
         return [Work(0.0)] * len(units.names)
@@ -286,7 +286,7 @@ def _coding(exchange: Exchange, units: ModelUnits, timed: bool) -> list[Work]:
         Work(
             _CODING * sum(map(Tensor.numel, activation_tensors(x))),
             0.0,
-            seconds_of(partial(received, exchange), x) if timed else 0,
+            time_function(partial(encode_and_decode, exchange), x) if timed else 0,
         )
         for x in units.shapes[:-1]
     ]

@@ -169,7 +169,7 @@ async def participate(
             refusals.append(error)
             raise
 
-    def work(participation: Participation) -> Finished:
+    def run_rank(participation: Participation) -> Finished:
         """Run this participant's side of the protocol in the program thread, and store its outcome."""
         torch.set_num_threads(1)
         endpoint, began = participation.endpoint, time.monotonic()
@@ -179,10 +179,10 @@ async def participate(
         outcomes.append(node.run(predict(node)))
         return Finished(sha256=_NOTHING, measures={}, not_measured={})
 
-    def missed(run: str) -> None:
+    def raise_missed_run(run: str) -> None:
         raise RunError("the prediction has ended without this process", _AGAIN)
 
-    client = RelayClient(identity, _PURPOSES[protocol], {}, work, settings, log, _AGAIN, missed)
+    client = RelayClient(identity, _PURPOSES[protocol], {}, run_rank, settings, log, _AGAIN, raise_missed_run)
     try:
         await client.run(give_up)
     except ClientRejected as error:

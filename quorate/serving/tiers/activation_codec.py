@@ -53,7 +53,7 @@ class ActivationCodec:
         self.name, self._exchange = name, Exchange(find_codec(name))
         self._context = StepContext(0, 0, 2, Rand(seed).fold("activations"))
 
-    def _encodes(self, tensor: Tensor, samples: int) -> bool:
+    def _is_encodable(self, tensor: Tensor, samples: int) -> bool:
         """Return whether the codec applies to a tensor: it is floating-point, and divides evenly into `samples`
         rows.
         """
@@ -66,10 +66,10 @@ class ActivationCodec:
         Raises:
             QuorateError: if an element is not finite.
         """
-        return {_name(i): self._encode(tensor, samples) for i, tensor in enumerate(activations)}
+        return {_message_name(i): self._encode(tensor, samples) for i, tensor in enumerate(activations)}
 
     def _encode(self, tensor: Tensor, samples: int) -> Message:
-        if not self._encodes(tensor, samples):
+        if not self._is_encodable(tensor, samples):
             return (tensor.contiguous(),)
         rows = tensor.reshape(samples, -1)
         encoded = [self._exchange.encode(row.clone(), {}, self._context)[0] for row in rows]
@@ -79,11 +79,11 @@ class ActivationCodec:
         """Return meta tensors with the shapes and dtypes of the messages that `encode` makes of activations like
         these.
         """
-        return {_name(i): self._emits(tensor, samples) for i, tensor in enumerate(like)}
+        return {_message_name(i): self._emits(tensor, samples) for i, tensor in enumerate(like)}
 
     def _emits(self, like: Tensor, samples: int) -> Message:
         """Return the template of the message for one activation tensor."""
-        if not self._encodes(like, samples):
+        if not self._is_encodable(like, samples):
             return (like,)
         row = torch.empty(like.numel() // samples, dtype=like.dtype)
         return tuple(each.to("meta").expand(samples, *each.shape) for each in self._exchange.emits(row))
@@ -94,11 +94,11 @@ class ActivationCodec:
         Raises:
             QuorateError: if a message is not valid for the codec.
         """
-        found = tuple(self._decode(messages[_name(i)], tensor, samples) for i, tensor in enumerate(like))
+        found = tuple(self._decode(messages[_message_name(i)], tensor, samples) for i, tensor in enumerate(like))
         return found[0] if len(found) == 1 else found
 
     def _decode(self, message: Message, like: Tensor, samples: int) -> Tensor:
-        if not self._encodes(like, samples):
+        if not self._is_encodable(like, samples):
             return message[0]
         found = torch.empty(like.shape, dtype=like.dtype)
         for row, *encoded in zip(found.view(samples, -1), *message, strict=True):
@@ -106,5 +106,5 @@ class ActivationCodec:
         return found
 
 
-def _name(number: int) -> str:
+def _message_name(number: int) -> str:
     return f"{number:02d}"  # messages are sorted by name

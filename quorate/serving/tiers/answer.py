@@ -15,6 +15,6 @@ class Answer(NamedTuple):
     places: tuple[str, ...]
 
 
-def joined(places: Sequence[str]) -> str:
+def format_places(places: Sequence[str]) -> str:
     """Return the distinct names of the tiers that computed some samples, sorted and joined by " + "."""
     return " + ".join(sorted(set(places)))

@@ -58,7 +58,7 @@ class Batcher(Generic[T, R]):
         self._compute, self._settings = compute, settings
         self._queue = deque[_Waiting[T, R]]()
         self._changed, self._collecting, self._closed = threading.Condition(), threading.Lock(), False
-        self._threads = [start_thread(self._work, f"batch worker {number}") for number in range(settings.workers)]
+        self._threads = [start_thread(self._run_worker, f"batch worker {number}") for number in range(settings.workers)]
 
     def waiting(self) -> int:
         """Return the number of queued requests."""
@@ -92,14 +92,14 @@ class Batcher(Generic[T, R]):
         for thread in self._threads:
             thread.join()
 
-    def _work(self) -> None:
+    def _run_worker(self) -> None:
         """Compute batches from the queue, skipping cancelled requests, until the batcher is closed."""
-        while batch := self._next():
+        while batch := self._next_batch():
             live = [each for each in batch if each.future.set_running_or_notify_cancel()]
             if live:
-                self._answer(live)
+                self._compute_batch(live)
 
-    def _next(self) -> list[_Waiting[T, R]]:
+    def _next_batch(self) -> list[_Waiting[T, R]]:
         """Wait until a batch is full or its oldest request is due, and return it; [] once closed and empty."""
         with self._collecting, self._changed:
             while not self._queue and not self._closed:
@@ -107,7 +107,7 @@ class Batcher(Generic[T, R]):
             if not self._queue:
                 return []
             until = self._queue[0].since + self._settings.wait
-            while not self._closed and self._samples() < self._settings.samples:
+            while not self._closed and self._queued_samples() < self._settings.samples:
                 left = until - time.monotonic()
                 if left <= 0:
                     break
@@ -119,10 +119,10 @@ class Batcher(Generic[T, R]):
                 total += batch[-1].size
             return batch
 
-    def _samples(self) -> int:
+    def _queued_samples(self) -> int:
         return sum(each.size for each in self._queue)
 
-    def _answer(self, batch: Sequence[_Waiting[T, R]]) -> None:
+    def _compute_batch(self, batch: Sequence[_Waiting[T, R]]) -> None:
         """Compute a batch and set its futures; if it fails, retry each request alone, so that only the faulty one
         fails.
         """
@@ -131,7 +131,7 @@ class Batcher(Generic[T, R]):
         except Exception as error:
             if len(batch) > 1:
                 for each in batch:
-                    self._answer([each])
+                    self._compute_batch([each])
                 return
             problem = error if isinstance(error, QuorateError) else RunError(f"{type(error).__name__}: {error}")
             batch[0].future.set_exception(problem)

@@ -57,7 +57,7 @@ class Latencies:
         self._latest = defaultdict[str, deque[float]](lambda: deque(maxlen=_KEPT))
         self._all = deque[float](maxlen=_KEPT)
 
-    def answered(self, place: str, seconds: float) -> None:
+    def record_answer(self, place: str, seconds: float) -> None:
         """Record an answer's latency, and the tier that computed it."""
         with self._lock:
             self._answers += 1
@@ -65,12 +65,12 @@ class Latencies:
             self._latest[place].append(seconds)
             self._all.append(seconds)
 
-    def refused(self) -> None:
+    def record_refusal(self) -> None:
         """Count a request that found the queue full."""
         with self._lock:
             self._busy += 1
 
-    def failed(self) -> None:
+    def record_failure(self) -> None:
         """Count a request that was answered by an error."""
         with self._lock:
             self._failed += 1

@@ -34,9 +34,9 @@ from quorate.serving.tiers.protocol import (
     AnswerHeader,
     Description,
     channel_options,
-    output_of,
+    output_message,
     pack,
-    require_model,
+    model_mismatch,
     unpack,
 )
 
@@ -107,8 +107,8 @@ class Link:
         Raises:
             QuorateError: if it refuses this tier, or serves another model.
         """
-        self._try_all(first=True)
-        self._watcher = start_thread(self._watch, "link to the next tier", self._log)
+        self._ping(first=True)
+        self._watcher = start_thread(self._ping_periodically, "link to the next tier", self._log)
 
     def close(self) -> None:
         """Close the connection; requests under way fail."""
@@ -147,11 +147,11 @@ class Link:
             reply = self._call(PREDICT, request, until)
         except grpc.RpcError as error:
             if error.code() != grpc.StatusCode.UNAVAILABLE:
-                raise self._failed(error) from error
+                raise self._handle_failure(error) from error
             try:
                 reply = self._call(PREDICT, request, until)
             except grpc.RpcError as again:
-                raise self._failed(again) from again
+                raise self._handle_failure(again) from again
         try:
             answer, content = unframe(reply, (AnswerHeader,))
             assert isinstance(answer, AnswerHeader)
@@ -160,7 +160,7 @@ class Link:
             if len(answer.places) != samples:
                 raise RunError(f"{len(answer.places)} answers, not {samples}")
             self._pause = 0.0
-            return Answer(unpack(answer.tensors, content, output_of(output))["output"][0], answer.places)
+            return Answer(unpack(answer.tensors, content, output_message(output))["output"][0], answer.places)
         except QuorateError as error:
             raise Unavailable(f"the next tier has sent {error.problem}") from error
 
@@ -169,19 +169,19 @@ class Link:
         call: Any = self._channels[self._current].unary_unary(f"/{SERVICE}/{method}")
         return bytes(call(request, timeout=max(0.001, until - time.monotonic())))
 
-    def _failed(self, error: Any) -> Unavailable:
+    def _handle_failure(self, error: Any) -> Unavailable:
         """Convert a failed call into `Unavailable`; mark the link as down if the tier is unreachable, late or
         refuses.
         """
-        reason = _reason(error)
+        reason = _describe_rpc_error(error)
         if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED and self._state.up:
             self._pause = min(_MOST_PAUSE, max(self._interval, 2 * self._pause))
             self._paused_until = time.monotonic() + self._pause
         if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, *_FINAL):
-            self._set(LinkState(False, self._state.round_trip, reason))
+            self._set_state(LinkState(False, self._state.round_trip, reason))
         return Unavailable(reason)
 
-    def _set(self, state: LinkState) -> None:
+    def _set_state(self, state: LinkState) -> None:
         """Replace the link's state, and log when the link goes down or comes back up."""
         with self._lock:
             before, self._state = self._state, state
@@ -190,12 +190,12 @@ class Link:
         if state.up and not before.up:
             self._log("connected to the next tier")
 
-    def _watch(self) -> None:
+    def _ping_periodically(self) -> None:
         while not self._stop.wait(self._interval):
             with suppress(QuorateError, ValueError):  # a closed channel's
-                self._try_all()
+                self._ping()
 
-    def _try_all(self, first: bool = False) -> None:
+    def _ping(self, first: bool = False) -> None:
         """Ping the current address, then the others if it does not answer, and update the link's state."""
         reasons, foreign = list[str](), True
         for _ in self._channels:
@@ -203,31 +203,31 @@ class Link:
             try:
                 reply = self._call(DESCRIBE, b"", began + _PING_TIMEOUT)
             except grpc.RpcError as error:
-                reason = _reason(error)
+                reason = _describe_rpc_error(error)
                 if first and error.code() in _FINAL:
                     raise RunError(f"the next tier rejects `{self._identity.name}`: {reason}") from error
                 foreign = foreign and is_certificate_mismatch(str(error.details()))
                 reasons.append(f"{self._identity.addresses[self._current]}: {reason}")
                 self._current = (self._current + 1) % len(self._channels)
                 continue
-            self._described(reply, time.monotonic() - began, first)
+            self._handle_ping_reply(reply, time.monotonic() - began, first)
             return
         if first and foreign:
             raise RunError(
                 f"the next tier's certificate is not valid for federation `{self._identity.federation}`",
                 "ask its operator for a new invitation, and check this machine's clock",
             )
-        self._set(LinkState(False, self._state.round_trip, reasons[0]))
+        self._set_state(LinkState(False, self._state.round_trip, reasons[0]))
         if first:
             self._log(f"no connection to {reasons[0]}; until there is one, this tier computes everything itself")
 
-    def _described(self, reply: bytes, seconds: float, first: bool) -> None:
+    def _handle_ping_reply(self, reply: bytes, seconds: float, first: bool) -> None:
         """Check the model named in a ping's reply, and update the link's state and mean round trip."""
         header, _ = unframe(reply, (Description,))
         assert isinstance(header, Description)
-        problem = require_model(header.model, self._model)
+        problem = model_mismatch(header.model, self._model)
         if problem is not None:
-            self._set(LinkState(False, None, problem))
+            self._set_state(LinkState(False, None, problem))
             if first:
                 raise RunError(problem)
             return
@@ -235,10 +235,10 @@ class Link:
             return
         mean = self._state.round_trip
         mean = seconds if mean is None or not self._state.up else mean + _SMOOTHING * (seconds - mean)
-        self._set(LinkState(True, mean, ""))
+        self._set_state(LinkState(True, mean, ""))
 
 
-def _reason(error: Any) -> str:
+def _describe_rpc_error(error: Any) -> str:
     code, details = error.code(), str(error.details())
     if code == grpc.StatusCode.DEADLINE_EXCEEDED:
         return "no answer in time"

@@ -23,7 +23,7 @@ from quorate.network import secure_server
 from quorate.network.frames import frame, unframe
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.serving.tiers.activation_codec import ActivationCodec
-from quorate.serving.tiers.answer import Answer, joined
+from quorate.serving.tiers.answer import Answer, format_places
 from quorate.serving.tiers.batching import Batcher, BatchSettings, Busy
 from quorate.serving.tiers.latencies import Latencies
 from quorate.serving.tiers.protocol import (
@@ -36,9 +36,9 @@ from quorate.serving.tiers.protocol import (
     Description,
     activation_limit,
     channel_options,
-    output_of,
+    output_message,
     pack,
-    require_model,
+    model_mismatch,
     unpack,
 )
 from quorate.serving.tiers.tier import Tier
@@ -69,14 +69,14 @@ class RecentAnswers:
         with self._lock:
             if key not in self._held:
                 self._held[key] = compute()
-                while len(self._held) > _KEPT or sum(map(_bytes, self._held.values())) > _KEPT_BYTES:
+                while len(self._held) > _KEPT or sum(map(_answer_bytes, self._held.values())) > _KEPT_BYTES:
                     self._held.popitem(last=False)
                     if not self._held:
                         break
             return self._held[key]
 
 
-def _bytes(future: Future[Answer]) -> int:
+def _answer_bytes(future: Future[Answer]) -> int:
     """Return the size in bytes of a finished answer's output; 0 if it is pending or has failed."""
     done = future.done() and not future.cancelled() and future.exception() is None
     return activation_bytes(future.result().output) if done else 0
@@ -129,7 +129,7 @@ class TierPort:
         finally:
             self.batcher.close()
 
-    def _client(self, context: Any) -> int:
+    def _authenticate_client(self, context: Any) -> int:
         """Return the calling client's number; abort the call if its certificate is not accepted."""
         certificate = context.auth_context().get("x509_pem_cert", (b"",))[0]
         try:
@@ -140,35 +140,35 @@ class TierPort:
 
     def _describe(self, _: bytes, context: Any) -> bytes:
         """Answer a ping with this tier's name and its model's digest; gRPC calls this."""
-        self._client(context)
+        self._authenticate_client(context)
         return frame(Description(place=self._tier.name, model=self._model))
 
     def _predict(self, data: bytes, context: Any) -> bytes:
         """Compute the remaining units for the received activations, and return the framed answer; gRPC calls this."""
-        client, began = self._client(context), time.monotonic()
+        client, began = self._authenticate_client(context), time.monotonic()
         try:
             header, content = unframe(data, (ActivationsHeader,))
             assert isinstance(header, ActivationsHeader)
-            if problem := require_model(self._model, header.model):
+            if problem := model_mismatch(self._model, header.model):
                 context.abort(grpc.StatusCode.FAILED_PRECONDITION, problem)
-            answer = self._recent.get((client, header.id), lambda: self._submitted(header, content))
+            answer = self._recent.get((client, header.id), lambda: self._decode_and_submit(header, content))
             output, places = answer.result(_SECONDS)
         except Busy as error:
-            self._latencies.refused()
+            self._latencies.record_refusal()
             context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, error.problem)
             raise
         except FutureTimeout:
-            self._latencies.failed()
+            self._latencies.record_failure()
             context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, f"it takes longer than {_SECONDS:.0f} seconds")
             raise
         except QuorateError as error:
-            self._latencies.failed()
+            self._latencies.record_failure()
             context.abort(grpc.StatusCode.INVALID_ARGUMENT, error.problem[:1000])
             raise
-        self._latencies.answered(joined(places), time.monotonic() - began)
-        return pack(AnswerHeader(id=header.id, places=places, tensors=()), output_of(output))
+        self._latencies.record_answer(format_places(places), time.monotonic() - began)
+        return pack(AnswerHeader(id=header.id, places=places, tensors=()), output_message(output))
 
-    def _submitted(self, header: ActivationsHeader, content: memoryview) -> Future[Answer]:
+    def _decode_and_submit(self, header: ActivationsHeader, content: memoryview) -> Future[Answer]:
         """Validate and decode a request's activations, queue them, and return the future for the answer."""
         units = self._tier.units
         start, codec = units.index(header.start), self._codec(header.codec)

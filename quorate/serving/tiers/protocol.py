@@ -119,21 +119,21 @@ def unpack(specs: Specs, content: memoryview, limits: Mapping[str, Message]) -> 
         problem = f"{len(content)} bytes of tensors, not {byte_ranges(specs)[1]}"
     if problem is not None:
         raise MalformedMessage(f"tensors that don't fit the model: {problem}")
-    return deserialize(specs, _writable(content))
+    return deserialize(specs, _copy_to_byte_tensor(content))
 
 
-def _writable(content: memoryview) -> Tensor:
+def _copy_to_byte_tensor(content: memoryview) -> Tensor:
     return (
         torch.frombuffer(bytearray(content), dtype=torch.uint8) if len(content) else torch.empty(0, dtype=torch.uint8)
     )
 
 
-def output_of(output: Tensor) -> dict[str, Message]:
+def output_message(output: Tensor) -> dict[str, Message]:
     """Return a model's output as a message."""
     return {"output": (output.contiguous(),)}
 
 
-def require_model(ours: str, theirs: str) -> str | None:
+def model_mismatch(ours: str, theirs: str) -> str | None:
     """Return an error text if the model digests of two tiers differ, else None."""
     if ours == theirs:
         return None

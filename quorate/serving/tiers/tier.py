@@ -48,7 +48,7 @@ class _Pace:
                     return way
             return min(self._mean, key=self._mean.__getitem__, default="next")
 
-    def measured(self, way: str, seconds: float) -> None:
+    def record_time(self, way: str, seconds: float) -> None:
         """Update the moving average of the seconds that an option ("next" or "own") takes."""
         with self._lock:
             mean = self._mean.get(way, seconds)
@@ -120,10 +120,10 @@ class Tier:
                 logits = leave.classify(activations)
             stay = logits.softmax(dim=1).amax(dim=1) < leave.threshold
             if not stay.all():
-                return self._left(logits, activations, stay, start)
-        return self._rest(activations, start, samples)
+                return self._merge_early_exits(logits, activations, stay, start)
+        return self._compute_remaining(activations, start, samples)
 
-    def _left(self, logits: Tensor, activations: Tensor, stay: Tensor, start: int) -> Answer:
+    def _merge_early_exits(self, logits: Tensor, activations: Tensor, stay: Tensor, start: int) -> Answer:
         """Combine the exit's logits for samples that leave with the computed answers of those marked in `stay` (n,)."""
         places = [f"{self.name} (early exit)"] * len(stay)
         if stay.any():
@@ -133,7 +133,7 @@ class Tier:
                 places[number] = place
         return Answer(logits, tuple(places))
 
-    def _rest(self, activations: Activations, start: int, samples: int) -> Answer:
+    def _compute_remaining(self, activations: Activations, start: int, samples: int) -> Answer:
         """Compute the units from `start`, handing over to the next tier at the cut, or locally if that fails or is
         slower.
         """
@@ -145,18 +145,18 @@ class Tier:
             if up and (not following.fastest or self._pace.choose() == "next"):
                 began = time.monotonic()
                 try:
-                    return self._by_next(following, activations, start, samples)
+                    return self._compute_on_next_tier(following, activations, start, samples)
                 except QuorateError as error:  # it is computed here instead
-                    self._tell(samples, following, error)
+                    self._log_fallback(samples, following, error)
                 finally:
-                    self._pace.measured("next", time.monotonic() - began)
+                    self._pace.record_time("next", time.monotonic() - began)
         began = time.monotonic()
         output = self.units.compute(activations, start, len(self.units.names))
-        self._pace.measured("own", time.monotonic() - began)
+        self._pace.record_time("own", time.monotonic() - began)
         assert isinstance(output, Tensor)
         return Answer(output, (self.name,) * samples)
 
-    def _tell(self, samples: int, following: NextTier, error: QuorateError) -> None:
+    def _log_fallback(self, samples: int, following: NextTier, error: QuorateError) -> None:
         """Log why samples are computed locally, at most once a minute, and not if the link is down, which it logs
         itself.
         """
@@ -166,7 +166,7 @@ class Tier:
             hint = "" if error.hint is None else f" ({error.hint})"
             self._log(f"{self.name}: {samples} samples are computed here: {error.problem}{hint}")
 
-    def _by_next(self, following: NextTier, activations: Activations, start: int, samples: int) -> Answer:
+    def _compute_on_next_tier(self, following: NextTier, activations: Activations, start: int, samples: int) -> Answer:
         codec, (output,) = following.codec, self.units.like(samples, len(self.units.names))
         messages = codec.encode(activation_tensors(activations), samples)
         return following.link.compute(self.units.names[start], codec.name, samples, messages, output)

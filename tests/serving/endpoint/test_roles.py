@@ -51,7 +51,7 @@ def connected(running):
 
 def test_a_client_that_asks_first_is_told_to_send_its_body(run):
     """As `curl` does with a large body."""
-    with roles.whole(run, None, None, ALONE) as running:
+    with roles.serve_whole_model(run, None, None, ALONE) as running:
         endpoint = http_endpoint.Endpoint(running.service, running.health, running.metrics)
         with http_endpoint.listening("127.0.0.1:0", endpoint) as url:
             host, _, port = url.removeprefix("http://").partition(":")
@@ -67,7 +67,7 @@ def test_a_client_that_asks_first_is_told_to_send_its_body(run):
 def test_predictions_over_http_have_the_bits_of_predict(run):
     final = final_model.load(run)
     x = final.task.test.x[:3]
-    with roles.whole(run, None, None, ALONE) as running, connected(running) as ask:
+    with roles.serve_whole_model(run, None, None, ALONE) as running, connected(running) as ask:
         status, answer = ask("POST", "/predict", json.dumps({"x": x.tolist()}))
         assert status == 200
         assert torch.equal(torch.tensor(answer["output"]), final_model.outputs(final, x))
@@ -89,7 +89,7 @@ def test_predictions_over_http_have_the_bits_of_predict(run):
     ],
 )
 def test_a_wrong_request_is_told_what_was_wrong(run, words, status, problem):
-    with roles.whole(run, None, None, ALONE) as running, connected(running) as ask:
+    with roles.serve_whole_model(run, None, None, ALONE) as running, connected(running) as ask:
         found = ask(*words)
         assert found[0] == status
         assert problem in found[1]["error"]
@@ -101,7 +101,7 @@ def test_a_full_queue_is_answered_at_once(run, monkeypatch):
     apply = roles.apply
     monkeypatch.setattr(roles, "apply", lambda model, x: (begun.set(), gate.wait(10), apply(model, x))[-1])
     with (
-        roles.whole(run, None, None, ALONE._replace(queue=1)) as running,
+        roles.serve_whole_model(run, None, None, ALONE._replace(queue=1)) as running,
         connected(running) as ask,
         ThreadPoolExecutor(2) as pool,
     ):
@@ -129,12 +129,12 @@ def test_a_placement_says_where_device_edge_and_cloud_stop(run, tmp_path):
             for name, link in (("cloud", to_cloud), ("edge", to_edge)):
                 provisioning.init(tmp_path / name, hosts=[f"127.0.0.1:{link.port}"])
                 bundles.append(roles.NextSettings(provisioning.invite(tmp_path / name, "before").bundle, timeout=10.0))
-            with roles.tier_for_others(run, None, "cloud", tmp_path / "cloud", "127.0.0.1:0", ALONE) as cloud:
+            with roles.serve_upper_tier(run, None, "cloud", tmp_path / "cloud", "127.0.0.1:0", ALONE) as cloud:
                 to_cloud.target = int(cloud.address.rpartition(":")[2])
                 own = tmp_path / "edge", "127.0.0.1:0", ALONE
-                with roles.tier_for_others(run, None, "edge", *own, bundles[0]) as edge:
+                with roles.serve_upper_tier(run, None, "edge", *own, bundles[0]) as edge:
                     to_edge.target = int(edge.address.rpartition(":")[2])
-                    with roles.device(run, None, bundles[1], ALONE) as device:
+                    with roles.serve_device_tier(run, None, bundles[1], ALONE) as device:
                         answer = device.service.predict(x)
                         assert answer.place == "cloud"
                         assert torch.equal(answer.output, final_model.outputs(final, x))
@@ -152,12 +152,12 @@ def test_a_placement_says_where_device_edge_and_cloud_stop(run, tmp_path):
 def test_a_tier_without_a_placement_needs_a_cut(run, tmp_path):
     provisioning.init(tmp_path / "net")
     following = roles.NextSettings(provisioning.invite(tmp_path / "net", "camera").bundle)
-    with pytest.raises(QuorateError, match=r"--cut UNIT, .* one of 0, 1, 2"), roles.device(run, None, following, ALONE):
+    with pytest.raises(QuorateError, match=r"--cut UNIT, .* one of 0, 1, 2"), roles.serve_device_tier(run, None, following, ALONE):
         pass
 
 
 def test_a_port_in_use_is_named(run):
-    with socket.create_server(("127.0.0.1", 0)) as taken, roles.whole(run, None, None, ALONE) as running:
+    with socket.create_server(("127.0.0.1", 0)) as taken, roles.serve_whole_model(run, None, None, ALONE) as running:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         endpoint = http_endpoint.Endpoint(running.service, running.health, running.metrics)
         with (

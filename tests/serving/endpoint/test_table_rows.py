@@ -28,7 +28,7 @@ def served(tmp_path_factory):
     }
     run = quorate.run(recipe, data=folder, out=folder / "run").folder
     with (
-        roles.whole(run, None, None, BatchSettings()) as running,
+        roles.serve_whole_model(run, None, None, BatchSettings()) as running,
         listening("127.0.0.1:0", Endpoint(running.service, running.health, running.metrics)) as url,
     ):
         yield run, url

@@ -35,7 +35,7 @@ def test_texts_of_all_lengths_share_steps_and_are_what_each_would_be_alone(model
     computer = Counts(model)
     batches = Batches(model, computer)
     asked = [([97], Sampling(40, temperature=0)), ([98] * 50, Sampling(9, seed=1)), ([], Sampling(20, seed=2))]
-    tokens = [batches.tokens_after(*each) for each in asked]
+    tokens = [batches.generate(*each) for each in asked]
     computer.begin.set()
     assert [list(each) for each in tokens] == [list(tokens_after(model, *each)) for each in asked]
     assert max(computer.shared) == 3
@@ -45,11 +45,11 @@ def test_texts_of_all_lengths_share_steps_and_are_what_each_would_be_alone(model
 def test_a_text_that_nobody_reads_is_not_written_on(model):
     computer = Counts(model)
     batches = Batches(model, computer)
-    left = batches.tokens_after([97], Sampling(1 << 30, temperature=0))
+    left = batches.generate([97], Sampling(1 << 30, temperature=0))
     computer.begin.set()
     next(left)
     del left
-    list(batches.tokens_after([98], Sampling(20, temperature=0)))
+    list(batches.generate([98], Sampling(20, temperature=0)))
     assert computer.shared[-1] == 1
     batches.close()
 
@@ -58,7 +58,7 @@ def test_a_text_that_nobody_reads_is_not_written_on(model):
 def test_a_text_that_fails_in_a_shared_step_fails_alone(model, bad):
     computer = Counts(model)
     batches, asked = Batches(model, computer), ([97, 98], Sampling(40, seed=1))
-    good, failing = batches.tokens_after(*asked), batches.tokens_after(*bad)
+    good, failing = batches.generate(*asked), batches.generate(*bad)
     computer.begin.set()
     with pytest.raises(RunError, match="the model failed"):
         list(failing)
@@ -72,7 +72,7 @@ def test_a_failure_is_told_and_the_next_text_is_written(model):
     batches, logits = Batches(model, computer), computer.logits
     computer.logits = lambda *_: 1 / 0
     with pytest.raises(RunError, match="division by zero"):
-        list(batches.tokens_after([97], Sampling(3)))
+        list(batches.generate([97], Sampling(3)))
     computer.logits = logits
-    assert len(list(batches.tokens_after([97], Sampling(3)))) > 0
+    assert len(list(batches.generate([97], Sampling(3)))) > 0
     batches.close()

@@ -138,10 +138,10 @@ def test_a_machine_that_comes_back_says_how_far_it_is_behind():
     text = Continuation(model(), 1, [97], Sampling(5, temperature=0))
     for _ in range(3):
         text.add(chain.logits(torch.tensor(text.new), [text.rows])[0])
-    chain.joined("desk", Desk())
+    chain.add_machine("desk", Desk())
     assert sent == [(1, False), (2, False), (3, True)]
     assert {name: its["behind"] for name, its in chain.state().items()} == {"desk": 3, "leader": 0}
-    chain.answered("desk", 0, 3, torch.zeros(1, 16))
+    chain.record_answer("desk", 0, 3, torch.zeros(1, 16))
     assert chain.state()["desk"] == {"connected": True, "behind": 0, "blocks": ["0 to 3"]}
 
 

@@ -14,8 +14,8 @@ from quorate.network.identity import provisioning
 from quorate.serving.endpoint.http_endpoint import Endpoint, listening
 from quorate.serving.endpoint.start import Asked, running
 from quorate.serving.language import model
-from quorate.serving.language.client import text_from
-from quorate.serving.language.placement import Division, placement_of
+from quorate.serving.language.client import stream_from_server
+from quorate.serving.language.placement import Division, to_placement
 from quorate.serving.placement import plan
 from quorate.serving.tiers.batching import BatchSettings
 from quorate.tasks.language.generation import Sampling, text_after
@@ -34,7 +34,7 @@ def test_a_worker_computes_blocks_of_the_texts_that_the_leader_writes(run, tmp_p
     if device != "cpu":
         emulated_gpu.install(monkeypatch)
     tiers = [Tier(name=name, speed=1e9, uplink=1e6) for name in ("laptop", "desk")]
-    plan.write(run, placement_of(Division((1, 2), (None, None), 0.1), tiers))
+    plan.write(run, to_placement(Division((1, 2), (None, None), 0.1), tiers))
     provisioning.init(tmp_path / "net", hosts=["localhost"])
     provisioning.invite(tmp_path / "net", "desk")
     asked = Asked(run, BatchSettings(), role="leader", identity=tmp_path / "net", listen="localhost:0", device=device)
@@ -49,7 +49,7 @@ def test_a_worker_computes_blocks_of_the_texts_that_the_leader_writes(run, tmp_p
             until(lambda: leader.health()["machines"]["desk"]["connected"])
             with listening("127.0.0.1:0", Endpoint(None, dict, dict), leader.handler) as url:
                 sampling = Sampling(50, seed=1, top_k=9, presence_penalty=1.0)
-                found = list(text_from(url, run.name, "abc", False, sampling))
+                found = list(stream_from_server(url, run.name, "abc", False, sampling))
                 body = {"model": run.name, "prompt": "abcdefg", "max_tokens": 0, "echo": True, "logprobs": 0}
                 with urllib.request.urlopen(f"{url}/v1/completions", json.dumps(body).encode(), timeout=60) as reply:
                     scores = json.load(reply)["choices"][0]["logprobs"]["token_logprobs"]

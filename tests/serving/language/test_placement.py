@@ -5,7 +5,7 @@ import quorate
 from quorate.core.errors import RecipeError
 from quorate.core.tiers import Tier
 from quorate.serving.language import model
-from quorate.serving.language.placement import Costs, divide, placed, placement_of
+from quorate.serving.language.placement import Costs, divide, placed, to_placement
 from quorate.serving.placement import plan
 from quorate.serving.placement.model_units import Work
 from quorate.tasks.language.rows import Cache, Held, Part
@@ -32,7 +32,7 @@ def test_what_does_not_fit_goes_to_others_which_hold_each_others_blocks_if_they_
     four = tiers(2e6, 4e6, 4e6, 4e6)
     found = divide(COSTS, four)
     assert (found.blocks, found.spares) == ((0, 2, 2, 2), (None, 2, 3, 1))
-    placement = placement_of(found, four)
+    placement = to_placement(found, four)
     assert placement.tiers[1].units == placement.tiers[2].spares == ("blocks.0", "blocks.1")
     assert divide(COSTS, tiers(4e6, 4e6)).spares == (None, None)
 

@@ -6,7 +6,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.serving.placement.answers import Answers, least_threshold, loss
+from quorate.serving.placement.answers import Answers, least_threshold, accuracy_loss_bound
 
 
 def random_answers(seed, samples=200):
@@ -19,7 +19,7 @@ def random_answers(seed, samples=200):
 def test_a_sample_leaves_at_the_first_exit_that_is_sure():
     sure = {"a": torch.tensor([0.9, 0.1, 0.1]), "b": torch.tensor([0.9, 0.8, 0.3])}
     right_at = {"a": torch.tensor([0.0, 1, 1]).double(), "b": torch.tensor([1.0, 1, 1]).double()}
-    right, shares = Answers(torch.zeros(3).double(), sure, right_at).leaving("ab", 0.7)
+    right, shares = Answers(torch.zeros(3).double(), sure, right_at).apply_exits("ab", 0.7)
     assert right.tolist() == [0, 1, 0]
     assert shares == [1 / 3, 1 / 3]
 
@@ -29,5 +29,5 @@ def test_the_threshold_keeps_the_loss_of_accuracy_below_the_limit(seed, most):
     answers = random_answers(seed)
     found = least_threshold(answers, "ab", answers.right, most)
     if found is not None:
-        right, _ = answers.leaving("ab", found)
-        assert float((answers.right - right).mean()) <= loss(answers.right, right) <= most
+        right, _ = answers.apply_exits("ab", found)
+        assert float((answers.right - right).mean()) <= accuracy_loss_bound(answers.right, right) <= most

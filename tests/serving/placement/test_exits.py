@@ -28,7 +28,7 @@ def test_pictures_are_averaged_over_equal_parts():
 
 def test_what_is_written_is_read(tmp_path):
     head, x = exits.ExitHead(torch.randn(3, 4), torch.randn(3)), torch.randn(5, 4)
-    path = tmp_path / exits.file_of("layers.0/a b")
+    path = tmp_path / exits.exit_file_name("layers.0/a b")
     exits.write(path, head)
     assert path.name == "exit-layers.0_a_b.safetensors"
     assert torch.equal(exits.read(path)(x), head(x))

@@ -40,5 +40,5 @@ def test_no_other_places_suit_an_objective_better(objective):
         reaching = sorted((generator.random() for _ in range(count)), reverse=True)
         costs = Costs((DEVICE, EDGE, CLOUD), works, sent, coding, reaching)
         ways = combinations_with_replacement(range(3), count)
-        least = min(costs.forecast(places).of(objective) for places in ways)
-        assert costs.forecast(costs.best(objective)).of(objective) == pytest.approx(least)
+        least = min(costs.forecast(places).objective_value(objective) for places in ways)
+        assert costs.forecast(costs.best(objective)).objective_value(objective) == pytest.approx(least)

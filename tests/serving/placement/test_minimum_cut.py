@@ -8,7 +8,7 @@ from math import inf
 
 import pytest
 
-from quorate.serving.placement.minimum_cut import Operation, cheapest, total_cost
+from quorate.serving.placement.minimum_cut import Operation, cheapest_assignment, total_cost
 
 
 def random_graph(generator, tiers):
@@ -32,7 +32,7 @@ def test_no_other_places_are_cheaper(tiers):
         graph = random_graph(generator, tiers)
         ways = product(range(tiers), repeat=len(graph))
         least = min(total_cost(graph, dict(zip(graph, places, strict=True))) for places in ways)
-        assert total_cost(graph, cheapest(graph)) == pytest.approx(least, abs=1e-9)
+        assert total_cost(graph, cheapest_assignment(graph)) == pytest.approx(least, abs=1e-9)
 
 
 def test_an_output_is_sent_once_to_all_who_need_it():
@@ -42,7 +42,7 @@ def test_an_output_is_sent_once_to_all_who_need_it():
         "right": Operation((5.0, 0.0), (9.0,), ("input",)),
         "sum": Operation((5.0, 0.0), (9.0,), ("left", "right")),
     }
-    places = cheapest(graph)
+    places = cheapest_assignment(graph)
     assert places == {"input": 0, "left": 1, "right": 1, "sum": 1}
     assert total_cost(graph, places) == 1.0
     assert total_cost(graph, places | {"sum": 0}) == inf

@@ -12,7 +12,7 @@ from torch.nn import functional
 from quorate.core.errors import RecipeError
 from quorate.core.tiers import Tier
 from quorate.runs.final_model import Final
-from quorate.serving.placement.model_units import Work, units_of
+from quorate.serving.placement.model_units import Work, split_into_units
 from quorate.tasks import Data, Task
 from quorate.training.activations import activation_tensors
 
@@ -34,7 +34,7 @@ class Residual(nn.Module):
 
 def test_units_of_a_residual_network_compute_the_model():
     final = final_of(Residual)
-    units, x = units_of(final), final.task.test.x
+    units, x = split_into_units(final), final.task.test.x
     given = x
     for unit, like in zip(units.modules.values(), units.shapes, strict=False):
         assert [each.shape[1:] for each in activation_tensors(given)] == [each.shape[1:] for each in activation_tensors(like)]
@@ -45,11 +45,11 @@ def test_units_of_a_residual_network_compute_the_model():
 
 def test_work_counts_multiplications_additions_and_parameters():
     final = final_of(lambda: nn.Sequential(nn.Flatten(), nn.Linear(108, 10), nn.ReLU(), nn.Linear(10, 2)))
-    works = units_of(final).works(timed=False)
+    works = split_into_units(final).unit_costs(timed=False)
     assert works[1] == Work(2 * 1090 + 10, 4 * 1090)
-    assert works[1].on(Tier(name="a", speed=1000)) == pytest.approx(2.19)
-    assert works[1].on(Tier(name="a", speed=1000, memory_rate=1000)) == pytest.approx(4.36)
-    assert all(work.measured > 0 for work in units_of(final).works(timed=True))
+    assert works[1].seconds_on(Tier(name="a", speed=1000)) == pytest.approx(2.19)
+    assert works[1].seconds_on(Tier(name="a", speed=1000, memory_rate=1000)) == pytest.approx(4.36)
+    assert all(work.measured > 0 for work in split_into_units(final).unit_costs(timed=True))
 
 
 class Odd(nn.Sequential):
@@ -59,4 +59,4 @@ class Odd(nn.Sequential):
 
 def test_a_sequence_with_a_forward_of_its_own_is_refused():
     with pytest.raises(RecipeError, match="`Odd` does more than apply its layers in order"):
-        units_of(final_of(lambda: Odd(nn.Flatten(), nn.Linear(108, 2))))
+        split_into_units(final_of(lambda: Odd(nn.Flatten(), nn.Linear(108, 2))))

@@ -18,8 +18,8 @@ from quorate.runs import run as runs
 from quorate.runs.final_model import Final
 from quorate.runs.recipe.recipe import load
 from quorate.serving.placement import exits, plan
-from quorate.serving.placement.activation_messages import exchange_of, received
-from quorate.serving.placement.model_units import units_of
+from quorate.serving.placement.activation_messages import build_activation_exchange, encode_and_decode
+from quorate.serving.placement.model_units import split_into_units
 from quorate.serving.placement.planning import Settings, make_plan
 from quorate.tasks import Data, Task
 from quorate.tasks.digits import digits
@@ -76,7 +76,7 @@ def test_the_written_plan_and_its_exits_answer_as_accurately_as_reported(deep_fi
     device = DEVICE.model_copy(update={"round_trip": 0.03})
     made = make_plan(deep_final, (device, CLOUD), Settings(codecs=("int8",), most_loss=0.03))
     made.write(tmp_path)
-    placed, units = plan.read(tmp_path), units_of(deep_final)
+    placed, units = plan.read(tmp_path), split_into_units(deep_final)
     assert set(made.best.places) == {0, 1}
     assert placed.units == units.names
     assert placed.exits
@@ -86,7 +86,7 @@ def test_the_written_plan_and_its_exits_answer_as_accurately_as_reported(deep_fi
     firsts = {tier.units[0] for tier in placed.tiers[1:] if tier.units}
     with torch.no_grad():
         for name, unit in units.modules.items():
-            x = unit(received(exchange_of(placed.codec), x) if name in firsts else x)
+            x = unit(encode_and_decode(build_activation_exchange(placed.codec), x) if name in firsts else x)
             if name in heads:
                 head, threshold = heads[name]
                 probability, its = head(x).softmax(1).max(1)

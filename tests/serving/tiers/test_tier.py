@@ -211,7 +211,7 @@ def test_the_faster_way_is_taken_and_the_other_one_measured_again(monkeypatch):
     taken = []
     for _ in range(400):
         taken.append(pace.choose())
-        pace.measured(taken[-1], seconds[taken[-1]])
+        pace.record_time(taken[-1], seconds[taken[-1]])
         now[0] += 0.02
         if len(taken) == 200:
             seconds["next"] = 2.0  # the link got slow

@@ -14,7 +14,7 @@ from typing import Any
 from quorate.runs import run_folder
 
 
-def of_run(run: Path) -> Any:
+def find_task_module(run: Path) -> Any:
     """Return the module with special serving code for a run's task; None if the task has none.
 
     Raises:
