@@ -46,6 +46,6 @@ def parse(text: str) -> JoinAddress:
     return JoinAddress(host, port, code)
 
 
-def code_of(authority: bytes) -> str:
+def authority_code(authority: bytes) -> str:
     """Return the join code of a certificate authority, given as PEM: the first digits of its fingerprint."""
     return x509.fingerprint(authority, "the authority's certificate")[:_DIGITS]

@@ -122,25 +122,25 @@ def join(
         home.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
         raise DataError(f"can't write to `{home}`: {error.strerror}", "another --home FOLDER") from error
-    with _alone(home), private_folder(home):
-        recipe = _recipe(offer, settings, home)
-        log(f"joining `{offer.name}` at {address.host}: task `{recipe.tables['task']['name']}`, {_threads(settings)}")
+    with _lock_home(home), private_folder(home):
+        recipe = _load_recipe(offer, settings, home)
+        log(f"joining `{offer.name}` at {address.host}: task `{recipe.tables['task']['name']}`, {_describe_threads(settings)}")
         log("only model updates are sent; Ctrl-C leaves, and the same command continues")
-        data = _data(enrolment, offer, settings, home, log)
+        data = _prepare_data(enrolment, offer, settings, home, log)
         torch.set_num_threads(settings.threads)
         training = partitioned_training(recipe, data, recipe.workers)
         check_client(recipe, training, 0, log)
         server = format_address(address.host, offer.port)
         rejected = 0  # times in a row, without an accepted update
         while True:
-            identities = _identities(enrolment, settings, home, server, contribution, log)
+            identities = _load_or_enrol_identities(enrolment, settings, home, server, contribution, log)
             before = contribution.updates
             try:
                 training_run = _train(identities, recipe, training, home, settings.threads, contribution, log)
                 return run_until_signal(training_run)
             except ClientRejected:
                 rejected = 1 if contribution.updates > before else rejected + 1
-                if rejected > 1 or all(_is_known(enrolment, identity.cert).valid for identity in identities):
+                if rejected > 1 or all(_query_certificate(enrolment, identity.cert).valid for identity in identities):
                     raise  # otherwise its client numbers were reassigned while it was away, so it enrols again
 
 
@@ -153,7 +153,7 @@ def _require_version(offer: messages.Offer) -> None:
 
 
 @contextmanager
-def _alone(home: Path) -> Iterator[None]:
+def _lock_home(home: Path) -> Iterator[None]:
     """Lock a volunteer's folder within this context; raise if another process is using it."""
     with ExitStack() as held:
         try:
@@ -165,7 +165,7 @@ def _alone(home: Path) -> Iterator[None]:
         yield
 
 
-def _recipe(offer: messages.Offer, settings: VolunteerSettings, home: Path) -> Recipe:
+def _load_recipe(offer: messages.Offer, settings: VolunteerSettings, home: Path) -> Recipe:
     """Return the volunteer's own recipe if it has one; otherwise the server's, after checking that it is harmless."""
     if settings.recipe is not None:
         recipe = recipes.load(settings.recipe)
@@ -186,7 +186,7 @@ def _recipe(offer: messages.Offer, settings: VolunteerSettings, home: Path) -> R
     return recipe
 
 
-def _data(
+def _prepare_data(
     enrolment: EnrolmentClient, offer: messages.Offer, settings: VolunteerSettings, home: Path, log: Log
 ) -> Path | None:
     """Return the folder with the task's data, after verifying a local copy or downloading the missing files."""
@@ -207,11 +207,11 @@ def _data(
     if lacking:
         log(f"downloading {units.size(sum(file.bytes for file in lacking))} of data to {data}")
     for file in lacking:
-        shared_files.download(data, file, partial(enrolment.read_file, progress=_download_report(file, log)))
+        shared_files.download(data, file, partial(enrolment.read_file, progress=_make_progress_logger(file, log)))
     return data
 
 
-def _download_report(file: messages.DataFile, log: Log) -> Callable[[int], None]:
+def _make_progress_logger(file: messages.DataFile, log: Log) -> Callable[[int], None]:
     """Return a function that logs the progress of a download from time to time."""
     last = time.monotonic()
 
@@ -224,7 +224,7 @@ def _download_report(file: messages.DataFile, log: Log) -> Callable[[int], None]
     return report
 
 
-def _identities(
+def _load_or_enrol_identities(
     enrolment: EnrolmentClient,
     settings: VolunteerSettings,
     home: Path,
@@ -243,17 +243,17 @@ def _identities(
     for bundle in filter(Path.exists, bundles):
         with suppress(DataError):  # damaged or expired: another one is made
             identity = ClientIdentity.load(bundle)
-            known = _is_known(enrolment, identity.cert)
+            known = _query_certificate(enrolment, identity.cert)
             contribution.samples += known.samples
             (valid if known.valid else lost)[bundle] = replace(identity, addresses=(server,), bundle=None)
     if valid:
-        log(f"welcome back, `{_name(home)}`: {contribution} so far")
+        log(f"welcome back, `{_saved_name(home)}`: {contribution} so far")
     if valid and not lost:
         return list(valid.values())
     lacking = [bundle for bundle in bundles if bundle not in valid]
     pairs = [x509.request(lost[bundle].key if bundle in lost else None) for bundle in lacking]
     wanted = messages.Enrolment(
-        name=settings.name or _name(home),
+        name=settings.name or _saved_name(home),
         requests=[pair.certificate.decode() for pair in pairs],
         certificates=[identity.cert.decode() for identity in (valid | lost).values()],
     )
@@ -272,16 +272,16 @@ def _identities(
         )
         write_atomically(bundle, identity.to_json(), private=True)
         valid[bundle] = replace(ClientIdentity.load(bundle), bundle=None)
-    log(f"enrolled as `{_name(home)}`, with {len(valid)} connection{'s' if len(valid) > 1 else ''}")
+    log(f"enrolled as `{_saved_name(home)}`, with {len(valid)} connection{'s' if len(valid) > 1 else ''}")
     return list(valid.values())
 
 
-def _is_known(enrolment: EnrolmentClient, certificate: bytes) -> messages.Known:
+def _query_certificate(enrolment: EnrolmentClient, certificate: bytes) -> messages.Known:
     """Ask the server whether a certificate is still valid, and how many samples were contributed with it."""
     return enrolment.get(f"/clients/{x509.fingerprint(certificate)}", messages.Known)
 
 
-def _name(home: Path) -> str:
+def _saved_name(home: Path) -> str:
     """Return the volunteer's name, as the server has accepted it; "" before it is enrolled."""
     try:
         text = (home / "name").read_text(encoding="utf-8")
@@ -290,7 +290,7 @@ def _name(home: Path) -> str:
     return "".join(sign for sign in text[: messages.MAX_NAME + 10] if sign.isprintable())
 
 
-def _threads(settings: VolunteerSettings) -> str:
+def _describe_threads(settings: VolunteerSettings) -> str:
     return "one thread" if settings.threads == 1 else f"{settings.threads} threads"
 
 
@@ -304,10 +304,10 @@ async def _train(
     log: Log,
 ) -> dict[str, float | None]:
     """Run all connections until the run is finished, or one of them fails."""
-    turn, accepted, merged = threading.Lock(), _reported(contribution, log), _merged(log)
+    turn, accepted, merged = threading.Lock(), _make_update_counter(contribution, log), _deduplicate_log(log)
 
     @contextmanager
-    def computing() -> Iterator[None]:
+    def compute_exclusively() -> Iterator[None]:
         """Let only one connection compute at a time within this context, and count the time as computing."""
         with turn, contribution.computing():
             torch.set_num_threads(threads)
@@ -322,7 +322,7 @@ async def _train(
                 training,
                 identity.number,
                 log=merged if place == 0 else lambda text: merged(text) if isinstance(text, Problem) else None,
-                computing=computing,
+                computing=compute_exclusively,
                 accepted=accepted,
             )
         )
@@ -336,7 +336,7 @@ async def _train(
         await asyncio.gather(*clients, return_exceptions=True)
 
 
-def _merged(log: Log) -> Log:
+def _deduplicate_log(log: Log) -> Log:
     """Wrap a log so that it skips a line that repeats the previous one, as both connections may write it."""
     last = ""
 
@@ -349,11 +349,11 @@ def _merged(log: Log) -> Log:
     return add
 
 
-def _reported(contribution: Contribution, log: Log) -> Callable[[Mapping[str, float]], None]:
+def _make_update_counter(contribution: Contribution, log: Log) -> Callable[[Mapping[str, float]], None]:
     """Return a callback that counts accepted updates, and periodically logs the total."""
     last = -_REPORT_SECONDS
 
-    def accepted(numbers: Mapping[str, float]) -> None:
+    def count_update(numbers: Mapping[str, float]) -> None:
         nonlocal last
         contribution.samples += numbers.get("samples", 0.0)
         contribution.updates += 1
@@ -361,4 +361,4 @@ def _reported(contribution: Contribution, log: Log) -> Callable[[Mapping[str, fl
             last = time.monotonic()
             log(f"contributed: {contribution}")
 
-    return accepted
+    return count_update

@@ -81,7 +81,7 @@ class EnrolmentEndpoint:
         self._enroller = Enroller(self.identity.folder, self.recipe.workers, self._places)
         self._register, places = self._enroller.register, self.server.places
         self.server.participant = self._register.participant
-        self.server.sessions.also_refused = lambda: self._register.excluded(places.exclusions())
+        self.server.sessions.also_refused = lambda: self._register.excluded_certificates(places.exclusions())
         registry = self.identity.registry
         offer = messages.Offer(
             protocol=messages.PROTOCOL,
@@ -103,15 +103,15 @@ class EnrolmentEndpoint:
     def get(self, path: str) -> Answer | None:
         """Answer a request for a page, a message or a file."""
         if path == "/":
-            return Answer("text/html; charset=utf-8", page.html(self._current(), self.command).encode())
+            return Answer("text/html; charset=utf-8", page.html(self._cached_document(), self.command).encode())
         if path == "/status.json":
-            return Answer("application/json", to_json(self._current()).encode())
+            return Answer("application/json", to_json(self._cached_document()).encode())
         if path == "/ca.pem":
             return Answer("application/x-pem-file", self.identity.ca)
         if path == "/offer.json":
             return Answer("application/json", self._offer)
         if path.startswith("/clients/"):
-            return _json(self._enroller.known(path.removeprefix("/clients/")))
+            return _json_answer(self._enroller.look_up_certificate(path.removeprefix("/clients/")))
         file = self.shared.path(unquote(path.removeprefix("/data/"))) if path.startswith("/data/") else None
         return None if file is None else Answer("application/octet-stream", file)
 
@@ -119,33 +119,33 @@ class EnrolmentEndpoint:
         """Answer a request to enrol."""
         if path != "/enrol":
             return None
-        return _json(self._enroller.enrol(address, messages.read(messages.Enrolment, body, "the volunteer")))
+        return _json_answer(self._enroller.enrol(address, messages.read(messages.Enrolment, body, "the volunteer")))
 
-    def keep(self) -> None:
+    def write_credits(self) -> None:
         """Write `credits.json` and `credits.html` to the run's folder."""
-        document = self._described(*self._state())
+        document = self._build_document(*self._status_and_exclusions())
         write_json(self.where / "credits.json", document)
         write_atomically(self.where / "credits.html", page.html(document, self.command).encode())
 
-    def _current(self) -> dict[str, Any]:
+    def _cached_document(self) -> dict[str, Any]:
         """Return the status document for the page and `/status.json`, rebuilt at most every `_FRESH` seconds."""
         with self._lock:
             if time.monotonic() - self._made >= _FRESH:
-                self._document, self._made = self._described(*self._places.on_loop(self._state)), time.monotonic()
+                self._document, self._made = self._build_document(*self._places.on_loop(self._status_and_exclusions)), time.monotonic()
             return self._document
 
-    def _state(self) -> tuple[Status, Mapping[int, str]]:
+    def _status_and_exclusions(self) -> tuple[Status, Mapping[int, str]]:
         return self.server.status(), self.server.places.exclusions()
 
-    def _described(self, status: Status, exclusions: Mapping[int, str]) -> dict[str, Any]:
+    def _build_document(self, status: Status, exclusions: Mapping[int, str]) -> dict[str, Any]:
         """Build the public status document from the run's status, the volunteers' credits and the loss curve."""
         status = with_registry(status, self.where, self.identity)
         found = credits.rows(self._register.volunteers, status.clients, self.server.samples(), exclusions)
         losses = self._metrics.losses(complete=status.state == "over")
         if status.accuracy is None:  # since the server was started
             status = replace(status, accuracy=self._metrics.accuracy)
-        return credits.document(self.recipe.name, status, found, losses)
+        return credits.status_document(self.recipe.name, status, found, losses)
 
 
-def _json(message: BaseModel) -> Answer:
+def _json_answer(message: BaseModel) -> Answer:
     return Answer("application/json", message.model_dump_json().encode())

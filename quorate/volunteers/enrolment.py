@@ -64,7 +64,7 @@ class Enroller:
         with self._lock:
             return self._enrol(request)
 
-    def known(self, fingerprint: str) -> Known:
+    def look_up_certificate(self, fingerprint: str) -> Known:
         """Return whether a certificate is still valid, and how many samples were contributed with it.
 
         Args:
@@ -79,7 +79,7 @@ class Enroller:
             self._require_not_excluded(owner, registry)
             return Known(valid=False)
         if registry.clients[number].state == "revoked":
-            raise _excluded("by the organiser")
+            raise _exclusion_error("by the organiser")
         registrations, samples = registry.registrations, self._places.samples()
         own = samples.get(registrations[number], 0.0)
         if owner is not None and number == min(
@@ -92,20 +92,20 @@ class Enroller:
 
     def _enrol(self, request: Enrolment) -> Enrolled:
         """Assign client numbers, sign the certificates and update the register; the caller holds the lock."""
-        registry, known = client_registry.read(self._folder), self._returning(request)
+        registry, known = client_registry.read(self._folder), self._find_returning_volunteer(request)
         self._require_not_excluded(known, registry)
         presented = {x509.fingerprint(each.encode()) for each in request.certificates}
         own = () if known is None else known.numbers
         unused = [number for number in own if registry.clients[number].fingerprint not in presented]
-        numbers = self._numbers(registry, len(request.requests), own, unused)
+        numbers = self._allocate_numbers(registry, len(request.requests), own, unused)
         if not numbers:
             raise TooMany(
                 f"all {self._size} connections of this run are taken",
                 "try again later: those of volunteers who are away for a while become free",
             )
-        chosen = _shown(request.name) or ("" if known is None else known.name)
+        chosen = _sanitize_name(request.name) or ("" if known is None else known.name)
         others = {each.name for each in self.register.volunteers if each is not known}
-        name = _unique(chosen or f"volunteer {numbers[0]}", others)
+        name = _make_unique_name(chosen or f"volunteer {numbers[0]}", others)
         short = re.sub(r"[^A-Za-z0-9]+", "-", chosen).strip("-")[:24] or "volunteer"
         asked = zip(numbers, request.requests, strict=False)
         certificates = provisioning.enrol(
@@ -118,7 +118,7 @@ class Enroller:
         changes = {"name": name, "numbers": everywhere, "registrations": enrolled.registrations | new}
         enrolled = enrolled.model_copy(update=changes)
         contributed = self._places.samples()
-        self.register.keep([*self._without(numbers, known, registry, contributed), enrolled])
+        self.register.replace_volunteers([*self._other_volunteers_without(numbers, known, registry, contributed), enrolled])
         self._places.hand_over(new.values())
         return Enrolled(
             name=name,
@@ -130,7 +130,7 @@ class Enroller:
             samples=enrolled.samples(contributed),
         )
 
-    def _returning(self, request: Enrolment) -> Volunteer | None:
+    def _find_returning_volunteer(self, request: Enrolment) -> Volunteer | None:
         """Return the known volunteer whose earlier certificate and key the request presents; None for a newcomer."""
         for pem in (each.encode() for each in request.certificates):
             owner = self.register.owner(x509.fingerprint(pem))
@@ -140,11 +140,11 @@ class Enroller:
 
     def _require_not_excluded(self, volunteer: Volunteer | None, registry: Registry) -> None:
         if volunteer is not None:
-            reason = volunteer.exclusion(self._places.exclusions(), _revoked(registry))
+            reason = volunteer.exclusion(self._places.exclusions(), _revoked_numbers(registry))
             if reason is not None:
-                raise _excluded(reason)
+                raise _exclusion_error(reason)
 
-    def _numbers(self, registry: Registry, count: int, own: Sequence[int], unused: Sequence[int]) -> list[int]:
+    def _allocate_numbers(self, registry: Registry, count: int, own: Sequence[int], unused: Sequence[int]) -> list[int]:
         """Return up to `count` client numbers: unassigned ones first, then those of absent volunteers.
 
         Args:
@@ -165,13 +165,13 @@ class Enroller:
             ]
         return sorted(numbers[:count])
 
-    def _without(
+    def _other_volunteers_without(
         self, numbers: Collection[int], known: Volunteer | None, registry: Registry, contributed: Mapping[int, float]
     ) -> list[Volunteer]:
         """Return the other volunteers without the reassigned `numbers`; drop any with no number, samples or
         exclusion.
         """
-        found, revoked, exclusions = list[Volunteer](), _revoked(registry), self._places.exclusions()
+        found, revoked, exclusions = list[Volunteer](), _revoked_numbers(registry), self._places.exclusions()
         for each in self.register.volunteers:
             lost = set(each.numbers).intersection(numbers)
             if each is known:
@@ -185,21 +185,21 @@ class Enroller:
         return found
 
 
-def _revoked(registry: Registry) -> set[int]:
+def _revoked_numbers(registry: Registry) -> set[int]:
     return {number for number, client in enumerate(registry.clients) if client.state == "revoked"}
 
 
-def _excluded(why: str) -> RunError:
+def _exclusion_error(why: str) -> RunError:
     return RunError(f"this volunteer is excluded: {why}")
 
 
-def _shown(name: str) -> str:
+def _sanitize_name(name: str) -> str:
     """Return a name without invisible characters, which could change the text direction, and cut to `MAX_NAME`."""
     printable = "".join(sign if sign.isprintable() else " " for sign in unicodedata.normalize("NFC", name))
     return " ".join(printable.split())[:MAX_NAME].strip()
 
 
-def _unique(name: str, others: set[str]) -> str:
+def _make_unique_name(name: str, others: set[str]) -> str:
     """Return the name, with a number appended if another volunteer already has it."""
     taken: Sequence[str] = [other.casefold() for other in others]
     found, count = name, 1

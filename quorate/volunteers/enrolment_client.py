@@ -40,11 +40,11 @@ class EnrolmentClient:
 
     def __init__(self, address: JoinAddress) -> None:
         self.address = address
-        self.authority = self._authority()
+        self.authority = self._fetch_authority()
         """The federation's certificate authority, PEM."""
         self._tls = ssl.create_default_context(cadata=self.authority.decode())
 
-    def _authority(self) -> bytes:
+    def _fetch_authority(self) -> bytes:
         """Download the authority's certificate, and return it only if its fingerprint matches the join code."""
         unknown = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         unknown.check_hostname, unknown.verify_mode = False, ssl.CERT_NONE
@@ -107,7 +107,7 @@ class EnrolmentClient:
         )
         try:
             if response.status != http.client.PARTIAL_CONTENT:
-                raise _refused(response.read(MAX_ANSWER))
+                raise _refusal_error(response.read(MAX_ANSWER))
             left = int(response.headers["Content-Length"])
             while left > 0:
                 block = response.read(min(left, _BLOCK))
@@ -124,13 +124,13 @@ class EnrolmentClient:
         try:
             content = response.read(MAX_ANSWER + 1)
         except _BROKEN as error:
-            raise self._unreachable(error) from error
+            raise self._unreachable_error(error) from error
         finally:
             connection.close()
         if len(content) > MAX_ANSWER:
             raise RunError(f"the server's answer has more than {MAX_ANSWER} bytes")
         if response.status != http.client.OK:
-            raise _refused(content)
+            raise _refusal_error(content)
         return content
 
     def _open(
@@ -148,9 +148,9 @@ class EnrolmentClient:
             ) from error
         except _BROKEN as error:
             connection.close()
-            raise self._unreachable(error) from error
+            raise self._unreachable_error(error) from error
 
-    def _unreachable(self, error: Exception) -> RunError:
+    def _unreachable_error(self, error: Exception) -> RunError:
         reason = (error.strerror if isinstance(error, OSError) else None) or str(error) or type(error).__name__
         return _Unreachable(
             f"no connection to {format_address(*self.address[:2])}: {reason}",
@@ -162,7 +162,7 @@ class _Unreachable(RunError):
     """The server can't be reached now."""
 
 
-def _refused(content: bytes) -> RunError:
+def _refusal_error(content: bytes) -> RunError:
     """Build the error for a refused request from the body of the server's response."""
     with suppress(RunError):
         refusal = messages.read(messages.Refusal, content, "the server")

@@ -13,7 +13,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.network.http_handler import Refused, RequestHandler
 from quorate.network.http_server import Limits, PublicServer, serve_in_background
 from quorate.volunteers.enrolment import TooMany
-from quorate.volunteers.limits import network_of
+from quorate.volunteers.limits import rate_limit_key
 from quorate.volunteers.messages import MAX_REQUEST, Refusal
 
 _CONNECTIONS = 256
@@ -61,7 +61,7 @@ class _Handler(RequestHandler):
         if method == "GET":
             answer = self.routes.get(path)
         else:
-            answer = self.routes.post(path, network_of(self.client_address[0]), self.read_body())
+            answer = self.routes.post(path, rate_limit_key(self.client_address[0]), self.read_body())
         if answer is None:
             raise Refused(HTTPStatus.NOT_FOUND, "there is nothing at this path", "GET / or /status.json")
         if isinstance(answer.content, Path):
@@ -94,7 +94,7 @@ def listening(host: str, port: int, certificate: Path, key: Path, routes: Routes
     tls.minimum_version = ssl.TLSVersion.TLSv1_2
     tls.load_cert_chain(certificate, key)
     handler = _Handler.bind(routes=routes)
-    limits = Limits(_CONNECTIONS, _PER_ADDRESS, network_of, _REQUEST_SECONDS, _SLOWEST)
+    limits = Limits(_CONNECTIONS, _PER_ADDRESS, rate_limit_key, _REQUEST_SECONDS, _SLOWEST)
     try:
         try:
             server = PublicServer((host, port), handler, tls, limits)

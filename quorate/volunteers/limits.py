@@ -9,7 +9,7 @@ from ipaddress import IPv6Address, ip_address, ip_network
 from time import monotonic
 
 
-def network_of(address: str) -> str:
+def rate_limit_key(address: str) -> str:
     """Return the key under which an address is rate-limited: an IPv4 address itself, or an IPv6 household's /64."""
     found = ip_address(address.partition("%")[0])
     if isinstance(found, IPv6Address):
@@ -35,7 +35,7 @@ class RateLimit:
 
     def allows(self, address: str) -> bool:
         """Return whether an address is still below the limit, and count the event if it is."""
-        now, network = self._clock(), network_of(address)
+        now, network = self._clock(), rate_limit_key(address)
         with self._lock:
             self._events = {
                 key: events for key, events in self._events.items() if events[-1] > now - self.seconds

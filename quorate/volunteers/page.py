@@ -18,28 +18,28 @@ def html(document: Mapping[str, Any], command: str) -> str:
         document: see `quorate.volunteers.credits.document`; all names in it are treated as text.
         command: the command with which volunteers join.
     """
-    values = {"training": document, "facts": _facts(document), "curve": _curve(document["loss"]), "count": _count}
+    values = {"training": document, "facts": _summary_facts(document), "curve": _loss_curve(document["loss"]), "count": _format_count}
     return render("volunteers/templates/page.html", title=f"{document['name']}: volunteers", command=command, **values)
 
 
-def _facts(document: Mapping[str, Any]) -> dict[str, str]:
+def _summary_facts(document: Mapping[str, Any]) -> dict[str, str]:
     """Return the page's summary as formatted values by label, leaving out unknown ones."""
     rounds, accuracy, left = document["rounds"], document["accuracy"], document["seconds_left"]
     facts = {
         "state": {"running": "in progress", "over": "finished"}.get(document["state"], "paused"),
         "updates of the model": f"{document['round']:,}" + ("" if rounds is None else f" of {rounds:,}"),
         "accuracy on test data": None if accuracy is None else f"{accuracy:.1%}",
-        "samples contributed": _count(document["samples"]),
+        "samples contributed": _format_count(document["samples"]),
         "time left": None if not left else f"about {units.seconds(left)}",
     }
     return {name: value for name, value in facts.items() if value is not None}
 
 
-def _count(samples: float) -> str:
+def _format_count(samples: float) -> str:
     return f"{samples:,.0f}" if samples < 1e13 else f"{samples:.1e}"
 
 
-def _curve(points: Sequence[Sequence[float]]) -> dict[str, Any] | None:
+def _loss_curve(points: Sequence[Sequence[float]]) -> dict[str, Any] | None:
     """Return the training loss by round in SVG coordinates; None if there are too few points for a line."""
     if len(points) < 2:
         return None

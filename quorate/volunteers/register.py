@@ -90,9 +90,9 @@ class Register:
         self._folder, self.volunteers = folder, read(folder)
         """All volunteers, in the order of their last enrolment."""
         registry = client_registry.read(folder)
-        self.keep([_completed(each, registry) for each in self.volunteers])
+        self.replace_volunteers([_reconcile_with_registry(each, registry) for each in self.volunteers])
 
-    def keep(self, volunteers: Collection[Volunteer]) -> None:
+    def replace_volunteers(self, volunteers: Collection[Volunteer]) -> None:
         """Replace the list of volunteers, in memory and on disk."""
         if tuple(volunteers) != self.volunteers:
             self.volunteers = tuple(volunteers)
@@ -109,7 +109,7 @@ class Register:
         """Return the volunteer that has, or had, the certificate with a SHA-256."""
         return self._owners.get(fingerprint)
 
-    def excluded(self, exclusions: Mapping[int, str]) -> list[str]:
+    def excluded_certificates(self, exclusions: Mapping[int, str]) -> list[str]:
         """Return the SHA-256 of all certificates that excluded volunteers ever had; see `Volunteer.exclusion`."""
         return [each for one in self.volunteers if one.exclusion(exclusions) for each in one.registrations]
 
@@ -118,7 +118,7 @@ class Register:
         return self._first.get(registration)
 
 
-def _completed(volunteer: Volunteer, registry: Registry) -> Volunteer:
+def _reconcile_with_registry(volunteer: Volunteer, registry: Registry) -> Volunteer:
     """Return a volunteer with the registrations that earlier versions did not store, and without reassigned numbers.
 
     A server that is killed during an enrolment may have registered a certificate, but not its volunteer.

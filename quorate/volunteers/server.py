@@ -33,7 +33,7 @@ from quorate.runs.recorder import Progress
 from quorate.runs.validation import refuse_study
 from quorate.tasks.readers import recorded_files
 from quorate.volunteers import https_server, shared_files
-from quorate.volunteers.address import JoinAddress, code_of
+from quorate.volunteers.address import JoinAddress, authority_code
 from quorate.volunteers.endpoint import EnrolmentEndpoint, SharedData
 from quorate.volunteers.https_server import Routes
 from quorate.volunteers.places import HOLD
@@ -80,9 +80,9 @@ def serve(
     new = not folder.exists()
     if new and (where / "run.json").exists():
         raise RunError(f"`{where}` holds a run without volunteers", "name another folder with --out")
-    registry = _identities(folder, recipe.name, hosts, port)
+    registry = _create_or_load_identities(folder, recipe.name, hosts, port)
     try:
-        return _serve(_for_volunteers(recipe), where, data, registry, share, hold, progress, log)
+        return _serve(_adapt_for_volunteers(recipe), where, data, registry, share, hold, progress, log)
     finally:
         if new and not (where / "run.json").exists():  # no run has begun, e.g. for lack of data
             shutil.rmtree(folder)
@@ -97,7 +97,7 @@ def resume(where: Path, data: Path | None = None, progress: Progress | None = No
     return serve(run_folder.recipe_of(where), where, data, share=share, hold=hold, progress=progress)
 
 
-def _identities(folder: Path, name: str, hosts: Sequence[str], port: int | None) -> Registry:
+def _create_or_load_identities(folder: Path, name: str, hosts: Sequence[str], port: int | None) -> Registry:
     """Create the federation's identities, or read those of a run that is resumed."""
     for host in hosts:
         if parse_address(host, 1)[1] != 1:
@@ -117,7 +117,7 @@ def _identities(folder: Path, name: str, hosts: Sequence[str], port: int | None)
     return provisioning.init(folder, name, hosts, port=port, control_port=port + 1)
 
 
-def _for_volunteers(recipe: Recipe) -> Recipe:
+def _adapt_for_volunteers(recipe: Recipe) -> Recipe:
     """Return the recipe with timeouts for volunteers, and without availability or per-client comparison baselines.
 
     All volunteers have the same data, and they come and go as they like.
@@ -153,10 +153,10 @@ def _serve(
     with recorded_files() as files:
 
         @asynccontextmanager
-        async def enrolment(server: FederationServer) -> AsyncIterator[None]:
+        async def serve_enrolment(server: FederationServer) -> AsyncIterator[None]:
             """Open the enrolment port within this context, log how to join, and write the credits at the end."""
-            described = await asyncio.to_thread(shared_files.described, data, files)
-            joining = JoinAddress(own_hosts[0], registry.control_port + 1, code_of(identity.ca))
+            described = await asyncio.to_thread(shared_files.describe_files, data, files)
+            joining = JoinAddress(own_hosts[0], registry.control_port + 1, authority_code(identity.ca))
             endpoint = EnrolmentEndpoint(
                 server, recipe, identity, where, joining, SharedData(data, described, share), hold
             )
@@ -182,10 +182,10 @@ def _serve(
                 try:
                     yield
                 finally:
-                    endpoint.keep()
+                    endpoint.write_credits()
 
         return federation.serve(
-            recipe, identity, where, data, ports, progress, log, companion=enrolment, partitioned=True
+            recipe, identity, where, data, ports, progress, log, companion=serve_enrolment, partitioned=True
         )
 
 

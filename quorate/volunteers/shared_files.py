@@ -16,7 +16,7 @@ _BLOCK = 1 << 20  # bytes
 _RESERVE = 100 << 20  # bytes that a download leaves free on the disk
 
 
-def described(data: Path | None, paths: Iterable[str]) -> list[DataFile]:
+def describe_files(data: Path | None, paths: Iterable[str]) -> list[DataFile]:
     """Return the size and SHA-256 of each file, sorted by its path in the data folder.
 
     Args:
@@ -85,7 +85,7 @@ def require_space(data: Path, files: Sequence[DataFile], limit: int) -> None:
             f"the run needs {units.size(needed)} of data, more than the limit of {units.size(limit)}",
             f"--disk {-(-needed // 10**9)}GB, or --data FOLDER if you have the files",
         )
-    there = sum(part.stat().st_size for file in files if (part := partial(data, file)).exists())
+    there = sum(part.stat().st_size for file in files if (part := partial_download_path(data, file)).exists())
     free = shutil.disk_usage(data).free
     if needed - there > max(0, free - _RESERVE):
         raise RunError(
@@ -94,7 +94,7 @@ def require_space(data: Path, files: Sequence[DataFile], limit: int) -> None:
         )
 
 
-def partial(data: Path, file: DataFile) -> Path:
+def partial_download_path(data: Path, file: DataFile) -> Path:
     """Return the path of a file's incomplete download, which is named after the file's SHA-256."""
     own = data / file.path
     return own.with_name(f".{file.sha256[:16]}.part")
@@ -109,7 +109,7 @@ def download(data: Path, file: DataFile, read_from: Callable[[str, int, BinaryIO
     Raises:
         DataError: if the content is not what the server has announced.
     """
-    part, own = partial(data, file), data / file.path
+    part, own = partial_download_path(data, file), data / file.path
     part.parent.mkdir(parents=True, exist_ok=True)
     with part.open("ab") as target:
         start = target.tell() if target.tell() <= file.bytes else 0

@@ -34,5 +34,5 @@ def test_mistakes_are_explained(text, message):
 
 def test_the_code_has_128_bits_of_the_fingerprint():
     authority = x509.authority("ca", 1).certificate
-    assert x509.fingerprint(authority).startswith(address.code_of(authority))
-    assert len(address.code_of(authority)) == 128 // 4
+    assert x509.fingerprint(authority).startswith(address.authority_code(authority))
+    assert len(address.authority_code(authority)) == 128 // 4

@@ -78,7 +78,7 @@ def test_a_newcomer_gets_the_places_of_volunteers_who_are_away(folder, places):
     assert identity.authenticate_client(last.certificates[0].certificate.encode())[0] == 1
     with pytest.raises(AccessDenied):
         identity.authenticate_client(old.certificates[1].certificate.encode())
-    assert not enroller.known(x509.fingerprint(old.certificates[1].certificate.encode())).valid
+    assert not enroller.look_up_certificate(x509.fingerprint(old.certificates[1].certificate.encode())).valid
 
 
 def test_credits_stay_under_the_name_of_who_has_left_and_grow_again_when_it_returns(folder, places):
@@ -96,7 +96,7 @@ def test_credits_stay_under_the_name_of_who_has_left_and_grow_again_when_it_retu
     credits = {each.name: each.samples(places.contributed) for each in enroller.register.volunteers}
     assert credits == {f"v{each}": {3: 30.0, 5: 20.0}.get(each, 10.0) for each in range(40)}
     assert enrolled.samples == 20.0
-    assert enroller.known(x509.fingerprint(enrolled.certificates[0].certificate.encode())).samples == 30.0
+    assert enroller.look_up_certificate(x509.fingerprint(enrolled.certificates[0].certificate.encode())).samples == 30.0
 
 
 def test_a_volunteer_who_has_lost_one_of_two_places_gets_another_one(folder, places):
@@ -134,8 +134,8 @@ def test_an_excluded_volunteer_stays_excluded_when_others_have_its_place(folder,
             each.enrol("192.0.2.1", asks("forger", 1, certificates=forger.certificates))
         fingerprint = x509.fingerprint(forger.certificates[0].certificate.encode())
         with pytest.raises(RunError, match="is excluded"):
-            each.known(fingerprint)
-        assert each.register.excluded(places.excluded) == [fingerprint]
+            each.look_up_certificate(fingerprint)
+        assert each.register.excluded_certificates(places.excluded) == [fingerprint]
 
 
 def test_who_has_never_contributed_is_forgotten(folder, places):
@@ -191,7 +191,7 @@ def test_an_invalid_request_takes_no_place(folder, places):
 @given(name=st.text(max_size=100))
 @settings(max_examples=100)
 def test_names_are_short_printable_text(name):
-    shown = enrolment._shown(name)
+    shown = enrolment._sanitize_name(name)
     assert len(shown) <= MAX_NAME
     assert shown.isprintable()
-    assert shown == enrolment._shown(shown)
+    assert shown == enrolment._sanitize_name(shown)

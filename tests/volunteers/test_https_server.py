@@ -13,7 +13,7 @@ import pytest
 from quorate.core.errors import RunError
 from quorate.network.identity import provisioning, x509
 from quorate.volunteers import enrolment_client, https_server, messages
-from quorate.volunteers.address import JoinAddress, code_of
+from quorate.volunteers.address import JoinAddress, authority_code
 from quorate.volunteers.enrolment import TooMany
 from quorate.volunteers.enrolment_client import EnrolmentClient
 from quorate.volunteers.https_server import Answer, Routes
@@ -39,7 +39,7 @@ def port(identities, get=lambda path: None, post=lambda path, address, body: Non
 
     files = identities / "server.pem", identities / "server.key"
     with https_server.listening("127.0.0.1", 0, *files, Routes(answer, post)) as number:
-        yield JoinAddress("127.0.0.1", number, code_of(own))
+        yield JoinAddress("127.0.0.1", number, authority_code(own))
 
 
 def test_a_volunteer_trusts_the_authority_of_its_code_only(identities):
@@ -47,7 +47,7 @@ def test_a_volunteer_trusts_the_authority_of_its_code_only(identities):
     with port(identities) as address:
         assert EnrolmentClient(address).authority == own
         with pytest.raises(RunError, match="does not match this code"):
-            EnrolmentClient(address._replace(code=code_of(OTHER)))
+            EnrolmentClient(address._replace(code=authority_code(OTHER)))
     with port(identities, ca=OTHER) as address, pytest.raises(RunError, match="does not match this code"):
         EnrolmentClient(address)
     with port(identities, ca=own + OTHER) as address:
@@ -90,7 +90,7 @@ def test_a_port_on_all_networks_takes_ipv4_too(identities):
     own = (identities / "ca.pem").read_bytes()
     routes = Routes(lambda path: Answer("text/plain", own), lambda path, address, body: None)
     with https_server.listening("::", 0, *files, routes) as number:
-        assert EnrolmentClient(JoinAddress("127.0.0.1", number, code_of(own))).authority == own
+        assert EnrolmentClient(JoinAddress("127.0.0.1", number, authority_code(own))).authority == own
 
 
 def test_large_and_slow_requests_are_ended(identities, monkeypatch):

@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.volunteers.limits import RateLimit, network_of
+from quorate.volunteers.limits import RateLimit, rate_limit_key
 
 
 @given(most=st.integers(1, 4), steps=st.lists(st.tuples(st.integers(0, 40), st.sampled_from("ab")), max_size=40))
@@ -19,5 +19,5 @@ def test_no_address_has_more_events_within_the_span(most, steps):
 
 
 def test_a_household_is_one_address_and_ipv4_is_the_same_on_all_sockets():
-    assert network_of("2001:db8:1:2::1") == network_of("2001:db8:1:2:ffff::9%eth0") != network_of("2001:db8:1:3::1")
-    assert network_of("::ffff:192.0.2.1") == network_of("192.0.2.1") == "192.0.2.1"
+    assert rate_limit_key("2001:db8:1:2::1") == rate_limit_key("2001:db8:1:2:ffff::9%eth0") != rate_limit_key("2001:db8:1:3::1")
+    assert rate_limit_key("::ffff:192.0.2.1") == rate_limit_key("192.0.2.1") == "192.0.2.1"

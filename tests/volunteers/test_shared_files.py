@@ -13,9 +13,9 @@ def test_only_files_of_the_data_folder_are_offered(tmp_path):
     (tmp_path / "sub").mkdir()
     for name, content in (("train", b"0123456789"), ("sub/test", b""), ("private", b"secret")):
         (tmp_path / name).write_bytes(content)
-    files = shared_files.described(tmp_path, [str(tmp_path / "train"), str(tmp_path / "sub" / "test"), "/etc/passwd"])
+    files = shared_files.describe_files(tmp_path, [str(tmp_path / "train"), str(tmp_path / "sub" / "test"), "/etc/passwd"])
     assert [(file.path, file.bytes) for file in files] == [("sub/test", 0), ("train", 10)]
-    assert shared_files.described(None, [str(tmp_path / "train")]) == []
+    assert shared_files.describe_files(None, [str(tmp_path / "train")]) == []
 
 
 @given(cut=st.integers(0, 12))
@@ -23,8 +23,8 @@ def test_a_download_continues_where_it_was_cut_and_is_compared_with_the_announce
     data, content, asked = tmp_path_factory.mktemp("data"), b"0123456789", []
     source = tmp_path_factory.mktemp("source") / "train"
     source.write_bytes(content)
-    (file,) = shared_files.described(source.parent, [str(source)])
-    shared_files.partial(data, file).write_bytes((content + b"zz")[:cut])
+    (file,) = shared_files.describe_files(source.parent, [str(source)])
+    shared_files.partial_download_path(data, file).write_bytes((content + b"zz")[:cut])
 
     def read_from(path, start, target):
         asked.append((path, start))
