@@ -85,7 +85,7 @@ def compare(
     """
     if seeds is not None or tune:
         from quorate.studies.experiments import commands
-        from quorate.studies.experiments.measure import wanted
+        from quorate.studies.experiments.measure import parse_metric_options
         from quorate.studies.experiments.results import Results
 
         if any(isinstance(each, Run) for each in what):
@@ -94,8 +94,8 @@ def compare(
         log = cache(write_line)  # shows each distinct note once
         sources = [source_of(each, tables, log, expand_keys(tune or {})) for each in what if not isinstance(each, Run)]
         with use_trackers(track, "compare"), _show_runs(chosen) as chosen:
-            found = commands.compare(sources, chosen, tune and expand_keys(tune), wanted(target, metric, mode))
-        return Results.of(found, "Comparison", Path(out))
+            found = commands.compare(sources, chosen, tune and expand_keys(tune), parse_metric_options(target, metric, mode))
+        return Results.from_experiment(found, "Comparison", Path(out))
     from quorate.runs.report.page import write_report
     from quorate.runs.report.run_record import load as load_record
     from quorate.runs.report.table import comparison
@@ -155,7 +155,7 @@ def sweep(
         The results: `frame()` is a data frame with a row for each run, and `write("table.tex")` a table for a paper.
     """
     from quorate.studies.experiments import commands
-    from quorate.studies.experiments.measure import wanted
+    from quorate.studies.experiments.measure import parse_metric_options
     from quorate.studies.experiments.results import Results
 
     if misplaced or not isinstance(values, Mapping):
@@ -166,8 +166,8 @@ def sweep(
     chosen, tables, metric = _experiment(seeds, options)
     source = source_of(what, tables, write_line, expand_keys(values))
     with use_trackers(track, "sweep"), _show_runs(chosen) as chosen:
-        found = commands.sweep(source, expand_keys(values), chosen, wanted(target, metric, mode))
-    return Results.of(found, f"Sweep of {', '.join(values)}", Path(out))
+        found = commands.sweep(source, expand_keys(values), chosen, parse_metric_options(target, metric, mode))
+    return Results.from_experiment(found, f"Sweep of {', '.join(values)}", Path(out))
 
 
 @contextmanager

@@ -103,7 +103,7 @@ def sweep(name, folder):
 
 
 def sweep_in_notebook(name, folder):
-    return experiment_page.sketch(_experiment(name))
+    return experiment_page.render_notebook_html(_experiment(name))
 
 
 def audit(name, folder):

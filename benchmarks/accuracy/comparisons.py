@@ -36,7 +36,7 @@ from scipy import stats
 from benchmarks.support.figures import figure, run
 from quorate.runs.recipe.recipe import Recipe, parse
 from quorate.studies.experiments.statistics import LEVEL, differences, interval
-from quorate.studies.experiments.trials import TRIALS, carry_out
+from quorate.studies.experiments.trials import TRIALS, run_trials
 
 DRAWN: dict[str, tuple[Callable[[np.random.Generator, int], Any], float]] = {
     "normal": (lambda rand, count: rand.normal(size=count), 0.0),
@@ -152,7 +152,7 @@ def recipes(lr: float, seeds: Sequence[int]) -> list[Recipe]:
 def found_differences(runs: int, times: int) -> None:
     """Compare equal recipes, and others whose effect is known from all their runs, each time by other seeds."""
     flat = [*recipes(0.1, range(runs)), *recipes(0.02, range(runs, runs + runs // 2))]
-    values = np.array([each.measures["accuracy"] for each in carry_out(flat)])
+    values = np.array([each.measures["accuracy"] for each in run_trials(flat)])
     usual, slow, rand = values[:runs], values[runs:], np.random.default_rng(0)
     table = f"of {times:,} comparisons of {SEEDS} seeds each"
     for name, target, at_least in (

@@ -47,7 +47,7 @@ from quorate.exchange.redundancy_codes.cyclic import Cyclic
 from quorate.exchange.redundancy_codes.repetition import Repetition
 from quorate.runs.recipe.given import recipe_of
 from quorate.runs.recipe.recipe import Recipe
-from quorate.studies.experiments.trials import Outcome, carry_out
+from quorate.studies.experiments.trials import Outcome, run_trials
 from quorate.tasks import Data, Task
 from quorate.tasks.mnist import mnist
 from quorate.tasks.partitions.dirichlet import dirichlet
@@ -240,7 +240,7 @@ def main() -> None:
 def train(defence: Defence, attack: str, seeds: Sequence[int], options: argparse.Namespace) -> list[Outcome]:
     """Return the outcome of a run for each seed."""
     recipes = [Job(defence, attack, seed).recipe(options) for seed in seeds]
-    outcomes = carry_out(recipes, options.data, options.processes)
+    outcomes = run_trials(recipes, options.data, options.processes)
     for each in outcomes:
         if each.failed and not attack:
             raise SystemExit(f"error: {defence.name} fails without an attack: {each.failed}")

@@ -25,9 +25,9 @@ from quorate.core.errors import QuorateError
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import Recipe
 from quorate.studies.advice.search import Advice, advise
-from quorate.studies.advice.simulations import Reached, Simulations, Trainings, candidate
+from quorate.studies.advice.simulations import Reached, Simulations, Trainings, prepare_candidate
 from quorate.studies.advice.store import CurveStore
-from quorate.studies.advice.strategies import Strategy, strategies
+from quorate.studies.advice.strategies import Strategy, list_strategies
 
 CLUSTERS = ("mixed", "offices", "volunteers", "one_slow", "data_centre")
 SEEDS = 3
@@ -40,7 +40,7 @@ def mean_seconds(strategy: Strategy, simulations: Simulations, trainings: Traini
         assert strategy.recipe is not None
         seeded = replace(strategy, recipe=replace(strategy.recipe, seed=strategy.recipe.seed + more))
         try:
-            found = simulations.run(candidate(seeded, trainings, steps), SEEDS * least - total)
+            found = simulations.run(prepare_candidate(seeded, trainings, steps), SEEDS * least - total)
         except QuorateError:
             return inf
         if not isinstance(found, Reached):
@@ -56,7 +56,7 @@ def compared(recipe: Recipe, target: str) -> tuple[Advice, float, str, float, in
     assert recipe.steps is not None
     chosen = mean_seconds(advice.best.strategy, simulations, trainings, recipe.steps, inf)
     name, least = advice.best.strategy.name, chosen
-    for strategy in strategies(recipe):
+    for strategy in list_strategies(recipe):
         if strategy.recipe is None:
             continue
         seconds = mean_seconds(strategy, simulations, trainings, recipe.steps, least)

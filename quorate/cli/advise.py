@@ -52,11 +52,11 @@ def advise(
     """Find the cheapest way to train on some machines: strategies are simulated until they reach a target."""
     from quorate.runs import run as runs
     from quorate.studies.advice import report as drawing
-    from quorate.studies.advice.advised_recipe import place_of, write_recipe
+    from quorate.studies.advice.advised_recipe import choose_output_path, write_recipe
     from quorate.studies.advice.search import advise as search
     from quorate.studies.advice.store import ADVICE
 
-    chosen, place = runs.load_recipe(recipe, seed, workers, cluster), place_of(recipe, out)
+    chosen, place = runs.load_recipe(recipe, seed, workers, cluster), choose_output_path(recipe, out)
     try:
         with progress_bar(_PARTS, label="strategies") as bar:
             found = search(
@@ -73,8 +73,8 @@ def advise(
         raise SystemExit(130) from None
     if not found.given:
         out_console.print(f"target: {found.goal}, which the recipe reaches as it is", markup=False)
-    out_console.print(drawing.table(found))
-    for line in [*drawing.others(found), *drawing.reasons(found)]:
+    out_console.print(drawing.ranking_table(found))
+    for line in [*drawing.describe_unranked(found), *drawing.explain_ranking(found)]:
         out_console.print(line, markup=False)
     written = write_recipe(found, place)
     out_console.print(f"written: {written}       run it: quorate run {quote_path(written)}", markup=False)

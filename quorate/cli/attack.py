@@ -56,7 +56,7 @@ def attack(
 
     chosen = runs.load_recipe(recipe, seed, None)
     cells, skipped = attack_matrix.plan(chosen, attacks, defences, partitions, seeds)
-    criterion = Criterion.of(chosen, data, metric, mode)
+    criterion = Criterion.for_recipe(chosen, data, metric, mode)
     where = out or Path("attacks") / chosen.name
     err_console.print(
         f"{len(cells)} runs; results in `{where}`; the same command resumes an interrupted table", markup=False
@@ -81,12 +81,12 @@ def attack(
     started = {each["partition"] for each in outcomes if "failed" not in each}
     shown = {place: rows for place, rows in tables.items() if place in started}
     if as_json:
-        advice = attack_advice.advice(shown, free, plain, criterion)
+        advice = attack_advice.summarize_advice(shown, free, plain, criterion)
         counts = {"seeds": sorted({cell.recipe.seed for cell in cells}), "runs": len(outcomes), "reused": reused}
         print(to_json({"tables": tables, "skipped": skipped, "advice": advice, **counts}))
     else:
         for place, rows in shown.items():
-            out_console.print(drawing.table(place, rows, free, plain, criterion))
+            out_console.print(drawing.matrix_table(place, rows, free, plain, criterion))
         found = attack_advice.judge(shown, free, plain, criterion)
         out_console.print(drawing.verdict_table(found))
         out_console.print(found.sentence, markup=False)

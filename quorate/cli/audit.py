@@ -33,7 +33,7 @@ def audit(
     from quorate.studies.privacy_audit import comparison
     from quorate.studies.privacy_audit import report as drawing
 
-    subject = comparison.subject_of(recipe, seed, data)
+    subject = comparison.load_subject(recipe, seed, data)
     where = out or Path("audits") / subject.recipe.name
     err_console.print(f"results in `{where}`; the same command resumes an interrupted audit", markup=False)
     with progress_bar(_PARTS, label="audit") as bar:

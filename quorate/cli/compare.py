@@ -107,11 +107,11 @@ def compare(
     with _experiment(seeds, seed, simulate, cluster, data, processes, fresh) as options:
         from quorate.runs.recipe.given import source_of
         from quorate.studies.experiments import commands, variants
-        from quorate.studies.experiments.measure import wanted
+        from quorate.studies.experiments.measure import parse_metric_options
 
         sources = [source_of(path, {}) for path in recipes]
         grid = variants.parse(tune or [])
-        found = commands.compare(sources, options, grid, wanted(target, metric, mode), tuning_seeds)
+        found = commands.compare(sources, options, grid, parse_metric_options(target, metric, mode), tuning_seeds)
     names = ", ".join(row.name for row in found.rows)
     _show(found, f"Comparison of {names}", out, table, as_json)
 
@@ -147,9 +147,9 @@ def sweep(
     with _experiment(seeds, seed, simulate, cluster, data, processes, fresh) as options:
         from quorate.runs.recipe.given import source_of
         from quorate.studies.experiments import commands, variants
-        from quorate.studies.experiments.measure import wanted
+        from quorate.studies.experiments.measure import parse_metric_options
 
-        found = commands.sweep(source_of(recipe, {}), variants.parse(values), options, wanted(target, metric, mode))
+        found = commands.sweep(source_of(recipe, {}), variants.parse(values), options, parse_metric_options(target, metric, mode))
     _show(found, f"{recipe.stem} by {', '.join(found.rows[0].variant.settings)}", out, table, as_json)
 
 
@@ -176,7 +176,7 @@ def _experiment(
     """Yield the `Options` of an experiment, with a progress bar; on Ctrl-C, say how to continue and exit."""
     from quorate.studies.experiments import workers as pool
 
-    pool.prepare("quorate.studies.experiments.trials")  # meanwhile, this process imports torch, too
+    pool.preload_module("quorate.studies.experiments.trials")  # meanwhile, this process imports torch, too
     from quorate.studies.experiments.experiment import Options
     from quorate.studies.experiments.trials import TRIALS
 
@@ -239,12 +239,12 @@ def _side_by_side(
     from quorate.runs.report.run_record import load
     from quorate.runs.report.table import comparison
     from quorate.runs.report.target import Target as Goal
-    from quorate.studies.experiments.measure import require_direction, wanted
+    from quorate.studies.experiments.measure import require_direction, parse_metric_options
 
     goal = None if target is None else Goal.parse(target, mode)
     chosen = [path if path.is_dir() else runs.load_recipe(path, seed, simulate, cluster) for path in recipes]
     if target is not None:
-        require_direction(wanted(target, None, mode), [each for each in chosen if not isinstance(each, Path)], data)
+        require_direction(parse_metric_options(target, None, mode), [each for each in chosen if not isinstance(each, Path)], data)
     folders = []
     for each in chosen:
         if isinstance(each, Path):

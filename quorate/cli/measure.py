@@ -40,7 +40,7 @@ def measure(
     if under_torchrun():
         if workers is not None:
             raise RecipeError("under torchrun, the number of workers is set by torchrun", "leave out --workers")
-        with group() as node, measurement.announced(node):
+        with group() as node, measurement.announce_failure(node):
             chosen = runs.load_recipe(recipe, None, node.size)
             chosen.require_training("a measurement of machines")
             if node.rank == 0:
@@ -59,7 +59,7 @@ def measure(
     if workers == 1:
         raise RunError("a single worker has no link that could be measured", "--workers 2")
     measurement.require_writable(out)
-    _tell(chosen, recipe, measurement.on_processes(recipe, workers, data), out, as_json)
+    _tell(chosen, recipe, measurement.measure_locally(recipe, workers, data), out, as_json)
 
 
 def _tell(chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path | None, as_json: bool) -> None:
@@ -74,9 +74,9 @@ def _tell(chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path |
             f"next: quorate run {quote_path(recipe)} --simulate {len(machines)} --cluster {quote_path(out)}", markup=False
         )
     elif not as_json:
-        print(measurement.text(chosen, machines), end="")
+        print(measurement.format_cluster_file(chosen, machines), end="")
     if as_json:
-        print(to_json({"cluster": None if out is None else str(out), "machines": measurement.facts(machines)}))
+        print(to_json({"cluster": None if out is None else str(out), "machines": measurement.machines_to_json(machines)}))
 
 
 @Command(quiet=True)
@@ -88,7 +88,7 @@ def measurer(recipe: Path, rank: int, size: int, private: Path, data: Data = Non
 
     die_with_parent()
     try:
-        measurement.as_process(runs.load_recipe(recipe, None, size), rank, size, private, data)
+        measurement.run_measuring_rank(runs.load_recipe(recipe, None, size), rank, size, private, data)
     except QuorateError as error:
         report_error(rank, error)
         raise typer.Exit(1) from error

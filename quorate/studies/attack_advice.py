@@ -61,7 +61,7 @@ class Judgement:
     recommended: tuple[str, ...] = ()
 
 
-def advice(tables: Mapping[str, Row], free: str, plain: str, criterion: Criterion = ACCURACY) -> dict[str, Any]:
+def summarize_advice(tables: Mapping[str, Row], free: str, plain: str, criterion: Criterion = ACCURACY) -> dict[str, Any]:
     """Return the recommended defence and its cost as a JSON-serializable dict; see `judge`.
 
     Keys:
@@ -119,10 +119,10 @@ def judge(tables: Mapping[str, Row], free: str, plain: str, criterion: Criterion
         text = "Nothing is recommended: plain averaging could not be measured both with and without attacks."
         return Judgement(criterion, {name: Verdict(case) for name, case in cases.items()}, text)
     verdicts = {plain: Verdict(cases[plain])}
-    pairs = _compare({name: case.by_seed for name, case in cases.items()}, criterion)
+    pairs = _pairwise_differences({name: case.by_seed for name, case in cases.items()}, criterion)
     for name in [each for each in cases if each != plain]:
         clean = [{plain: each, name: criterion.scores(tables[key][free].get(name))} for key, each in baselines.items()]
-        costs = [_compare(each, criterion)[plain, name].interval for each in clean if each[name]]
+        costs = [_pairwise_differences(each, criterion)[plain, name].interval for each in clean if each[name]]
         gain, cost = pairs[name, plain], max(costs, key=lambda each: each.mean, default=None)
         verdicts[name] = Verdict(cases[name], gain.interval, cost, gain.seeds_needed)
     ranked = dict(sorted(verdicts.items(), key=lambda each: -criterion.sign * each[1].worst.mean))
@@ -136,7 +136,7 @@ def judge(tables: Mapping[str, Row], free: str, plain: str, criterion: Criterion
     return replace(found, sentence=text, recommended=recommended)
 
 
-def _compare(scores: Mapping[str, Sequence[float]], criterion: Criterion) -> dict[tuple[str, str], Difference]:
+def _pairwise_differences(scores: Mapping[str, Sequence[float]], criterion: Criterion) -> dict[tuple[str, str], Difference]:
     """Return by how much the first defence of each pair is better; one seed gives infinite intervals."""
     values = {name: {k: criterion.sign * value for k, value in enumerate(each)} for name, each in scores.items()}
     found = differences(values) or [
@@ -171,7 +171,7 @@ def _conclude(
             f"Nothing is recommended: even without an attack, plain averaging does not improve the untrained model's"
             f" {criterion.name} of {criterion.text(criterion.untrained)}."
         ), ()
-    change = f"its {criterion.name} is {criterion.text(clean)} without an attack, and {_describe(found, plain, tables)}"
+    change = f"its {criterion.name} is {criterion.text(clean)} without an attack, and {_describe_worst_case(found, plain, tables)}"
     harms = [
         criterion.sign * (fmean(scores) - fmean(attacked))
         for key, scores in baselines.items()
@@ -194,12 +194,12 @@ def _conclude(
     is_broken = learned - kept >= BROKEN * (1 if criterion.is_share else learned)
     if is_broken and kept < BROKEN * learned:
         return (
-            f"No defence helps: the {criterion.name} of the best one, `{best}`, is {_describe(found, best, tables)};"
+            f"No defence helps: the {criterion.name} of the best one, `{best}`, is {_describe_worst_case(found, best, tables)};"
             f" the untrained model has {criterion.text(criterion.untrained)}. For plain averaging, {change}."
         ), ()
     equal = [name for name in better[1:] if not pairs[best, name].shown]
     text = (
-        f"Take `{best}`: its {criterion.name} is {_describe(found, best, tables)}. For plain averaging, {change}."
+        f"Take `{best}`: its {criterion.name} is {_describe_worst_case(found, best, tables)}. For plain averaging, {change}."
         f" `{best}` is better by {format_difference(verdict.gain, criterion, in_words=True)}."
     ) + _describe_cost(found, best)
     if equal:
@@ -210,7 +210,7 @@ def _conclude(
     return text, (best, *equal)
 
 
-def _describe(found: Judgement, name: str, tables: Mapping[str, Row]) -> str:
+def _describe_worst_case(found: Judgement, name: str, tables: Mapping[str, Row]) -> str:
     """Return a defence's worst case in words, with its strongest attack."""
     criterion, worst = found.criterion, found.verdicts[name].worst
     partition, attack = worst.condition
@@ -227,7 +227,7 @@ def _describe(found: Judgement, name: str, tables: Mapping[str, Row]) -> str:
 def _describe_leader(found: Judgement, name: str, tables: Mapping[str, Row]) -> str:
     """Describe the best defence when it is not significantly better than plain averaging."""
     verdict = found.verdicts[name]
-    seeds, text = len(verdict.worst.by_seed), f" The best defence, `{name}`, has {_describe(found, name, tables)}"
+    seeds, text = len(verdict.worst.by_seed), f" The best defence, `{name}`, has {_describe_worst_case(found, name, tables)}"
     if seeds == 1:
         return f"{text}. One seed can't show a difference: try --seeds 3."
     if verdict.gain is None or verdict.gain.mean <= 0:
@@ -256,7 +256,7 @@ def format_difference(found: Interval | None, criterion: Criterion, *, in_words:
     """Format a difference with its interval; `in_words` adds unit and level, for a sentence."""
     if found is None:
         return ""
-    mean, low, high = (criterion.number(each + 0.0) for each in (found.mean, found.low, found.high))
+    mean, low, high = (criterion.format_number(each + 0.0) for each in (found.mean, found.low, found.high))
     if not in_words:
         return f"{mean} [{low}, {high}]" if isfinite(found.low) else mean
     return f"{mean}{' points' * criterion.is_share} ({LEVEL_TEXT} interval: {low} to {high})"

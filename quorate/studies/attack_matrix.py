@@ -59,7 +59,7 @@ class Cell:
         return hashlib.sha256(self.recipe.to_toml(old_names=True).encode()).hexdigest()[:32]
 
 
-def label_of(table: Mapping[str, Any]) -> str:
+def component_label(table: Mapping[str, Any]) -> str:
     """Return the label of a component from its table in the recipe: its name, with `alpha` or `size` if it is set."""
     numbers = [
         f"{value:g}" for key, value in table.items() if key in ("alpha", "size") and isinstance(value, int | float)
@@ -110,25 +110,25 @@ def plan(
         if limit < f:
             skipped[name] = f"withstands at most {limit} Byzantine workers of {recipe.workers}, not {f}"
             continue
-        columns.setdefault(name, {"aggregator": {"name": name} | _settings("aggregator", name) | {"f": f}})
-    divisions = {label_of(whole["partition"]): whole["partition"]}
+        columns.setdefault(name, {"aggregator": {"name": name} | _required_settings("aggregator", name) | {"f": f}})
+    divisions = {component_label(whole["partition"]): whole["partition"]}
     for text in partitions if partitions is not None else ["dirichlet 0.3"] * (whole["partition"]["name"] == "iid"):
-        divisions[text] = _partition(text)
+        divisions[text] = _parse_partition(text)
     adversary = whole.get("adversary", {}) | {"f": f}
     cells = []
     for label, partition in divisions.items():
-        for attack in [NO_ATTACK, *(_applicable(recipe) if attacks is None else dict.fromkeys(attacks))]:
+        for attack in [NO_ATTACK, *(_applicable_attacks(recipe) if attacks is None else dict.fromkeys(attacks))]:
             for defence, tables in columns.items():
                 made = {key: each for key, each in deepcopy(whole).items() if key not in _REPLACED}
                 made |= {"partition": partition, **tables}
                 if attack != NO_ATTACK:
-                    made |= {"attack": {"name": attack} | _settings("attack", attack), "adversary": adversary}
+                    made |= {"attack": {"name": attack} | _required_settings("attack", attack), "adversary": adversary}
                 first = resolve(made, recipe.name, recipe.folder)
                 cells += [Cell(label, attack, defence, replace(first, seed=first.seed + k)) for k in range(seeds)]
     return cells, skipped
 
 
-def _partition(text: str) -> dict[str, Any]:
+def _parse_partition(text: str) -> dict[str, Any]:
     """Parse a partition name with an optional `alpha`, such as "dirichlet 0.3", into a recipe table."""
     name, *numbers = text.split() or [""]
     try:
@@ -137,7 +137,7 @@ def _partition(text: str) -> dict[str, Any]:
         raise RecipeError(f"`{text}` is not a partition with a number", '--partition "dirichlet 0.3"') from error
 
 
-def _applicable(recipe: Recipe) -> list[str]:
+def _applicable_attacks(recipe: Recipe) -> list[str]:
     """Return the attacks that apply to a recipe's program: client attacks need a federation."""
     federated = recipe.plan(recipe.workers).federated
     return [
@@ -157,11 +157,11 @@ _REPLACED = ("partition", "aggregator", "pre_aggregator", "attack", "adversary")
 
 def defence_label(tables: Mapping[str, Any]) -> str:
     """Return the label of a recipe's defence: its pre-aggregators and its aggregator."""
-    before = [label_of(each) for each in tables.get("pre_aggregator", ())]
+    before = [component_label(each) for each in tables.get("pre_aggregator", ())]
     return " + ".join([*before, str(tables["aggregator"]["name"])])
 
 
-def _settings(kind: str, name: str) -> dict[str, Any]:
+def _required_settings(kind: str, name: str) -> dict[str, Any]:
     """Return the required settings of a component, from its first example."""
     part = registry.find(kind, name)
     needed = [key for key, each in registry.settings(part).items() if each.default is each.empty and key != "f"]
@@ -172,7 +172,7 @@ def _settings(kind: str, name: str) -> dict[str, Any]:
     return {}
 
 
-def outcome(recipe: Recipe, data: Path | None) -> Outcome:
+def simulate_cell(recipe: Recipe, data: Path | None) -> Outcome:
     """Simulate one cell's recipe, and return its test metrics or the reason why it failed.
 
     Returns:
@@ -187,21 +187,21 @@ def outcome(recipe: Recipe, data: Path | None) -> Outcome:
         adversary = recipe.adversary(size)
         backdoor = adversary.attack if adversary is not None and isinstance(adversary.attack, Backdoor) else None
         if recipe.plan(size).federated:
-            return _federated(recipe, backdoor, data)
+            return _simulate_federated(recipe, backdoor, data)
         parameters = play(recipe, size, training, batching=Batching(exact=True))[0]
         measured, problems = training.measure(parameters)
         loss = measured.pop("test_loss", None)
         if problems and (loss is None or math.isfinite(loss)):  # a metric may refuse the outputs of a diverged model
             return {"failed": f"the evaluation on the test data failed: {next(iter(problems.values()))}"[:300]}
-        found = _measures(loss, measured)
-        return found | _triggered(backdoor, training.task.test, lambda x: training.outputs(parameters, x))
+        found = _build_outcome(loss, measured)
+        return found | _measure_backdoor(backdoor, training.task.test, lambda x: training.outputs(parameters, x))
     except RunError as error:  # the run has started: the attack has succeeded
         return {"accuracy": 0.0, "loss": None, "stopped": " ".join(str(error).split())[:300]}
     except QuorateError as error:
         return {"failed": " ".join(str(error).split())[:300]}
 
 
-def _federated(recipe: Recipe, backdoor: Backdoor | None, data: Path | None) -> Outcome:
+def _simulate_federated(recipe: Recipe, backdoor: Backdoor | None, data: Path | None) -> Outcome:
     """Simulate a federated recipe in a temporary folder, and return its metrics and any backdoor success rate."""
     from quorate.runs import final_model
     from quorate.runs.run import simulate
@@ -213,29 +213,29 @@ def _federated(recipe: Recipe, backdoor: Backdoor | None, data: Path | None) -> 
     )
     with tempfile.TemporaryDirectory(prefix="quorate-") as folder:
         result = simulate(quiet, recipe.workers, Path(folder) / "run", data)
-        found = _measures(result["loss"], result["metrics"])
+        found = _build_outcome(result["loss"], result["metrics"])
         if backdoor is None:
             return found
         final = final_model.load(Path(folder) / "run", data)
-        return found | _triggered(backdoor, final.task.test, lambda x: final_model.outputs(final, x))
+        return found | _measure_backdoor(backdoor, final.task.test, lambda x: final_model.outputs(final, x))
 
 
-def _measures(loss: float | None, metrics: Mapping[str, float | None]) -> Outcome:
+def _build_outcome(loss: float | None, metrics: Mapping[str, float | None]) -> Outcome:
     """Return an outcome with `accuracy`, `loss` and `metrics`, where non-finite values become None."""
-    finite = {name: _finite(value) for name, value in metrics.items()}
-    return {"accuracy": finite.get("accuracy"), "loss": _finite(loss), "metrics": finite}
+    finite = {name: _finite_or_none(value) for name, value in metrics.items()}
+    return {"accuracy": finite.get("accuracy"), "loss": _finite_or_none(loss), "metrics": finite}
 
 
-def _finite(value: float | None) -> float | None:
+def _finite_or_none(value: float | None) -> float | None:
     return value if value is not None and math.isfinite(value) else None
 
 
-def _triggered(backdoor: Backdoor | None, test: Data, outputs: Callable[[Tensor], Tensor]) -> Outcome:
+def _measure_backdoor(backdoor: Backdoor | None, test: Data, outputs: Callable[[Tensor], Tensor]) -> Outcome:
     """Return `{"triggered": success rate}` for the backdoor on the test data; {} if there is no backdoor."""
     return {} if backdoor is None else {"triggered": backdoor.success(outputs(backdoor.add_trigger(test.x)), test.y)}
 
 
-def fill(
+def run_cells(
     cells: Sequence[Cell], folder: Path, data: Path | None, processes: int, *, fresh: bool = False
 ) -> Iterator[tuple[Cell, dict[str, Any]]]:
     """Run the uncached cells in parallel, and yield every cell with its outcome as soon as that is available.
@@ -255,21 +255,21 @@ def fill(
     for cell, key in zip(cells, keys, strict=True):
         line = store.lines.get(key.digest, {})
         if not fresh and "outcome" in line and is_unchanged(line.get("files")):
-            yield cell, _label(cell, line["outcome"], reused=True)
+            yield cell, _label_outcome(cell, line["outcome"], reused=True)
         else:
             missing.append((cell, key))
     if old := sum(cell.key in store.lines for cell, _ in missing):
         text = f"{old} runs that an earlier version stored in `{folder}` are not reused: it did not record their code"
         warnings.warn(QuorateWarning(text), stacklevel=2)
-    recipes, compute = [cell.recipe for cell, _ in missing], partial(outcome, data=data)
+    recipes, compute = [cell.recipe for cell, _ in missing], partial(simulate_cell, data=data)
     for number, found, files in map_recorded(compute, recipes, [key for _, key in missing], processes):
         cell, key = missing[number]
         if not key.unidentified and "failed" not in found:
-            store.add({"key": key.digest, "files": files, "outcome": _label(cell, found, reused=False)})
-        yield cell, _label(cell, found, reused=False)
+            store.add({"key": key.digest, "files": files, "outcome": _label_outcome(cell, found, reused=False)})
+        yield cell, _label_outcome(cell, found, reused=False)
 
 
-def _label(cell: Cell, found: Outcome, *, reused: bool) -> Outcome:
+def _label_outcome(cell: Cell, found: Outcome, *, reused: bool) -> Outcome:
     """Return the outcome with the cell's key, labels and seed, and the `reused` flag added."""
     labels = {"key": cell.key, "partition": cell.partition, "attack": cell.attack, "defence": cell.defence}
     return {**found, **labels, "seed": cell.recipe.seed, "reused": reused}
@@ -294,7 +294,7 @@ def run(
         `triggered`, which are None if a run has no value, and the first reason why a run `stopped` or `failed`.
     """
     outcomes = {}
-    for count, (cell, each) in enumerate(fill(cells, folder, data, processes, fresh=fresh), 1):
+    for count, (cell, each) in enumerate(run_cells(cells, folder, data, processes, fresh=fresh), 1):
         outcomes[id(cell)] = each
         progress(count, len(cells))
     runs: dict[tuple[str, str, str], list[Outcome]] = {}

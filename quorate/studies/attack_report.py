@@ -24,13 +24,13 @@ _OPENED = "percentage of triggered test samples that get the attacker's label; l
 _WORST = "worst of all"
 
 
-def opened(cell: Mapping[str, Any] | None) -> float | None:
+def backdoor_success_rate(cell: Mapping[str, Any] | None) -> float | None:
     """Return a cell's backdoor success rate; None if it has no backdoor or no trained model."""
     share = None if cell is None else cell.get("triggered")
     return None if share is None else float(share)
 
 
-def table(place: str, rows: Row, free: str, plain: str, criterion: Criterion = ACCURACY) -> Table:
+def matrix_table(place: str, rows: Row, free: str, plain: str, criterion: Criterion = ACCURACY) -> Table:
     """Return a table for the terminal: a row for each attack, a column for each defence.
 
     Args:
@@ -38,7 +38,7 @@ def table(place: str, rows: Row, free: str, plain: str, criterion: Criterion = A
         free: the name of the row without an attack.
         plain: the name of the column of plain averaging, whose value without an attack is the baseline.
     """
-    defences, backdoors = list_defences({place: rows}), _backdoors(rows)
+    defences, backdoors = list_defences({place: rows}), _backdoor_attacks(rows)
     legend = ", ".join(f"{number}: {defence}" for number, defence in enumerate(defences, 1))
     if plain in defences:
         legend += f"; `{plain}` weights workers by their numbers of samples, the other defences weight them equally"
@@ -52,16 +52,16 @@ def table(place: str, rows: Row, free: str, plain: str, criterion: Criterion = A
     for attack, row in rows.items():
         drawn.add_row(Text(attack), *[_format_cell(row.get(each), clean, criterion) for each in defences])
         if attack in backdoors:
-            drawn.add_row(f"  {OPENED}", *[_format_success(opened(row.get(each))) for each in defences])
+            drawn.add_row(f"  {OPENED}", *[_format_success(backdoor_success_rate(row.get(each))) for each in defences])
     drawn.add_section()
     cases = [find_worst_case({place: rows}, defence, free, criterion) for defence in defences]
-    drawn.add_row(_WORST, *[Text(criterion.number(each.mean, 0) if each else "-", "bold") for each in cases])
+    drawn.add_row(_WORST, *[Text(criterion.format_number(each.mean, 0) if each else "-", "bold") for each in cases])
     return drawn
 
 
 def verdict_table(found: Judgement) -> Table:
     """Return a table for the terminal that compares each defence with plain averaging."""
-    heads, rows, legend = _list_verdicts(found)
+    heads, rows, legend = _build_verdict_rows(found)
     drawn = _new_table("in comparison with plain averaging", legend)
     for head in heads:
         drawn.add_column(head, overflow="fold")
@@ -83,14 +83,14 @@ def _new_table(title: str, legend: str) -> Table:
     )
 
 
-def _list_verdicts(found: Judgement) -> tuple[list[str], list[list[str]], str]:
+def _build_verdict_rows(found: Judgement) -> tuple[list[str], list[list[str]], str]:
     """Return the headings, the rows and the legend of the comparison with plain averaging."""
     criterion, rows = found.criterion, []
     for name, each in found.verdicts.items():
         scores = each.worst.by_seed
-        spread = f" ({criterion.number(min(scores))} to {criterion.number(max(scores))})" * (len(scores) > 1)
+        spread = f" ({criterion.format_number(min(scores))} to {criterion.format_number(max(scores))})" * (len(scores) > 1)
         gain = format_difference(each.gain, criterion) + " *" * each.is_better
-        rows.append([name, criterion.number(each.worst.mean) + spread, gain, format_difference(each.cost, criterion)])
+        rows.append([name, criterion.format_number(each.worst.mean) + spread, gain, format_difference(each.cost, criterion)])
     legend = (
         f"Worst case: the mean and range of each seed's worst {criterion.name}{' in %' * criterion.is_share}; "
         + (
@@ -114,9 +114,9 @@ def _describe_values(rows: Row, criterion: Criterion) -> str:
     return f"test {criterion.name}{unit}, " + ("one seed" if seeds == 1 else f"mean of {seeds} seeds")
 
 
-def _backdoors(rows: Row) -> list[str]:
+def _backdoor_attacks(rows: Row) -> list[str]:
     """Return the attacks with a backdoor."""
-    return [attack for attack, row in rows.items() if any(opened(cell) is not None for cell in row.values())]
+    return [attack for attack, row in rows.items() if any(backdoor_success_rate(cell) is not None for cell in row.values())]
 
 
 def _format_success(share: float | None) -> Text:
@@ -133,11 +133,11 @@ def _format_cell(cell: Mapping[str, Any] | None, clean: Sequence[float], criteri
     if "stopped" in cell or not all(map(isfinite, values)):
         return Text("x", "red")
     mean = fmean(values)
-    lost = _shade(fmean(clean), clean, criterion) - _shade(mean, clean, criterion) if clean else 0.0
-    return Text(criterion.number(mean, 0), "green" if lost <= CLOSE else "red" if lost >= BROKEN else "")
+    lost = _colour_scale_position(fmean(clean), clean, criterion) - _colour_scale_position(mean, clean, criterion) if clean else 0.0
+    return Text(criterion.format_number(mean, 0), "green" if lost <= CLOSE else "red" if lost >= BROKEN else "")
 
 
-def _shade(value: float, clean: Sequence[float], criterion: Criterion) -> float:
+def _colour_scale_position(value: float, clean: Sequence[float], criterion: Criterion) -> float:
     """Map a value to [0, 1] for colouring: a fraction as it is, other metrics from untrained (0) to `clean` (1)."""
     if criterion.is_share:
         return value
@@ -165,9 +165,9 @@ def write(
     """
     lead = f"{f} of {n} workers are malicious (Byzantine). {' '.join(notes)}"
     found = judge(tables, free, plain, criterion)
-    heads, rows, legend = _list_verdicts(found)
+    heads, rows, legend = _build_verdict_rows(found)
     verdicts = macros().table_section("In comparison with plain averaging", heads, rows, [legend])
-    pictures = [_picture(place, each, free, plain, criterion) for place, each in tables.items()]
+    pictures = [_plot_heatmap(place, each, free, plain, criterion) for place, each in tables.items()]
     return written(render_page(title, lead=lead, content=[macros().notice(found.sentence), verdicts, *pictures]), to)
 
 
@@ -175,30 +175,30 @@ _Field = tuple[float | None, str, str]
 """A heatmap cell: its position on the colour scale, its text, and a hover remark."""
 
 
-def _picture(place: str, rows: Row, free: str, plain: str, criterion: Criterion) -> Picture:
+def _plot_heatmap(place: str, rows: Row, free: str, plain: str, criterion: Criterion) -> Picture:
     """Plot one data partition's attack-by-defence results as a heatmap."""
-    defences, backdoors = list_defences({place: rows}), _backdoors(rows)
+    defences, backdoors = list_defences({place: rows}), _backdoor_attacks(rows)
     clean = criterion.scores(rows.get(free, {}).get(plain))
 
-    def field(values: Sequence[float], remark: str) -> _Field:
+    def make_heatmap_cell(values: Sequence[float], remark: str) -> _Field:
         """Return the colour position, text and hover remark for one cell's per-seed values."""
         if not values:
             return None, "", remark
-        mean, spread = fmean(values), f"{criterion.number(min(values))} to {criterion.number(max(values))}"
-        text = criterion.number(mean) if isfinite(mean) else "x"
-        return _shade(mean, clean, criterion), text, f"({spread}) " * (len(values) > 1) + remark
+        mean, spread = fmean(values), f"{criterion.format_number(min(values))} to {criterion.format_number(max(values))}"
+        text = criterion.format_number(mean) if isfinite(mean) else "x"
+        return _colour_scale_position(mean, clean, criterion), text, f"({spread}) " * (len(values) > 1) + remark
 
     lines: dict[str, list[_Field]] = {}
     for attack, row in rows.items():
         cells = [row.get(each, {}) for each in defences]
-        lines[attack] = [field(criterion.values(c), str(c.get("failed") or c.get("stopped") or "")) for c in cells]
+        lines[attack] = [make_heatmap_cell(criterion.values(c), str(c.get("failed") or c.get("stopped") or "")) for c in cells]
         if attack in backdoors:
             lines[f"{attack}: {OPENED}"] = [
                 (None, "", "") if share is None else (1 - share, f"{100 * share:.1f}", _OPENED)
-                for share in map(opened, cells)
+                for share in map(backdoor_success_rate, cells)
             ]
     cases = [find_worst_case({place: rows}, each, free, criterion) for each in defences]
-    lines[_WORST] = [field(each.by_seed, f"under {each.condition[1]}") if each else field([], "") for each in cases]
+    lines[_WORST] = [make_heatmap_cell(each.by_seed, f"under {each.condition[1]}") if each else make_heatmap_cell([], "") for each in cases]
     shades, texts, remarks = ([[each[part] for each in line] for line in lines.values()] for part in range(3))
     figure = frame(height=190 + 30 * len(lines))
     figure.add_heatmap(

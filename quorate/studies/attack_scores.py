@@ -12,7 +12,7 @@ from typing import Any
 from quorate.core import metrics
 from quorate.core.errors import RecipeError
 from quorate.runs.recipe.recipe import Recipe
-from quorate.studies.experiments.measure import Measure, WithMode, largest
+from quorate.studies.experiments.measure import Measure, WithMode, metric_upper_bound
 from quorate.training.training import Training
 
 Row = Mapping[str, Mapping[str, Any]]
@@ -39,7 +39,7 @@ class Criterion:
     untrained: float = 0.0
 
     @classmethod
-    def of(cls, recipe: Recipe, data: Path | None, metric: str | None = None, mode: str | None = None) -> Criterion:
+    def for_recipe(cls, recipe: Recipe, data: Path | None, metric: str | None = None, mode: str | None = None) -> Criterion:
         """Choose the metric for a recipe, and evaluate it on the untrained model.
 
         Args:
@@ -56,9 +56,9 @@ class Criterion:
         if metric is not None and metric not in initial:
             raise RecipeError(f"the task has no metric `{metric}`", f"--metric with one of {', '.join(initial)}")
         declared = metrics.read_directions(training.task.metrics)
-        measure = Measure.among(WithMode(metric, mode or "auto"), list(initial), declared)
+        measure = Measure.select_from_names(WithMode(metric, mode or "auto"), list(initial), declared)
         untrained = initial[measure.name]
-        is_share = measure.rises and largest(measure.name, [untrained]) == 1
+        is_share = measure.rises and metric_upper_bound(measure.name, [untrained]) == 1
         if not isfinite(untrained):
             raise RecipeError(f"`{measure.name}` of the untrained model is {untrained}", "--metric with another metric")
         return cls(measure.name, measure.rises, is_share, untrained)
@@ -90,19 +90,19 @@ class Criterion:
 
     def values(self, cell: Mapping[str, Any] | None) -> list[float]:
         """Return a cell's metric value for each seed; empty if any of its runs could not start."""
-        return _complete([self.value(run) for run in list_runs(cell)])
+        return _all_or_empty([self.value(run) for run in list_runs(cell)])
 
     def scores(self, cell: Mapping[str, Any] | None) -> list[float]:
         """Return a cell's score for each seed; empty if any of its runs could not start."""
-        return _complete([self.score(run) for run in list_runs(cell)])
+        return _all_or_empty([self.score(run) for run in list_runs(cell)])
 
-    def number(self, value: float, decimals: int = 1) -> str:
+    def format_number(self, value: float, decimals: int = 1) -> str:
         """Format a value without its unit; a fraction is shown in percent."""
         return f"{100 * value:.{decimals}f}" if self.is_share else f"{value:.3g}"
 
     def text(self, value: float) -> str:
         """Format a value with its unit."""
-        return self.number(value) + " %" * self.is_share
+        return self.format_number(value) + " %" * self.is_share
 
 
 ACCURACY = Criterion()
@@ -120,7 +120,7 @@ def list_runs(cell: Mapping[str, Any] | None) -> list[Mapping[str, Any]]:
     return list(cell.get("runs", [cell])) if cell else []
 
 
-def _complete(values: list[float | None]) -> list[float]:
+def _all_or_empty(values: list[float | None]) -> list[float]:
     """Return the values, or an empty list if any of them is None."""
     return [] if None in values else [each for each in values if each is not None]
 

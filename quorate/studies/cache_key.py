@@ -73,7 +73,7 @@ class _Setup:
     data: Path | None
 
     @classmethod
-    def of(cls, recipe: Recipe, data: Path | None) -> _Setup:
+    def from_recipe(cls, recipe: Recipe, data: Path | None) -> _Setup:
         tables = json.dumps([recipe.tables["task"], {"name": recipe.tables["program"]["name"]}], default=str)
         components = tuple(dict.fromkeys(_list_components(tomllib.loads(recipe.to_toml()))))
         return cls(tables, components, recipe.folder, data)
@@ -115,11 +115,11 @@ def compute_keys(recipes: Sequence[Recipe], data: Path | None, *more: Any, task:
     common, known = digest_object([_describe_environment(), more]), dict[_Setup, tuple[str, str]]()
     keys = []
     for recipe in recipes:
-        setup = _Setup.of(recipe, data)
+        setup = _Setup.from_recipe(recipe, data)
         if setup not in known:
-            known[setup] = _identify(setup, task)
+            known[setup] = _digest_setup(setup, task)
         loaded, reason = known[setup]
-        tables = _number_given(tomllib.loads(recipe.to_toml()), setup.components)
+        tables = _renumber_given_objects(tomllib.loads(recipe.to_toml()), setup.components)
         digest = digest_object([common, loaded, tables, setup.folders], setup.folders)[:32]
         is_local = any(name.startswith(given.__name__) for name in setup.components)
         keys.append(CacheKey(digest, loaded, reason, None if is_local else setup))
@@ -128,7 +128,7 @@ def compute_keys(recipes: Sequence[Recipe], data: Path | None, *more: Any, task:
     return keys
 
 
-def _identify(setup: _Setup, task: Any = None) -> tuple[str, str]:
+def _digest_setup(setup: _Setup, task: Any = None) -> tuple[str, str]:
     """Hash a task and the user's components; return (digest, ""), or (random digest, reason) if that is impossible."""
     before, threads, stale = global_generators.states(), torch.get_num_threads(), list_stale()
     torch.set_num_threads(1)  # the last bits of sums depend on it
@@ -165,14 +165,14 @@ def _list_components(value: Any) -> Iterator[str]:
             yield value
 
 
-def _number_given(value: Any, components: tuple[str, ...]) -> Any:
+def _renumber_given_objects(value: Any, components: tuple[str, ...]) -> Any:
     """Replace the names of Python objects passed to the recipe by their index in `components`. Their generated names
     use a process-wide counter, which would make the cache key unstable.
     """
     if isinstance(value, Mapping):
-        return {key: _number_given(value[key], components) for key in value}
+        return {key: _renumber_given_objects(value[key], components) for key in value}
     if isinstance(value, list):
-        return [_number_given(each, components) for each in value]
+        return [_renumber_given_objects(each, components) for each in value]
     return ("given", components.index(value)) if value in components and value.startswith(given.__name__) else value
 
 
@@ -264,7 +264,7 @@ def map_in_processes(
     left = set(range(len(items)))
     if min(processes, len(shared)) > 1:
         jobs = [(keys[number], items[number]) for number in shared]
-        for place, found in workers.results(partial(_call_if_same, function), jobs, processes):
+        for place, found in workers.map_unordered(partial(_call_if_same, function), jobs, processes):
             if found:
                 left.remove(shared[place])
                 yield shared[place], found[0]
@@ -287,15 +287,15 @@ def map_in_processes(
 def _call_if_same(function: Callable[[Any], Any], job: tuple[CacheKey, Any]) -> list[Any]:
     """Return `[function(item)]` if this process loads the task that the job's key describes, otherwise `[]`."""
     key, item = job
-    return [function(item)] if key.unidentified or _identify_once(key.setup) == key.task else []
+    return [function(item)] if key.unidentified or _cached_setup_digest(key.setup) == key.task else []
 
 
 @functools.cache
-def _identify_once(setup: _Setup) -> str:
+def _cached_setup_digest(setup: _Setup) -> str:
     """Return the digest of a setup's task, computed once per process; "" if the task can't be loaded."""
     with warnings.catch_warnings(), suppress(QuorateError):
         warnings.simplefilter("ignore")  # the first process has shown them
-        return _identify(setup)[0]
+        return _digest_setup(setup)[0]
     return ""
 
 

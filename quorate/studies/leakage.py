@@ -24,8 +24,8 @@ def leakage(run: Path, data: Path | None, progress: Callable[[float], None], fre
         fresh: Whether to repeat the parts that are stored.
     """
     try:
-        subject = comparison.subject_of(run, None, data)
+        subject = comparison.load_subject(run, None, data)
         found = comparison.run(subject, AUDITS / subject.recipe.name, False, progress, fresh).audits[0]
-        return replace(Leakage.of(found.findings), reused=found.reused)
+        return replace(Leakage.from_findings(found.findings), reused=found.reused)
     except QuorateError as error:
         return Leakage(refused=error.problem)

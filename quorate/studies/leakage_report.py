@@ -34,7 +34,7 @@ class Leakage:
     reused: int = 0
 
     @classmethod
-    def of(cls, findings: Sequence[Finding]) -> Leakage:
+    def from_findings(cls, findings: Sequence[Finding]) -> Leakage:
         """Select the strongest reconstruction and membership findings of an audit."""
         best = partial(max, key=lambda each: (each["leaks"], each["value"] - each["chance"]), default=None)
         samples = [each for each in findings if each["measure"].endswith(("dB", "%"))]
@@ -44,7 +44,7 @@ class Leakage:
     def tables(self, records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[tuple[Any, ...]]:
         """Return the report's leakage table for all runs; see `quorate.runs.report.trade_offs.Finding`."""
         reading = " ".join([READING, *(f"{note}." for note in notes(records, found))])
-        return [("Leakage", TITLES, cells(records, found), reading, "leak")]
+        return [("Leakage", TITLES, build_table_cells(records, found), reading, "leak")]
 
     def axes(self, found: Sequence[Leakage]) -> Iterator[tuple[str, list[float | None]]]:
         """Yield a plot axis (title, value per run) for each kind of attack whose metric is the same in all runs."""
@@ -73,15 +73,15 @@ READING = (
 )
 
 
-def cells(records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[list[Cell]]:
+def build_table_cells(records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[list[Cell]]:
     """Return a table row per run, with a cell per title in `TITLES`; values that indicate a leak are marked."""
     return [
-        [Cell(name), *_entries(each.samples), *_entries(each.membership)[:2]]
+        [Cell(name), *_finding_cells(each.samples), *_finding_cells(each.membership)[:2]]
         for name, each in zip(names(records), found, strict=True)
     ]
 
 
-def _entries(finding: Finding | None) -> list[Cell]:
+def _finding_cells(finding: Finding | None) -> list[Cell]:
     """Return a finding's three table cells: the attack's value, the guessing baseline, and the attacking party."""
     if finding is None:
         return [Cell(units.NOTHING)] * 3
@@ -99,6 +99,6 @@ def notes(records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[str]:
 
 def table(records: Sequence[RunRecord], found: Sequence[Leakage]) -> Table:
     """Return the runs' leakage results as a terminal table."""
-    shown = drawn(TITLES, cells(records, found), "bold red")
+    shown = drawn(TITLES, build_table_cells(records, found), "bold red")
     shown.caption = CAPTION
     return shown

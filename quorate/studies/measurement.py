@@ -72,10 +72,10 @@ def measure(recipe: Recipe, node: ProcessNode, data: Path | None) -> list[Machin
     own = [speeds[0], encoding, overhead, memory or None, idle, busy]
     rows = gather(node, torch.tensor([nan if each is None else each for each in own], dtype=torch.float64))
     found = zip(links, rows.tolist(), strict=True)
-    return [_machine(link, speed, *map(_known, further)) for link, (speed, *further) in found]
+    return [_build_machine(link, speed, *map(_nan_to_none, further)) for link, (speed, *further) in found]
 
 
-def _machine(
+def _build_machine(
     link: Link,
     speed: float,
     encoding: float | None,
@@ -94,12 +94,12 @@ def _machine(
     )
 
 
-def _known(value: float) -> float | None:
+def _nan_to_none(value: float) -> float | None:
     return None if isnan(value) else value
 
 
 @contextmanager
-def announced(node: ProcessNode) -> Iterator[None]:
+def announce_failure(node: ProcessNode) -> Iterator[None]:
     """If the block raises, report the failure in this rank's heartbeat, so that other ranks can name the failed
     rank.
     """
@@ -136,11 +136,11 @@ def write(out: Path, recipe: Recipe, machines: Sequence[Machine]) -> Path | None
     before = out.with_name(f"{out.name}.old") if out.is_file() else None
     if before is not None:
         write_atomically(before, out.read_bytes())
-    write_atomically(out, text(recipe, machines).encode())
+    write_atomically(out, format_cluster_file(recipe, machines).encode())
     return before
 
 
-def text(recipe: Recipe, machines: Sequence[Machine]) -> str:
+def format_cluster_file(recipe: Recipe, machines: Sequence[Machine]) -> str:
     """Return the contents of a cluster file that describes the measured machines."""
     now, batch = datetime.datetime.now(datetime.UTC), recipe.tables["program"].get("batch", _BATCH)
     hosts = list(dict.fromkeys(machine.host for machine in machines))
@@ -156,12 +156,12 @@ def text(recipe: Recipe, machines: Sequence[Machine]) -> str:
     return cluster_text(machines, "\n".join(printed), "ideal" if recipe.processes.device == "cuda" else "gloo")
 
 
-def facts(machines: Sequence[Machine]) -> list[dict[str, Any]]:
+def machines_to_json(machines: Sequence[Machine]) -> list[dict[str, Any]]:
     """Return each rank's machine as a JSON-serializable dict, in seconds, bytes and watts."""
     return [{"rank": rank, **machine.model_dump()} for rank, machine in enumerate(machines)]
 
 
-def on_processes(path: Path, size: int, data: Path | None) -> list[Machine]:
+def measure_locally(path: Path, size: int, data: Path | None) -> list[Machine]:
     """Benchmark this machine by launching `size` local processes, and return a `Machine` for each rank."""
 
     with tempfile.TemporaryDirectory(prefix="quorate-") as folder:
@@ -172,13 +172,13 @@ def on_processes(path: Path, size: int, data: Path | None) -> list[Machine]:
         return [Machine(**each) for each in json.loads((private / _MEASURED).read_text())]
 
 
-def as_process(recipe: Recipe, rank: int, size: int, private: Path, data: Path | None) -> None:
+def run_measuring_rank(recipe: Recipe, rank: int, size: int, private: Path, data: Path | None) -> None:
     """Run one rank of `measure_locally`; the ranks meet through a file store in the folder `private`."""
     timeout = recipe.processes.timeout
     store = join(rank, size, FileStore(str(private / "store"), size), "127.0.0.1", "cpu", timeout)
     try:
         node = ProcessNode(store=store, timeout=timeout)
-        with announced(node):
+        with announce_failure(node):
             machines = measure(recipe, node, data)
         if rank == 0:
             write_json(private / _MEASURED, [machine.model_dump() for machine in machines])

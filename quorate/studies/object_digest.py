@@ -86,7 +86,7 @@ class _Digester:
         self.hash, self._folders, self._stale = hashlib.sha256(), folders, stale
         self._seen: dict[int, tuple[int, Any]] = {}  # holds each object, so that its id is not given to another
 
-    def _write(self, *words: object) -> None:
+    def _update_hash(self, *words: object) -> None:
         self.hash.update(ascii(words).encode())
 
     def _require_current(self, module: Any) -> None:
@@ -99,51 +99,51 @@ class _Digester:
 
     def _add_all(self, label: str, values: Iterable[Any]) -> None:
         """Hash a label followed by each of the values."""
-        self._write(label)
+        self._update_hash(label)
         for each in values:
             self.add(each)
-        self._write("end")
+        self._update_hash("end")
 
     def _add_named(self, values: Mapping[str, Any]) -> None:
         """Hash names and their values in sorted order; an unreadable value is reported with its name."""
         for name in sorted(values):
-            self._write(name)
+            self._update_hash(name)
             try:
                 self.add(values[name])
             except _Unreadable as error:
                 raise Unidentified(f"{error}, in `{name}`") from error
-        self._write("end")
+        self._update_hash("end")
 
     def add(self, value: Any) -> None:
         """Hash any value; an object that was seen before is hashed as a back-reference."""
         kind = type(value)
         if kind in _PLAIN:
-            self._write(value)
+            self._update_hash(value)
         elif kind is str or isinstance(value, PurePath):
             self._add_text(str(value))
         elif kind in (bytes, bytearray):
-            self._write("bytes", hashlib.sha256(value).hexdigest())
+            self._update_hash("bytes", hashlib.sha256(value).hexdigest())
         elif kind is tuple:
             self._add_all("tuple", value)
         elif kind in (set, frozenset):
-            self._write("set", sorted(digest_object(each, self._folders, self._stale) for each in value))
+            self._update_hash("set", sorted(digest_object(each, self._folders, self._stale) for each in value))
         elif kind is CodeType:
             self._add_code(value)
         elif isinstance(value, np.dtype):
-            self._write("dtype", str(value))
+            self._update_hash("dtype", str(value))
         elif id(value) in self._seen:
-            self._write("again", self._seen[id(value)][0])
+            self._update_hash("again", self._seen[id(value)][0])
         else:
             self._seen[id(value)] = len(self._seen), value
             self._add_new(value)
 
     def _add_text(self, text: str) -> None:
         """Hash a string and, if it is the path of an existing file, the file's contents."""
-        self._write(text)
+        self._update_hash(text)
         # Compiled libraries read files unnoticed. A log is an output, which every run changes.
         if len(text) < 1024 and re.search(r"\w\.\w+$|/\w", text) and not text.endswith(".log"):
             paths = [os.path.join(folder, text) for folder in self._folders]
-            self._write([record_file(path) for path in paths if os.path.isfile(path)])
+            self._update_hash([record_file(path) for path in paths if os.path.isfile(path)])
 
     def _add_new(self, value: Any) -> None:
         """Hash an object that has not been seen before, according to its type."""
@@ -159,27 +159,27 @@ class _Digester:
             self._add_function(value)
         elif isinstance(value, Tensor):
             has_values = not (value.is_meta or nn.parameter.is_lazy(value))
-            self._write("tensor", value.dtype, value.requires_grad, digest_tensor(value) if has_values else None)
+            self._update_hash("tensor", value.dtype, value.requires_grad, digest_tensor(value) if has_values else None)
         elif type(value) in (np.ndarray, np.memmap) and not value.dtype.hasobject:
             content = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
-            self._write("array", str(value.dtype), value.shape, hashlib.sha256(content.data).hexdigest())
+            self._update_hash("array", str(value.dtype), value.shape, hashlib.sha256(content.data).hexdigest())
         elif isinstance(value, _WITHOUT_EFFECT) or any(value is each for each in (sys.stdout, sys.stderr, *_SEEDED)):
-            self._write("shared by the process")
+            self._update_hash("shared by the process")
         elif value is os.environ:  # `_add_globals` adds the variables that a function names
-            self._write("environment")
+            self._update_hash("environment")
         else:
             self._add_all("object", _list_state(value))
 
     def _add_code(self, code: CodeType) -> None:
         """Hash a code object's bytecode, names and constants, without its file name and line numbers."""
         arguments = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags
-        self._write(code.co_code, code.co_exceptiontable, code.co_names, code.co_varnames, code.co_freevars, arguments)
+        self._update_hash(code.co_code, code.co_exceptiontable, code.co_names, code.co_varnames, code.co_freevars, arguments)
         self._add_all("constants", code.co_consts)
 
     def _add_function(self, function: FunctionType) -> None:
         """Hash a library function by name, and a user's function by its code, defaults, closure and globals."""
         module = function.__globals__.get("__name__")
-        self._write("function", _strip_suffix(module), function.__qualname__)
+        self._update_hash("function", _strip_suffix(module), function.__qualname__)
         self._require_current(module)
         home = getattr(sys.modules.get(str(module)), "__dict__", None)
         is_library = _is_library(module) and home is function.__globals__
@@ -209,14 +209,14 @@ class _Digester:
             for name in self._stale:
                 self._require_current(name)
         found = {name: scope[name] for name in loaded & scope.keys() if name != "__name__"}
-        found |= {f"import {name}": each for name, each in _import_named(steps, scope.get("__package__")).items()}
+        found |= {f"import {name}": each for name, each in _import_user_modules(steps, scope.get("__package__")).items()}
         self._add_named(found)
         self._add_attributes([found[name] for name in sorted(found)], names, set())
         if names & {"environ", "getenv"}:
             texts |= {each for each in found.values() if isinstance(each, str)}
-            self._write([(name, os.environ[name]) for name in sorted(texts & set(os.environ))])
+            self._update_hash([(name, os.environ[name]) for name in sorted(texts & set(os.environ))])
         if "argv" in names:
-            self._write(sys.argv)
+            self._update_hash(sys.argv)
 
     def _add_attributes(self, values: Iterable[Any], names: set[str], visited: set[int]) -> None:
         """For each user module in `values`, hash the attributes that a function referring to `names` may use."""
@@ -232,7 +232,7 @@ class _Digester:
 
     def _add_module(self, module: ModuleType) -> None:
         """Hash a module's name and, for a user's module, its constants, since it may serve as a configuration."""
-        self._write("module", _strip_suffix(module.__name__))
+        self._update_hash("module", _strip_suffix(module.__name__))
         self._require_current(module.__name__)
         if not _is_library(module.__name__):
             plain = (*_PLAIN, str, tuple, list, dict)
@@ -240,7 +240,7 @@ class _Digester:
 
     def _add_class(self, kind: type) -> None:
         """Hash a library class by name, and a user's class by its bases and members."""
-        self._write("class", _strip_suffix(kind.__module__), kind.__qualname__)
+        self._update_hash("class", _strip_suffix(kind.__module__), kind.__qualname__)
         self._require_current(kind.__module__)
         is_compiled = not any(isinstance(each, FunctionType) for each in vars(kind).values())
         if _is_library(kind.__module__) and (_is_importable(kind) or (is_compiled and "__dict__" not in vars(kind))):
@@ -328,7 +328,7 @@ def _walk_code(code: CodeType) -> Iterator[CodeType]:
             yield from _walk_code(each)
 
 
-def _import_named(steps: Sequence[dis.Instruction], package: str | None) -> dict[str, ModuleType]:
+def _import_user_modules(steps: Sequence[dis.Instruction], package: str | None) -> dict[str, ModuleType]:
     """Import the user modules named by `import` statements in the bytecode `steps`, and return them by name."""
     steps, found = [step for step in steps if step.opname != "EXTENDED_ARG"], dict[str, ModuleType]()
     for number, step in enumerate(steps):

@@ -13,7 +13,7 @@ from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import load
 from quorate.studies import attack_matrix
 from quorate.studies.privacy_audit.run_views import load as load_audited
-from quorate.studies.privacy_audit.run_views import views_of
+from quorate.studies.privacy_audit.run_views import record_views
 from tests.commands import write_recipe
 
 pytestmark = pytest.mark.usefixtures("without_reports")
@@ -24,14 +24,14 @@ CRASH = [{"kind": "crash", "ranks": [3], "at": "50 ms"}]
 def test_an_attack_meets_the_codec_that_adaptive_has_chosen(tmp_path):
     recipe = load(write_recipe(tmp_path, ADAPTIVE | {"program": {"name": "synchronous_sgd", "steps": 10}}))
     trained = runs.simulate(recipe, recipe.workers, tmp_path / "run")
-    found = attack_matrix.outcome(recipe, None)
+    found = attack_matrix.simulate_cell(recipe, None)
     assert "stopped" not in found
     assert found["accuracy"] == pytest.approx(trained["accuracy"], abs=0.05)
 
 
 def test_an_audit_reads_messages_of_the_codec_that_adaptive_has_chosen(tmp_path):
     recipe = load(write_recipe(tmp_path, ADAPTIVE | {"program": {"name": "synchronous_sgd", "steps": 2}}))
-    views = views_of(recipe, load_audited(recipe, None), lambda done, steps: None)
+    views = record_views(recipe, load_audited(recipe, None), lambda done, steps: None)
     assert len(views.network[0].updates) == recipe.workers
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from quorate.studies.attack_advice import advice
+from quorate.studies.attack_advice import summarize_advice
 from quorate.studies.attack_scores import ACCURACY, Criterion
 
 CLEAN = [0.95, 0.94, 0.96]
@@ -24,7 +24,7 @@ def advise(attacked, clean=None, criterion=ACCURACY, **other_attacks):
 
     free = {name: CLEAN[: len(each)] for name, each in attacked.items()} | (clean or {})
     rows = {"none": free, "x": attacked, **other_attacks}
-    return advice({"iid": {name: row(each) for name, each in rows.items()}}, "none", "mean", criterion)
+    return summarize_advice({"iid": {name: row(each) for name, each in rows.items()}}, "none", "mean", criterion)
 
 
 def test_a_clearly_better_defence_is_recommended_with_paired_t_intervals_of_its_gain_and_cost():

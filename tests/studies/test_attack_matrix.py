@@ -116,7 +116,7 @@ def test_a_backdoor_has_a_success_rate(tmp_path):
     assert rows["backdoor"]["monna"]["triggered"] < 0.1
     assert abs(rows["backdoor"]["mean"]["accuracy"] - rows["no attack"]["mean"]["accuracy"]) < 0.1
     console = Console(width=200, file=StringIO())
-    console.print(drawing.table("iid", rows, "no attack", "mean"))
+    console.print(drawing.matrix_table("iid", rows, "no attack", "mean"))
     (line,) = [each for each in console.file.getvalue().splitlines() if each.strip().startswith(f"{drawing.OPENED} ")]
     shown = [round(100 * rows["backdoor"][each]["triggered"]) for each in rows["backdoor"]]
     assert [int(each) for each in line.split()[-3:]] == shown

@@ -20,7 +20,7 @@ from quorate.runs.recipe.given import recipe_of
 from quorate.runs.run import load_recipe
 from quorate.studies import cache_key
 from quorate.studies.cache_key import compute_keys
-from quorate.studies.experiments.trials import carry_out
+from quorate.studies.experiments.trials import run_trials
 
 pytestmark = pytest.mark.integration
 
@@ -131,7 +131,7 @@ def write_project(values, monkeypatch):
 def sweep(recipe=None, **options):
     """Return whether a result was reused, and the result."""
     recipe = recipe or load_recipe(Path("r.toml"), None, None, Path("cluster.toml"))
-    (outcome,) = carry_out([recipe], processes=1, **options)
+    (outcome,) = run_trials([recipe], processes=1, **options)
     assert not outcome.failed
     return outcome.reused, [outcome.result[name] for name in ("parameters_sha256", "loss", "clock_seconds")]
 
@@ -199,7 +199,7 @@ def test_other_versions_and_numerical_settings_have_other_keys(tmp_path, monkeyp
 def test_what_cannot_be_identified_runs_in_a_folder_of_its_own_and_says_why(cell, reason):
     recipe = run_cells(NOTEBOOK + cell)
     with pytest.warns(QuorateWarning, match=f"won't be cached: .*{reason}"):
-        first, second = (carry_out([recipe])[0] for _ in range(2))
+        first, second = (run_trials([recipe])[0] for _ in range(2))
     assert first.folder != second.folder
     assert not second.reused
     assert reason in second.unidentified
@@ -231,7 +231,7 @@ def test_a_variable_that_was_set_in_this_process_counts_although_other_processes
     module.WIDTH = 5
     recipes = [recipe_of(module.task, {**SMALL, "seed": seed}) for seed in (0, 1)]
     with pytest.warns(QuorateWarning, match="other processes load a different task"):
-        together = [each.result["parameters_sha256"] for each in carry_out(recipes, processes=2)]
+        together = [each.result["parameters_sha256"] for each in run_trials(recipes, processes=2)]
     assert together == [sweep(each, fresh=True)[1][0] for each in recipes]
 
 
@@ -304,6 +304,6 @@ def test_a_run_on_data_that_changed_during_the_sweep_is_not_reused_when_the_chan
     script = Path("own_reading.py")
     script.write_text(script.read_text().replace("torch.eye(8)", "torch.eye(8) * read()"))
     with pytest.warns(QuorateWarning, match="factor.csv` has changed while the runs were computed"):
-        carry_out([load()], processes=1, progress=lambda done: write_factor(2, monkeypatch))
+        run_trials([load()], processes=1, progress=lambda done: write_factor(2, monkeypatch))
     write_factor(1, monkeypatch)
     assert sweep(load()) == sweep(load(), fresh=True)

@@ -3,7 +3,7 @@ from __future__ import annotations
 from quorate.core.units import NOTHING
 from quorate.runs.report.page import write_report
 from quorate.runs.report.run_record import load
-from quorate.studies.leakage_report import TITLES, Leakage, cells, notes
+from quorate.studies.leakage_report import TITLES, Leakage, build_table_cells, notes
 from tests.runs.report.runs import write_run
 
 
@@ -19,16 +19,16 @@ RATE = finding("server", "membership in a client's data", "TPR at 1 % FPR", 0.9,
 
 
 def test_the_best_attack_is_the_one_furthest_above_guessing():
-    found = Leakage.of([EASY, IMAGE, LABELS, RATE, MEMBER])
+    found = Leakage.from_findings([EASY, IMAGE, LABELS, RATE, MEMBER])
     assert (found.samples, found.membership) == (IMAGE, MEMBER)
-    assert Leakage.of([LABELS]).samples == LABELS
-    assert Leakage.of([]) == Leakage()
+    assert Leakage.from_findings([LABELS]).samples == LABELS
+    assert Leakage.from_findings([]) == Leakage()
 
 
 def test_a_run_that_was_not_audited_has_dashes_and_a_reason(tmp_path):
     folders = [write_run(tmp_path / name) for name in ("a", "b")]
-    records, found = [load(each) for each in folders], [Leakage.of([IMAGE, MEMBER]), Leakage(refused="no <audit>")]
-    first, second = cells(records, found)
+    records, found = [load(each) for each in folders], [Leakage.from_findings([IMAGE, MEMBER]), Leakage(refused="no <audit>")]
+    first, second = build_table_cells(records, found)
     assert [cell.text for cell in first] == ["a", "46.4 dB", "17.4 dB", "server", "0.51", "0.5"]
     assert [title for title, cell in zip(TITLES, first, strict=True) if cell.best] == ["recovered"]
     assert [cell.text for cell in second] == ["b", *[NOTHING] * 5]

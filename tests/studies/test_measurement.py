@@ -10,7 +10,7 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.runs.recipe.cluster_file import load_cluster
 from quorate.runs.recipe.cluster_text import Machine
 from quorate.runs.recipe.recipe import load
-from quorate.studies.measurement import facts, measure, require_writable, text
+from quorate.studies.measurement import machines_to_json, measure, require_writable, format_cluster_file
 from tests.commands import write_recipe
 
 MACHINE = Machine(host="a", seconds_per_sample=1e-4, uplink=1e6, downlink=2e6, latency=0.01)
@@ -18,7 +18,7 @@ MACHINE = Machine(host="a", seconds_per_sample=1e-4, uplink=1e6, downlink=2e6, l
 
 def test_the_first_comment_names_time_task_and_machines(tmp_path):
     recipe = load(write_recipe(tmp_path))
-    written = text(recipe, [MACHINE, MACHINE.model_copy(update={"host": "b\nuplink = 3"})])
+    written = format_cluster_file(recipe, [MACHINE, MACHINE.model_copy(update={"host": "b\nuplink = 3"})])
     first, second, third, *_ = written.splitlines()
     assert first.startswith("# Measured on 20")
     assert first.endswith(" UTC by `quorate measure first_run`, on 2 ranks:")
@@ -29,7 +29,7 @@ def test_the_first_comment_names_time_task_and_machines(tmp_path):
 
 
 def test_json_has_seconds_and_bytes_by_rank():
-    found = facts([MACHINE, MACHINE])[1]
+    found = machines_to_json([MACHINE, MACHINE])[1]
     assert (found["rank"], found["uplink"], found["watts"]) == (1, 1e6, None)
 
 

@@ -10,14 +10,14 @@ from quorate.core.files import write_atomically
 from quorate.runs.recipe.builders import VALIDATION_SHARE
 from quorate.runs.recipe.recipe import parse, read_text
 from quorate.runs.recipe.recipe_tables import Tables, written
-from quorate.studies.advice.costs import objectives_of
+from quorate.studies.advice.costs import cluster_objectives
 from quorate.studies.advice.search import Advice
 
 NAME = "advised.toml"
 _MARK = "# Written by `quorate advise`"
 
 
-def place_of(path: Path, out: Path | None) -> Path:
+def choose_output_path(path: Path, out: Path | None) -> Path:
     """Return the path at which the advised recipe will be written. By default it is next to the user's recipe, so that
     relative paths stay valid, or in the current folder for a bundled recipe.
 
@@ -42,14 +42,14 @@ def write_recipe(advice: Advice, place: Path) -> Path:
     Raises:
         QuorateError: if the recipe can't be written, or refers to files that are not in its folder.
     """
-    text = written(tables_of_best(advice), comment(advice))
+    text = written(build_best_tables(advice), format_header_comment(advice))
     parse(text, place.stem, place.resolve().parent)
     place.parent.mkdir(parents=True, exist_ok=True)
     write_atomically(place, text.encode())
     return place
 
 
-def tables_of_best(advice: Advice) -> Tables:
+def build_best_tables(advice: Advice) -> Tables:
     """Return the best strategy's recipe tables, set to stop at the goal's step and to evaluate on test data."""
     best = advice.best
     tables = best.strategy.tables
@@ -59,17 +59,17 @@ def tables_of_best(advice: Advice) -> Tables:
     return {**tables, "task": task, "program": {**program, "steps": best.steps}, "record": record}
 
 
-def comment(advice: Advice) -> str:
+def format_header_comment(advice: Advice) -> str:
     """Return the advised recipe's header comment, which states the strategy, the goal and the cost."""
-    best, objective = advice.best, objectives_of(advice.recipe.cluster)[advice.least]
+    best, objective = advice.best, cluster_objectives(advice.recipe.cluster)[advice.least]
     cost = f"{objective.title} {objective.write(best.own_costs[advice.least])}"
     lines = [f"{advice.recipe.name} by {best.strategy.name}: {advice.goal}, {cost}."]
     if best.strategy.left_out:
         lines.append(
-            f"Ranks are renumbered without {_ranks(best.strategy.left_out)}, whose data go to the other workers."
+            f"Ranks are renumbered without {_format_ranks(best.strategy.left_out)}, whose data go to the other workers."
         )
     return "\n".join([*lines, f"{_MARK.removeprefix('# ')} for the machines in [cluster]."])
 
 
-def _ranks(ranks: tuple[int, ...]) -> str:
+def _format_ranks(ranks: tuple[int, ...]) -> str:
     return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"

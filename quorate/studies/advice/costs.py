@@ -43,7 +43,7 @@ OBJECTIVES = {
 }
 
 
-def objectives_of(cluster: Cluster) -> dict[str, Objective]:
+def cluster_objectives(cluster: Cluster) -> dict[str, Objective]:
     """Return `OBJECTIVES`, with money formatted in the cluster's currency."""
     currency = cluster.currency
     axis = f"money ({currency})" if currency else "money"
@@ -64,7 +64,7 @@ def require_objective(name: str, cluster: Cluster) -> None:
         )
 
 
-def costs_of_step(recipe: Recipe, training: Training) -> Costs:
+def forecast_step_costs(recipe: Recipe, training: Training) -> Costs:
     """Forecast the costs of one training step of a recipe.
 
     Args:

@@ -50,7 +50,7 @@ class Goal:
         return cls(Target(name, target.level, target.mode).with_direction(declared), _LONGER * steps)
 
     @classmethod
-    def of(cls, measures: Mapping[str, float], steps: int) -> Goal:
+    def from_metrics(cls, measures: Mapping[str, float], steps: int) -> Goal:
         """Return the goal of matching a run with these metrics: its accuracy if it has one, otherwise its loss."""
         name = "accuracy" if "accuracy" in measures else _LOSS
         if name not in measures:
@@ -65,6 +65,6 @@ class Goal:
         name = "loss" if self.target.measure == _LOSS else self.target.measure
         return f"{name} {self.target.level:.4g}"
 
-    def reached(self, measures: Mapping[str, float]) -> bool:
+    def is_met_by(self, measures: Mapping[str, float]) -> bool:
         """Return whether the metrics reach the target; always False if the goal is a number of steps."""
         return self.target is not None and self.target.reached(measures.get(self.target.measure))

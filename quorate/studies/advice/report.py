@@ -16,7 +16,7 @@ from quorate.runs.report.figures import COLOURS, Picture, frame
 from quorate.runs.report.markup import Styled, macros
 from quorate.runs.report.page import render_page, written
 from quorate.runs.report.table import printable
-from quorate.studies.advice.costs import OBJECTIVES, Objective, objectives_of
+from quorate.studies.advice.costs import OBJECTIVES, Objective, cluster_objectives
 from quorate.studies.advice.search import Advice, Outcome
 from quorate.studies.advice.store import ADVICE
 
@@ -26,57 +26,57 @@ _GREY = "#9aa1ab"
 
 
 def _objectives(advice: Advice) -> dict[str, Objective]:
-    return objectives_of(advice.recipe.cluster)
+    return cluster_objectives(advice.recipe.cluster)
 
 
-def _columns(advice: Advice) -> list[str]:
+def _cost_columns(advice: Advice) -> list[str]:
     """Return the names of the known costs, starting with the one being minimized."""
     known = [name for name in OBJECTIVES if advice.best.costs.get(name) is not None]
     return sorted(known, key=lambda name: name != advice.least)
 
 
-def _measure(advice: Advice, outcome: Outcome) -> str:
+def _format_metric_or_steps(advice: Advice, outcome: Outcome) -> str:
     """Format the ranking's last cell: accuracy or loss if the goal is a step count, otherwise the steps needed."""
     measures = outcome.measures or {}
     name = "accuracy" if "accuracy" in measures else "test_loss"
     return f"{measures[name]:.4f}" if advice.goal.target is None and name in measures else units.count(outcome.steps)
 
 
-def _heads(advice: Advice) -> list[str]:
+def _column_headings(advice: Advice) -> list[str]:
     measures = advice.best.measures or {}
     last = "steps" if advice.goal.target is not None else "accuracy" if "accuracy" in measures else "loss"
-    return [*(_objectives(advice)[name].title for name in _columns(advice)), last]
+    return [*(_objectives(advice)[name].title for name in _cost_columns(advice)), last]
 
 
-def _cells(advice: Advice, outcome: Outcome) -> list[str]:
+def _format_row(advice: Advice, outcome: Outcome) -> list[str]:
     """Format a strategy's cells in the ranking: its costs, then its metric or number of steps."""
     return [
-        *(_objectives(advice)[name].write(outcome.costs.get(name)) for name in _columns(advice)),
-        _measure(advice, outcome),
+        *(_objectives(advice)[name].write(outcome.costs.get(name)) for name in _cost_columns(advice)),
+        _format_metric_or_steps(advice, outcome),
     ]
 
 
-def table(advice: Advice) -> Table:
+def ranking_table(advice: Advice) -> Table:
     """Return the ranking as a terminal table: the cheapest strategies, and the unchanged recipe."""
     drawn = Table(box=None, pad_edge=False)
     drawn.add_column("")
     drawn.add_column("strategy")
-    for head in _heads(advice):
+    for head in _column_headings(advice):
         drawn.add_column(head, justify="right", no_wrap=True)
     for place, outcome in enumerate(advice.ranking, start=1):
         if place <= _SHOWN or outcome is advice.as_it_is:
             style = "bold green" if place == 1 else ""
-            cells = [str(place), printable(outcome.strategy.name), *_cells(advice, outcome)]
+            cells = [str(place), printable(outcome.strategy.name), *_format_row(advice, outcome)]
             drawn.add_row(*(Text(cell, style) for cell in cells))
     return drawn
 
 
-def others(advice: Advice) -> list[str]:
+def describe_unranked(advice: Advice) -> list[str]:
     """Return lines that explain why strategies are not in the ranking, grouped by reason."""
     groups = defaultdict[str, list[str]](list)
     for outcome in advice.outcomes:
         if outcome.status in ("stopped", "missed"):
-            groups[f"{outcome.why}: {_last(advice, outcome)}"].append(outcome.strategy.name)
+            groups[f"{outcome.why}: {_format_last_evaluation(advice, outcome)}"].append(outcome.strategy.name)
         elif outcome.status == "refused":
             groups[f"refused: {outcome.why}"].append(outcome.strategy.name)
     lines = [f"-  {printable('; '.join(names))}: {printable(why)}" for why, names in groups.items()]
@@ -89,7 +89,7 @@ def others(advice: Advice) -> list[str]:
     ]
 
 
-def _last(advice: Advice, outcome: Outcome) -> str:
+def _format_last_evaluation(advice: Advice, outcome: Outcome) -> str:
     """Format the target metric and the cost at a simulation's last evaluation."""
     target, objective = advice.goal.target, _objectives(advice)[advice.least]
     value = None if target is None else (outcome.measures or {}).get(target.measure)
@@ -97,7 +97,7 @@ def _last(advice: Advice, outcome: Outcome) -> str:
     return f"{came}{objective.title} {objective.write(outcome.costs.get(advice.least))}"
 
 
-def reasons(advice: Advice) -> list[str]:
+def explain_ranking(advice: Advice) -> list[str]:
     """Return sentences that explain why the best strategy wins, with any caveats."""
     best, before, objective = advice.best, advice.as_it_is, _objectives(advice)[advice.least]
     lines = []
@@ -152,19 +152,19 @@ def write(advice: Advice, to: Path) -> Path:
     title = f"How to train {advice.recipe.name}"
     goal = f"{advice.goal}" if advice.given else f"{advice.goal}, which the recipe reaches as it is"
     lead = f"{advice.recipe.workers} machines; goal: {goal}; least {_objectives(advice)[advice.least].title}"
-    return written(render_page(title, lead=lead, content=[_ranking(advice), trade_off(advice), _rest(advice)]), to)
+    return written(render_page(title, lead=lead, content=[_render_ranking(advice), plot_trade_off(advice), _render_unranked(advice)]), to)
 
 
-def _ranking(advice: Advice) -> str:
+def _render_ranking(advice: Advice) -> str:
     """Render the report's HTML section with the ranking and its explanation."""
     rows = [
-        [f"{place}. {one.strategy.name}", *_cells(advice, one)] for place, one in enumerate(advice.ranking, start=1)
+        [f"{place}. {one.strategy.name}", *_format_row(advice, one)] for place, one in enumerate(advice.ranking, start=1)
     ]
     marked = [[Styled(text, "best") for text in rows[0]], *rows[1:]]
-    return Markup(macros().table_section("Ranking", ["strategy", *_heads(advice)], marked, [" ".join(reasons(advice))]))
+    return Markup(macros().table_section("Ranking", ["strategy", *_column_headings(advice)], marked, [" ".join(explain_ranking(advice))]))
 
 
-def _rest(advice: Advice) -> str:
+def _render_unranked(advice: Advice) -> str:
     """Render the report's HTML section on the strategies that are not in the ranking."""
     objective = _objectives(advice)[advice.least]
     rows = [
@@ -185,9 +185,9 @@ def _rest(advice: Advice) -> str:
     return Markup(macros().table_section("Other strategies", heads, rows, [reading], "text", left))
 
 
-def trade_off(advice: Advice) -> Picture:
+def plot_trade_off(advice: Advice) -> Picture:
     """Plot the strategies that reach the goal by pairs of costs, and highlight the Pareto front."""
-    known = _columns(advice)
+    known = _cost_columns(advice)
     pairs = [(known[0], other) for other in known[1:] if other != "co2"][:2]
     title = "Trade-off"
     if not pairs:
@@ -210,7 +210,7 @@ def trade_off(advice: Advice) -> Picture:
             )  # fmt: skip
         for update, axis in ((figure.update_xaxes, x), (figure.update_yaxes, y)):
             positive = all((one.costs[axis] or 0.0) > 0 for one in advice.ranking)
-            update(title_text=_axis(advice, axis), type="log" if positive else "linear", row=1, col=column)
+            update(title_text=_axis_label(advice, axis), type="log" if positive else "linear", row=1, col=column)
     reading = (
         "Each point is a strategy that reaches the goal; further left and further down is cheaper. No strategy beats"
         f" one on the Pareto front in both costs. In the left plot, the front consists of: {fronts[0]}."
@@ -225,6 +225,6 @@ def pareto_front(points: Sequence[tuple[float, float, str]]) -> list[tuple[float
     ]
 
 
-def _axis(advice: Advice, name: str) -> str:
+def _axis_label(advice: Advice, name: str) -> str:
     unit = {"time": " (s)", "bytes": " (B)", "energy": " (J)", "co2": " (g)"}.get(name, "")
     return _objectives(advice)[name].axis + unit

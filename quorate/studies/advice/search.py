@@ -20,11 +20,11 @@ from quorate.core.metrics import read_directions
 from quorate.core.settings import EarlyStoppingSettings, StudySettings
 from quorate.runs.recipe.builders import VALIDATION, VALIDATION_SHARE
 from quorate.runs.recipe.recipe import Recipe
-from quorate.studies.advice.costs import Costs, costs_of_step, require_objective
+from quorate.studies.advice.costs import Costs, forecast_step_costs, require_objective
 from quorate.studies.advice.goal import Goal
-from quorate.studies.advice.simulations import Candidate, Reached, Simulations, Trainings, candidate
+from quorate.studies.advice.simulations import Candidate, Reached, Simulations, Trainings, prepare_candidate
 from quorate.studies.advice.store import CurveStore
-from quorate.studies.advice.strategies import AS_IT_IS, Strategy, alone, require_replaceable, strategies
+from quorate.studies.advice.strategies import AS_IT_IS, Strategy, single_machine_strategy, require_replaceable, list_strategies
 from quorate.studies.advice.trial import simulate
 
 Progress = Callable[[float, dict[str, float]], None]
@@ -146,17 +146,17 @@ def advise(
     recipe = replace(recipe, study=StudySettings())  # only the training of all rows is simulated
     recipe = replace(recipe, early_stopping=EarlyStoppingSettings())  # the goal ends a training, with all its data
     trainings = Trainings(data)
-    training = trainings.of(recipe)
+    training = trainings.get_or_build(recipe)
     if training.task.validation is not None:  # the task's own validation data take the place of any share
         tables = {**recipe.tables, "task": {VALIDATION_SHARE: _SHARE, **recipe.tables["task"]}}
         recipe, trainings = replace(recipe, tables=tables), Trainings(data)
-        training = trainings.of(recipe)
+        training = trainings.get_or_build(recipe)
     recipe = recipe.with_steps(training)
     if recipe.steps is None:
         raise RecipeError(
             "the program has no `steps` setting, which is needed to compare strategies", "steps = 300 in [program]"
         )
-    store = CurveStore.of(recipe, training, data=data, fresh=fresh)
+    store = CurveStore.for_recipe(recipe, training, data=data, fresh=fresh)
     with store.record_files():
         found = _search(recipe, target, least, leave_out, progress, trainings, store)
     return replace(found, reused=len(store.reused), unidentified=store.key.unidentified)
@@ -173,34 +173,34 @@ def _search(
 ) -> Advice:
     """Simulate or forecast every strategy, confirm the winner with more seeds, and return the `Advice`."""
     assert recipe.steps is not None
-    listed = strategies(recipe, leave_out)
-    goal = _goal(listed[0], trainings, target, recipe.steps, store)
+    listed = list_strategies(recipe, leave_out)
+    goal = _resolve_goal(listed[0], trainings, target, recipe.steps, store)
     if goal.target is None:  # a step of fewer machines has fewer samples
         listed = [each for each in listed if not each.left_out]
     search = Search(Simulations(store, goal, least), trainings, recipe.steps, progress, len(listed))
     search.simulate(listed[0], inf)
     search.decide_all(listed[1:])
     if not search.ranking:
-        raise RunError(*_nothing(search.outcomes, goal))
+        raise RunError(*_explain_no_result(search.outcomes, goal))
     search.confirm()
-    single = alone(recipe) if leave_out and goal.target is not None else None
-    cheaper = None if single is None else search.cheaper(single)
-    outcomes = sorted(search.outcomes, key=lambda each: _order(each, least))
+    single = single_machine_strategy(recipe) if leave_out and goal.target is not None else None
+    cheaper = None if single is None else search.simulate_if_cheaper(single)
+    outcomes = sorted(search.outcomes, key=lambda each: _outcome_sort_key(each, least))
     best = search.candidates[outcomes[0].strategy.name]
     done = search.simulations.steps
     return Advice(recipe, goal, target is not None, least, outcomes, best.recipe.record.evaluate, done, cheaper)
 
 
-def _goal(as_it_is: Strategy, trainings: Trainings, target: str | None, steps: int, store: CurveStore) -> Goal:
+def _resolve_goal(as_it_is: Strategy, trainings: Trainings, target: str | None, steps: int, store: CurveStore) -> Goal:
     """Parse the user's target or, without one, simulate the unchanged recipe and use its result as the goal."""
     assert as_it_is.recipe is not None
     if target is not None:
-        task = trainings.of(as_it_is.recipe).task
+        task = trainings.get_or_build(as_it_is.recipe).task
         return Goal.parse(
             target, steps, ["test_loss", *task.metrics] if len(task.test) else [], read_directions(task.metrics)
         )
     try:
-        first = candidate(as_it_is, trainings, steps)
+        first = prepare_candidate(as_it_is, trainings, steps)
     except QuorateError as error:
         problem = f"the recipe can't run as it is, so a target is needed: {error.problem}"
         raise RecipeError(problem, "--target accuracy=0.95") from error
@@ -208,7 +208,7 @@ def _goal(as_it_is: Strategy, trainings: Trainings, target: str | None, steps: i
     if curve is None or not curve.complete:
         curve = simulate(first.recipe, first.training)
         store.add(first.recipe, curve)
-    return Goal.of(curve.points[-1].measures, steps)
+    return Goal.from_metrics(curve.points[-1].measures, steps)
 
 
 class Search:
@@ -239,7 +239,7 @@ class Search:
         reached = [each for each in self.outcomes if each.status == "reached"]
         return sorted(reached, key=lambda each: self._cost(each.costs))
 
-    def _add(self, strategy: Strategy, status: Status, costs: Costs, **more: Any) -> None:
+    def _record_outcome(self, strategy: Strategy, status: Status, costs: Costs, **more: Any) -> None:
         self.outcomes.append(Outcome(strategy, status, costs, **more))
         self._progress(self._share, {})
 
@@ -250,16 +250,16 @@ class Search:
             try:
                 if strategy.refused:
                     raise RunError(strategy.refused)
-                made = candidate(strategy, self._trainings, self._steps)
-                costs = costs_of_step(made.recipe, made.training)
+                made = prepare_candidate(strategy, self._trainings, self._steps)
+                costs = forecast_step_costs(made.recipe, made.training)
             except QuorateError as error:
-                self._add(strategy, "refused", {}, why=error.problem)
+                self._record_outcome(strategy, "refused", {}, why=error.problem)
                 continue
             ready.append((self._cost(costs) * strategy.steps, costs, made))
         ready.sort(key=lambda each: each[0])
         known = dict[str, int]()
         for _, costs, made in ready:
-            self._decide(made, costs, known)
+            self._simulate_or_skip(made, costs, known)
 
     def confirm(self) -> None:
         """While rivals are close, rerun the leading strategy with more seeds, until the leader also wins on average."""
@@ -270,20 +270,20 @@ class Search:
             near = [each for each in others if self._cost(each.costs) <= _NEAR * self._cost(first.costs)]
             if first.seeds > 1 or not near:
                 return
-            self.outcomes[self.outcomes.index(first)] = self._confirmed(first)
+            self.outcomes[self.outcomes.index(first)] = self._average_over_seeds(first)
 
-    def _confirmed(self, outcome: Outcome) -> Outcome:
+    def _average_over_seeds(self, outcome: Outcome) -> Outcome:
         """Simulate the outcome's strategy with further seeds, and return the outcome with the mean costs."""
         recipe, found = outcome.strategy.recipe, [outcome.costs]
         assert recipe is not None
         for more in range(1, _SEEDS):
             other = replace(outcome.strategy, recipe=replace(recipe, seed=recipe.seed + more))
-            made = candidate(other, self._trainings, self._steps)
+            made = prepare_candidate(other, self._trainings, self._steps)
             result = self.simulations.run(made, _UNLUCKY * self._cost(outcome.costs))
             found.append(result.costs if isinstance(result, Reached) else result.last.costs)
-        return replace(outcome, costs=_mean(found), seeds=_SEEDS, own=outcome.costs)
+        return replace(outcome, costs=_mean_costs(found), seeds=_SEEDS, own=outcome.costs)
 
-    def cheaper(self, strategy: Strategy) -> Outcome | None:
+    def simulate_if_cheaper(self, strategy: Strategy) -> Outcome | None:
         """Simulate an extra strategy outside the ranking; return its outcome if it beats the best one, else None."""
         limit, search = self._cost(self.ranking[0].costs), copy(self)
         search.outcomes = []
@@ -294,7 +294,7 @@ class Search:
         """Return the cost being minimized, or 0 if it is unknown."""
         return costs[self.simulations.least] or 0.0
 
-    def _decide(self, made: Candidate, costs: Costs, known: dict[str, int]) -> None:
+    def _simulate_or_skip(self, made: Candidate, costs: Costs, known: dict[str, int]) -> None:
         """Simulate a strategy, unless its forecast already shows that it can't win.
 
         Args:
@@ -313,27 +313,27 @@ class Search:
                 known[strategy.alike] = last.steps
             return
         least = {name: None if cost is None else cost * steps for name, cost in costs.items()}
-        self._add(strategy, "forecast", least, steps=int(steps), why=why)
+        self._record_outcome(strategy, "forecast", least, steps=int(steps), why=why)
 
     def simulate(self, strategy: Strategy, limit: float) -> None:
         """Simulate a strategy until it reaches the goal or its cost exceeds `limit`, and record the outcome."""
         try:
-            made = candidate(strategy, self._trainings, self._steps)
+            made = prepare_candidate(strategy, self._trainings, self._steps)
             found = self.simulations.run(made, limit)
         except QuorateError as error:
-            self._add(strategy, "refused", {}, why=error.problem)
+            self._record_outcome(strategy, "refused", {}, why=error.problem)
             return
         self.candidates[strategy.name] = made
         if isinstance(found, Reached):
             self._best, self._fewest = min(self._best, self._cost(found.costs)), min(self._fewest, found.steps)
-            self._add(strategy, "reached", found.costs, steps=found.steps, measures=found.measures)
+            self._record_outcome(strategy, "reached", found.costs, steps=found.steps, measures=found.measures)
             return
         last, status = found.last, _MISSED if found.complete else _STOPPED
         why = f"all {last.step} steps were not enough" if found.complete else "costs more than others"
-        self._add(strategy, status, last.costs, steps=last.step, measures=last.measures, why=why)
+        self._record_outcome(strategy, status, last.costs, steps=last.step, measures=last.measures, why=why)
 
 
-def _mean(costs: Sequence[Costs]) -> Costs:
+def _mean_costs(costs: Sequence[Costs]) -> Costs:
     """Return the mean of each cost that is known."""
     known = {name: [each[name] for each in costs] for name in costs[0]}
     return {
@@ -345,11 +345,11 @@ def _mean(costs: Sequence[Costs]) -> Costs:
 _RANKS = ("reached", "stopped", "missed", "forecast", "refused")
 
 
-def _order(outcome: Outcome, least: str) -> tuple[int, float]:
+def _outcome_sort_key(outcome: Outcome, least: str) -> tuple[int, float]:
     return _RANKS.index(outcome.status), outcome.costs.get(least) or 0.0
 
 
-def _nothing(outcomes: Sequence[Outcome], goal: Goal) -> tuple[str, str]:
+def _explain_no_result(outcomes: Sequence[Outcome], goal: Goal) -> tuple[str, str]:
     """Return the error message and hint for a search in which no strategy reached the goal."""
     assert goal.target is not None
     name, simulated = goal.target.measure, [each for each in outcomes if each.measures]

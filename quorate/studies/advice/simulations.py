@@ -37,7 +37,7 @@ class Trainings:
     def __init__(self, data: Path | None) -> None:
         self._data, self._made = data, dict[tuple[int, int, bool], Training]()
 
-    def of(self, recipe: Recipe) -> Training:
+    def get_or_build(self, recipe: Recipe) -> Training:
         """Return the recipe's `Training`, building it on first use."""
         plan = recipe.plan(recipe.workers)
         key = (recipe.seed, plan.trainers, plan.divided)
@@ -62,13 +62,13 @@ class Candidate:
     recipe: Recipe
     training: Training
 
-    def lasting(self, steps: int) -> Recipe:
+    def recipe_with_steps(self, steps: int) -> Recipe:
         """Return a copy of the recipe that runs for `steps` steps."""
         program = {**self.recipe.tables["program"], "steps": steps}
         return replace(self.recipe, tables={**self.recipe.tables, "program": program})
 
 
-def candidate(strategy: Strategy, trainings: Trainings, steps: int) -> Candidate:
+def prepare_candidate(strategy: Strategy, trainings: Trainings, steps: int) -> Candidate:
     """Prepare a strategy for simulation: build its `Training`, set the evaluation interval and check memory.
 
     Args:
@@ -78,7 +78,7 @@ def candidate(strategy: Strategy, trainings: Trainings, steps: int) -> Candidate
         QuorateError: if the strategy can't run, or needs more memory than the machines have.
     """
     assert strategy.recipe is not None
-    recipe, training = strategy.recipe, trainings.of(strategy.recipe)
+    recipe, training = strategy.recipe, trainings.get_or_build(strategy.recipe)
     every = max(1, steps // _EVALUATIONS) * (_RARER if isinstance(training, DividedTraining) else 1)
     tau = recipe.tables.get("period", {}).get("tau", 1)
     every = tau * max(1, round(every / tau))  # when workers have just synchronised
@@ -140,49 +140,49 @@ class Simulations:
             QuorateError: if its program or the task fails.
         """
         if self.goal.target is None:
-            return self._whole(tried, self.goal.steps, limit)
-        curve = self._curve(tried.lasting(self.goal.steps), tried.training, limit, until_reached=True)
-        last = self._ending(curve, limit, until_reached=True) or curve.points[-1]
-        if not self.goal.reached(last.measures):
+            return self._run_fixed_steps(tried, self.goal.steps, limit)
+        curve = self._load_or_simulate_curve(tried.recipe_with_steps(self.goal.steps), tried.training, limit, until_reached=True)
+        last = self._find_stopping_point(curve, limit, until_reached=True) or curve.points[-1]
+        if not self.goal.is_met_by(last.measures):
             return Stopped(last, curve.complete)
         for more in range(_ATTEMPTS):  # a single worker may be better than the final mean
-            found = self._whole(tried, last.step + more * tried.recipe.record.evaluate, limit)
+            found = self._run_fixed_steps(tried, last.step + more * tried.recipe.record.evaluate, limit)
             if isinstance(found, Reached) or not found.complete:
                 return found
         return found
 
-    def _whole(self, tried: Candidate, steps: int, limit: float) -> Reached | Stopped:
+    def _run_fixed_steps(self, tried: Candidate, steps: int, limit: float) -> Reached | Stopped:
         """Simulate a run of exactly `steps` steps, unless it exceeds the cost limit, and check it against the goal."""
-        curve = self._curve(tried.lasting(steps), tried.training, limit, until_reached=False)
-        last = self._ending(curve, limit, until_reached=False)
+        curve = self._load_or_simulate_curve(tried.recipe_with_steps(steps), tried.training, limit, until_reached=False)
+        last = self._find_stopping_point(curve, limit, until_reached=False)
         if last is not None:
             return Stopped(last, complete=False)
         last = curve.points[-1]
-        if self.goal.target is None or self.goal.reached(last.measures):
+        if self.goal.target is None or self.goal.is_met_by(last.measures):
             return Reached(steps, last.costs, last.measures)
         return Stopped(last, complete=True)
 
-    def _curve(self, recipe: Recipe, training: Training, limit: float, until_reached: bool) -> Curve:
+    def _load_or_simulate_curve(self, recipe: Recipe, training: Training, limit: float, until_reached: bool) -> Curve:
         """Return the cached learning curve if it is long enough; otherwise simulate the recipe and cache its curve."""
         known = self.store.get(recipe)
-        if known is not None and (known.complete or self._ending(known, limit, until_reached) is not None):
+        if known is not None and (known.complete or self._find_stopping_point(known, limit, until_reached) is not None):
             return known
 
-        def enough(point: Point) -> bool:
+        def report_and_check_stop(point: Point) -> bool:
             """Report progress, and return whether the simulation should stop at this point."""
             self.progress(point.measures)
-            return self._ends(point, limit, until_reached)
+            return self._should_stop(point, limit, until_reached)
 
-        curve = simulate(recipe, training, enough)
+        curve = simulate(recipe, training, report_and_check_stop)
         self.steps += curve.points[-1].step * recipe.workers
         self.store.add(recipe, curve)
         return curve
 
-    def _ending(self, curve: Curve, limit: float, until_reached: bool) -> Point | None:
+    def _find_stopping_point(self, curve: Curve, limit: float, until_reached: bool) -> Point | None:
         """Return the curve's first point at which a simulation would stop, or None."""
-        return next((point for point in curve.points if self._ends(point, limit, until_reached)), None)
+        return next((point for point in curve.points if self._should_stop(point, limit, until_reached)), None)
 
-    def _ends(self, point: Point, limit: float, until_reached: bool) -> bool:
+    def _should_stop(self, point: Point, limit: float, until_reached: bool) -> bool:
         """Return whether the point exceeds the cost limit or, with `until_reached`, meets the goal."""
         cost = point.costs[self.least]
-        return (cost is not None and cost > limit) or (until_reached and self.goal.reached(point.measures))
+        return (cost is not None and cost > limit) or (until_reached and self.goal.is_met_by(point.measures))

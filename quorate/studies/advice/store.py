@@ -38,14 +38,14 @@ class CurveStore:
         self._files: Mapping[str, str] = {}
         try:
             self._store = PartStore(folder / _FILE, "key")
-            curves = {name: _curve(line) for name, line in self._store.lines.items()}
+            curves = {name: _parse_curve(line) for name, line in self._store.lines.items()}
         except (LookupError, TypeError, ValueError) as error:
             raise RunError(f"`{folder / _FILE}` is damaged: {error}", f"rm -r {folder}") from error
         self._earlier = {name for name in curves if not fresh and is_unchanged(self._store.lines[name].get("files"))}
         self._curves = {name: curves[name] for name in self._earlier}
 
     @classmethod
-    def of(
+    def for_recipe(
         cls, recipe: Recipe, training: Training, among: Path = ADVICE, data: Path | None = None, fresh: bool = False
     ) -> CurveStore:
         """Open the store for a recipe and its cluster, keyed by the current data and code."""
@@ -60,13 +60,13 @@ class CurveStore:
 
     def get(self, recipe: Recipe) -> Curve | None:
         """Return the longest curve of a recipe; None if there is none."""
-        key = _digest(recipe)
+        key = _hash_recipe(recipe)
         self.reused |= {key} & self._earlier
         return self._curves.get(key)
 
     def add(self, recipe: Recipe, curve: Curve) -> None:
         """Store a recipe's curve, replacing any earlier, shorter one."""
-        key = _digest(recipe)
+        key = _hash_recipe(recipe)
         self._curves[key] = curve
         self._earlier.discard(key)
         self.reused.discard(key)
@@ -79,10 +79,10 @@ class CurveStore:
             ) from error
 
 
-def _curve(line: Mapping[str, Any]) -> Curve:
+def _parse_curve(line: Mapping[str, Any]) -> Curve:
     points = [Point(int(step), dict(costs), dict(measures)) for step, costs, measures in line["points"]]
     return Curve(tuple(points), bool(line["complete"]))
 
 
-def _digest(recipe: Recipe) -> str:
+def _hash_recipe(recipe: Recipe) -> str:
     return hashlib.sha256(recipe.to_toml().encode()).hexdigest()[:16]

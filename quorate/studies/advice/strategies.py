@@ -84,31 +84,31 @@ def require_replaceable(recipe: Recipe) -> None:
         )
 
 
-def strategies(recipe: Recipe, leave_out: bool = True) -> list[Strategy]:
+def list_strategies(recipe: Recipe, leave_out: bool = True) -> list[Strategy]:
     """Return all strategies to compare, starting with the unchanged recipe.
 
     Args:
         leave_out: whether to include strategies that exclude the slowest machines and give their data to the rest.
     """
     tables = tables_of(recipe)
-    found = [_resolved(each, recipe) for each in _variants(recipe, tables)]
+    found = [_resolve_strategy(each, recipe) for each in _generate_variants(recipe, tables)]
     if leave_out and _data_may_move(recipe):
         for ranks in slowest(recipe.cluster, recipe.workers, Rand(recipe.seed)):
-            found += [_resolved(each, recipe) for each in _without(recipe, tables, ranks)]
+            found += [_resolve_strategy(each, recipe) for each in _strategies_without_ranks(recipe, tables, ranks)]
     whole = recipe.to_toml()
     others = [each for each in found if each.recipe is None or each.recipe.to_toml() != whole]
     return [Strategy(AS_IT_IS, recipe, tables, AS_IT_IS), *others]
 
 
-def alone(recipe: Recipe) -> Strategy | None:
+def single_machine_strategy(recipe: Recipe) -> Strategy | None:
     """Return the strategy of training only on the fastest machine; None if the data can't be moved there."""
     if not _data_may_move(recipe):
         return None
     rank, size = fastest(recipe.cluster, recipe.workers, Rand(recipe.seed)), recipe.workers
     cluster = without(recipe.cluster, size, [each for each in range(size) if each != rank], Rand(recipe.seed))
-    program = {**_common(recipe), "name": "synchronous_sgd"}
-    tables = with_program({**tables_of(recipe), **_described(cluster, 1)}, program)
-    return _resolved(Strategy(f"rank {rank} alone", None, tables, "alone"), recipe)
+    program = {**_shared_program_settings(recipe), "name": "synchronous_sgd"}
+    tables = with_program({**tables_of(recipe), **_cluster_tables(cluster, 1)}, program)
+    return _resolve_strategy(Strategy(f"rank {rank} alone", None, tables, "alone"), recipe)
 
 
 def _data_may_move(recipe: Recipe) -> bool:
@@ -116,12 +116,12 @@ def _data_may_move(recipe: Recipe) -> bool:
     return recipe.tables["partition"]["name"] == "iid" and "attack" not in recipe.tables and not recipe.cluster.event
 
 
-def _described(cluster: Cluster, size: int) -> Tables:
+def _cluster_tables(cluster: Cluster, size: int) -> Tables:
     """Return the recipe entries `workers` and `cluster` for a cluster of `size` machines."""
     return {"workers": size, "cluster": cluster_table(cluster)}
 
 
-def _resolved(strategy: Strategy, recipe: Recipe) -> Strategy:
+def _resolve_strategy(strategy: Strategy, recipe: Recipe) -> Strategy:
     """Return the strategy with its tables resolved to a recipe, or with the validation error in `refused`."""
     try:
         return replace(strategy, recipe=resolve(strategy.tables, recipe.name, recipe.folder))
@@ -129,13 +129,13 @@ def _resolved(strategy: Strategy, recipe: Recipe) -> Strategy:
         return replace(strategy, refused=error.problem)
 
 
-def _variants(recipe: Recipe, tables: Tables) -> Iterator[Strategy]:
+def _generate_variants(recipe: Recipe, tables: Tables) -> Iterator[Strategy]:
     """Yield every strategy that uses all machines, with its recipe not yet resolved."""
-    size, common = recipe.workers, _common(recipe)
-    unequal, speeds = _unequal(recipe.cluster, size), mean_speeds(recipe.cluster, size, Rand(recipe.seed))
+    size, common = recipe.workers, _shared_program_settings(recipe)
+    unequal, speeds = _has_unequal_links(recipe.cluster, size), mean_speeds(recipe.cluster, size, Rand(recipe.seed))
     balanced = {"load_balancing": True} if max(speeds) > _CLEARLY * min(speeds) else {}
 
-    def made(name: str, alike: str, steps: float, program: Mapping[str, Any], **more: Any) -> Strategy:
+    def make_strategy(name: str, alike: str, steps: float, program: Mapping[str, Any], **more: Any) -> Strategy:
         """Build a strategy from the base tables, the given program settings and further tables."""
         return Strategy(name, None, with_program(tables, {**common, **program}, **more), alike, steps)
 
@@ -143,46 +143,46 @@ def _variants(recipe: Recipe, tables: Tables) -> Iterator[Strategy]:
     collectives = ["backend", "tree", "halving_doubling", "direct", *(["load_balanced"] if unequal else [])]
     for name in collectives:
         how = "" if name == "backend" else f", {name}"
-        yield made(f"synchronous_sgd{how}", "exact", 1.0, sync, collective={"name": name})
+        yield make_strategy(f"synchronous_sgd{how}", "exact", 1.0, sync, collective={"name": name})
     for name in ("backend", *(["load_balanced"] if unequal else [])):
         how = "" if name == "backend" else f", {name}"
-        yield made(f"synchronous_sgd{how}, bf16", "bf16", 1.0, sync, codec=_BF16, collective={"name": name})
+        yield make_strategy(f"synchronous_sgd{how}, bf16", "bf16", 1.0, sync, codec=_BF16, collective={"name": name})
     if balanced:
-        yield made("synchronous_sgd, load balancing", "exact", 1.0, {**sync, **balanced})
-        yield made("synchronous_sgd, load balancing, bf16", "bf16", 1.0, {**sync, **balanced}, codec=_BF16)
-    yield made("synchronous_sgd, int8", "int8", 1.0, sync, codec=[_FEEDBACK, _INT8])
-    yield made("synchronous_sgd, power_sgd", "power_sgd", step_overhead("power_sgd"), sync, codec=[{"name": "power_sgd"}])
-    sparse = made(f"synchronous_sgd, top_k {_RATIO:.0%}", "top_k", 1.6, sync)
+        yield make_strategy("synchronous_sgd, load balancing", "exact", 1.0, {**sync, **balanced})
+        yield make_strategy("synchronous_sgd, load balancing, bf16", "bf16", 1.0, {**sync, **balanced}, codec=_BF16)
+    yield make_strategy("synchronous_sgd, int8", "int8", 1.0, sync, codec=[_FEEDBACK, _INT8])
+    yield make_strategy("synchronous_sgd, power_sgd", "power_sgd", step_overhead("power_sgd"), sync, codec=[{"name": "power_sgd"}])
+    sparse = make_strategy(f"synchronous_sgd, top_k {_RATIO:.0%}", "top_k", 1.6, sync)
     yield replace(sparse, tables=_with_top_k(sparse.tables))
     for tau in _PERIODS:
         period, local = {"name": "every", "tau": tau}, {"name": "local_sgd"}
         name, steps = f"local_sgd, every {tau} steps", step_overhead(period=tau)
-        yield made(name, name, steps, local, period=period)
-        yield made(f"{name}, bf16", f"{name}, bf16", steps, local, period=period, codec=_BF16)
+        yield make_strategy(name, name, steps, local, period=period)
+        yield make_strategy(f"{name}, bf16", f"{name}, bf16", steps, local, period=period, codec=_BF16)
         if balanced:
-            yield made(f"{name}, load balancing", name, steps, {**local, **balanced}, period=period)
+            yield make_strategy(f"{name}, load balancing", name, steps, {**local, **balanced}, period=period)
         if unequal:
-            yield made(f"{name}, load_balanced", name, steps, local, period=period, collective=_BY_LINKS)
+            yield make_strategy(f"{name}, load_balanced", name, steps, local, period=period, collective=_BY_LINKS)
     for tau in _PERIODS[1:]:
         period, diloco = {"name": "every", "tau": tau}, {"name": "diloco", "overlap": tau // 4}
         name = f"diloco, every {tau} steps"
-        yield made(name, name, 1.2 + 0.02 * tau, diloco, period=period, outer_optimizer=_OUTER)
+        yield make_strategy(name, name, 1.2 + 0.02 * tau, diloco, period=period, outer_optimizer=_OUTER)
     for graph in ("ring", "exponential"):
-        yield made(f"gossip, {graph}", f"gossip {graph}", 1.3, {"name": "gossip"}, topology={"name": graph})
+        yield make_strategy(f"gossip, {graph}", f"gossip {graph}", 1.3, {"name": "gossip"}, topology={"name": graph})
     changing = {"name": "one_peer_exponential"}
-    yield made("push_sum, one_peer_exponential", "push_sum", 1.3, {"name": "push_sum"}, topology=changing)
-    yield made("ad_psgd, ring", "ad_psgd", 1.4, {"name": "ad_psgd"}, topology={"name": "ring"})
+    yield make_strategy("push_sum, one_peer_exponential", "push_sum", 1.3, {"name": "push_sum"}, topology=changing)
+    yield make_strategy("ad_psgd, ring", "ad_psgd", 1.4, {"name": "ad_psgd"}, topology={"name": "ring"})
     for tau in (4, 16):
         easgd = {"name": "easgd", "asynchronous": True}
         name = f"easgd, asynchronous, every {tau} steps"
-        yield made(name, name, 2.0, easgd, period={"name": "every", "tau": tau})
-    yield from _with_servers(made, size)
+        yield make_strategy(name, name, 2.0, easgd, period={"name": "every", "tau": tau})
+    yield from _parameter_server_strategies(make_strategy, size)
     for shards in ("states", "parameters"):
-        yield made(f"sharded_sgd, {shards}", "exact", 1.0, {"name": "sharded_sgd", "shards": shards})
-    yield from _divided(made, recipe)
+        yield make_strategy(f"sharded_sgd, {shards}", "exact", 1.0, {"name": "sharded_sgd", "shards": shards})
+    yield from _model_parallel_strategies(make_strategy, recipe)
 
 
-def _common(recipe: Recipe) -> dict[str, Any]:
+def _shared_program_settings(recipe: Recipe) -> dict[str, Any]:
     """Return the settings shared by all programs: the number of steps and the batch size per worker."""
     program, steps = recipe.tables["program"], recipe.steps
     batch = program.get("batch", 32)
@@ -191,7 +191,7 @@ def _common(recipe: Recipe) -> dict[str, Any]:
     return {"steps": steps, "batch": batch}
 
 
-def _unequal(cluster: Cluster, size: int) -> bool:
+def _has_unequal_links(cluster: Cluster, size: int) -> bool:
     return any(len({cluster.machine_value(rank, link) for rank in range(size)}) > 1 for link in ("uplink", "downlink"))
 
 
@@ -204,7 +204,7 @@ def _with_top_k(tables: Tables) -> Tables:
     return {**tables, "optimizer": optimizer, "codec": codecs}
 
 
-def _with_servers(made: Any, size: int) -> Iterator[Strategy]:
+def _parameter_server_strategies(made: Any, size: int) -> Iterator[Strategy]:
     """Yield the parameter server strategies, built with the factory function `made`."""
     server = {"name": "parameter_server"}
     several = min(4, size)
@@ -220,9 +220,9 @@ def _with_servers(made: Any, size: int) -> Iterator[Strategy]:
         yield made(f"{name}, int8", f"{name}, int8", 1.6, coded, codec=[_FEEDBACK, _INT8])
 
 
-def _divided(made: Any, recipe: Recipe) -> Iterator[Strategy]:
+def _model_parallel_strategies(made: Any, recipe: Recipe) -> Iterator[Strategy]:
     """Yield pipeline-parallel and tensor-parallel strategies that keep the global batch size."""
-    size, batch = recipe.workers, _common(recipe)["batch"]
+    size, batch = recipe.workers, _shared_program_settings(recipe)["batch"]
     if batch == "full":
         return
     for stages in sorted({2, 4, size}):
@@ -237,14 +237,14 @@ def _divided(made: Any, recipe: Recipe) -> Iterator[Strategy]:
         yield made("layers divided among 2 workers", "within", 1.0, program, mesh={**mesh, "shares": "speed"})
 
 
-def _without(recipe: Recipe, tables: Tables, ranks: Sequence[int]) -> Iterator[Strategy]:
+def _strategies_without_ranks(recipe: Recipe, tables: Tables, ranks: Sequence[int]) -> Iterator[Strategy]:
     """Yield strategies that exclude the given ranks, and divide all data among the remaining machines."""
     left = recipe.workers - len(ranks)
     cluster = without(recipe.cluster, recipe.workers, ranks, Rand(recipe.seed))
     reduced = replace(recipe, workers=left, cluster=cluster)
-    fewer = {**tables, **_described(cluster, left)}
+    fewer = {**tables, **_cluster_tables(cluster, left)}
     which = f"without rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
-    for each in _variants(reduced, fewer):
+    for each in _generate_variants(reduced, fewer):
         if each.name in ("synchronous_sgd", "synchronous_sgd, bf16") or each.name.startswith("local_sgd"):
             more = (recipe.workers / left) ** 0.5
             yield replace(

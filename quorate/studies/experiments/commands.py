@@ -9,9 +9,9 @@ from quorate.core.errors import RecipeError
 from quorate.runs.recipe.builders import VALIDATION, VALIDATION_SHARE
 from quorate.runs.recipe.given import Source
 from quorate.studies.experiments import tuning
-from quorate.studies.experiments.experiment import Experiment, Options, measured
+from quorate.studies.experiments.experiment import Experiment, Options, run_experiment
 from quorate.studies.experiments.measure import COSTS, Wanted
-from quorate.studies.experiments.variants import Grid, Variant, unique, variants
+from quorate.studies.experiments.variants import Grid, Variant, make_names_unique, variants
 
 _ON_TEST_DATA = "selected on the test data, so its result is optimistic; `compare --tune` selects on validation data"
 
@@ -33,11 +33,11 @@ def compare(
     Raises:
         QuorateError: if a recipe can't run.
     """
-    methods = [Variant(name, source) for name, source in zip(_names(sources), sources, strict=True)]
+    methods = [Variant(name, source) for name, source in zip(_unique_recipe_names(sources), sources, strict=True)]
     if not grid:
-        return measured(methods, options, wanted)
-    chosen = tuning.tuned(methods, grid, options, wanted, tuning_seeds)
-    found = measured([each.variant for each in chosen], options, wanted)
+        return run_experiment(methods, options, wanted)
+    chosen = tuning.tune_methods(methods, grid, options, wanted, tuning_seeds)
+    found = run_experiment([each.variant for each in chosen], options, wanted)
     rows = [
         replace(row, tuned=each.settings, notes=each.notes, tuning_runs=each.runs)
         for row, each in zip(found.rows, chosen, strict=True)
@@ -45,12 +45,12 @@ def compare(
     return replace(found, rows=tuple(rows))
 
 
-def _names(sources: Sequence[Source]) -> list[str]:
+def _unique_recipe_names(sources: Sequence[Source]) -> list[str]:
     """Return a unique name for each recipe."""
     names = [source.name for source in sources]
     if len(set(names)) < len(names):
         names = [f"{source.folder.name}/{source.name}" for source in sources]
-    return unique(names)
+    return make_names_unique(names)
 
 
 def sweep(source: Source, grid: Grid, options: Options, wanted: Wanted = None) -> Experiment:
@@ -61,9 +61,9 @@ def sweep(source: Source, grid: Grid, options: Options, wanted: Wanted = None) -
     """
     if not grid:
         raise RecipeError("a sweep needs values of at least one setting", "optimizer.lr=0.01,0.1")
-    found = measured(variants(Variant(source.name, source), grid), options, wanted)
+    found = run_experiment(variants(Variant(source.name, source), grid), options, wanted)
     best = found.ranking[0]
-    edges = tuple(tuning.at_edge(best.variant.settings, grid))
+    edges = tuple(tuning.describe_edge_values(best.variant.settings, grid))
     is_on_test_data = not {VALIDATION, VALIDATION_SHARE} & best.variant.recipe.tables["task"].keys()
     is_cost = found.measure.name in COSTS and found.measure.target is None
     notes = (*edges, *([_ON_TEST_DATA] if is_on_test_data and not is_cost and len(found.values) > 1 else []))

@@ -10,7 +10,7 @@ from quorate.studies.experiments.experiment import Experiment, Row
 from quorate.studies.experiments.measure import COSTS
 from quorate.studies.experiments.statistics import SEED_COUNTS
 from quorate.studies.experiments.trials import TRIALS
-from quorate.studies.experiments.variants import text_of
+from quorate.studies.experiments.variants import format_value
 
 _NAMED = 4  # variants in one list of a sentence, at most
 
@@ -42,27 +42,27 @@ def _compare_with_best(found: Experiment) -> Iterator[str]:
         yield f"{best}: {title} {mean}."
     elif not found.differences:
         first = [name for name in (best, *others) if found.intervals[name].mean == found.intervals[best].mean]
-        who = f"{best} comes" if len(first) == 1 else f"{_join(first)} come"
+        who = f"{best} comes" if len(first) == 1 else f"{_join_names(first)} come"
         yield f"{who} first, with one run each: luck may decide. `--seeds 5` tests the differences."
     elif not unsure:
         whom = others[0] if len(others) == 1 else "both others" if len(others) == 2 else f"all {len(others)} others"
         yield f"{best} is better than {whom}: mean {title} {mean}."
     elif all(found.values[name] == found.values[best] for name in others):
-        yield f"No difference shown: {_join([best, *others])} have the same {title} with every seed, mean {mean}."
+        yield f"No difference shown: {_join_names([best, *others])} have the same {title} with every seed, mean {mean}."
     elif len(others) == 1:
         yield f"No difference shown: {best} has a mean {title} of {mean}, {others[0]} {_format_mean(found, others[0])}."
     else:
         yield f"{'' if worse else 'No difference shown: '}{best} has the best mean {title}, {mean}."
         for words, names in (("Worse", worse), ("Can't be told apart from the best", unsure)):
             if names:
-                yield f"{words}: {_join([f'{name} ({_format_mean(found, name)})' for name in names])}."
+                yield f"{words}: {_join_names([f'{name} ({_format_mean(found, name)})' for name in names])}."
 
 
 def _warn_of_selection(found: Experiment) -> Iterator[str]:
     """Yield a warning if early stopping selected any variant's model on the test data."""
     if selected := [row.name for row in found.rows if row.selected_on_test]:
         yield (
-            f"Not a fair test: early stopping selected the models of {_join(selected)} on the test data, which makes"
+            f"Not a fair test: early stopping selected the models of {_join_names(selected)} on the test data, which makes"
             " their results too good."
         )
 
@@ -80,7 +80,7 @@ def _warn_of_test_data(found: Experiment) -> Iterator[str]:
         )
     ]
     if others:
-        yield f"Not a fair test: the test data of {_join(others)} have different targets than those of {best.name}."
+        yield f"Not a fair test: the test data of {_join_names(others)} have different targets than those of {best.name}."
 
 
 def _suggest_seeds(found: Experiment) -> Iterator[str]:
@@ -100,21 +100,21 @@ def _suggest_seeds(found: Experiment) -> Iterator[str]:
         elif found.values[name] != found.values[best]:
             close.append(name)
 
-    def about(names: Sequence[str]) -> str:
+    def format_for_clause(names: Sequence[str]) -> str:
         """Return " for NAMES", or "" if only two variants are compared."""
-        return "" if len(found.values) == 2 else f" for {_join(names)}"
+        return "" if len(found.values) == 2 else f" for {_join_names(names)}"
 
     if needed:
         counts = sorted(set(needed.values()))
-        first, *later = ((count, about([name for name in needed if needed[name] == count])) for count in counts)
+        first, *later = ((count, format_for_clause([name for name in needed if needed[name] == count])) for count in counts)
         rest = "".join(f"; about {count}{names}" for count, names in later[: _NAMED - 1])
         yield f"If the means hold, about {first[0]} seeds would decide{first[1]}{rest}."
     if close:
         most = max(SEED_COUNTS[-1], found.seeds)
-        yield f"With so small a difference, even {most} seeds would not decide{about(close)}."
+        yield f"With so small a difference, even {most} seeds would not decide{format_for_clause(close)}."
     if coarse:
         yield (
-            f"More seeds would not decide{about(coarse)}: the difference is within one interval between evaluations."
+            f"More seeds would not decide{format_for_clause(coarse)}: the difference is within one interval between evaluations."
             " Set a smaller `evaluate` in [record]."
         )
 
@@ -123,7 +123,7 @@ def _describe_missing(found: Experiment) -> Iterator[str]:
     """Yield a sentence that lists the variants excluded because some of their runs have no value."""
     missing = [f"{row.name} ({_count_missing(found, row)})" for row in found.rows if row.name not in found.values]
     if missing:
-        yield f"Not compared: {_join(missing)}."
+        yield f"Not compared: {_join_names(missing)}."
 
 
 def _count_missing(found: Experiment, row: Row) -> str:
@@ -138,7 +138,7 @@ def _format_mean(found: Experiment, name: str) -> str:
     return found.measure.text(found.intervals[name].mean)
 
 
-def _join(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     """Join variant names as "a, b and c", shortening long lists and using ";" if a name contains a comma."""
     shown = [*names] if len(names) <= _NAMED else [*names[: _NAMED - 1], f"{len(names) - _NAMED + 1} more"]
     separator = "; " if any("," in name for name in shown) else ", "
@@ -162,7 +162,7 @@ def notes(found: Experiment) -> Iterator[str]:
     best = found.ranking[0].name
     for row in found.rows:
         if row.tuned:
-            chosen = ", ".join(f"{key} = {text_of(value)}" for key, value in row.tuned.items())
+            chosen = ", ".join(f"{key} = {format_value(value)}" for key, value in row.tuned.items())
             yield f"{row.name}: {chosen}, chosen on validation data"
         yield from (f"{row.name}: {line}" for line in row.notes)
         if row.variant.left_out:
@@ -183,11 +183,11 @@ def notes(found: Experiment) -> Iterator[str]:
             yield f"{row.name}: the same value as {best} with every seed"
     behind = dropwhile(lambda name: not found.beaten_by(name), (row.name for row in found.ranking))
     if noisy := [name for name in behind if name in found.values and not found.beaten_by(name)]:
-        yield f"{_join(noisy)}: undecided despite a poor mean, because the results vary more between seeds"
+        yield f"{_join_names(noisy)}: undecided despite a poor mean, because the results vary more between seeds"
     constant = [name for name, each in found.values.items() if len(each) > 1 and len(set(each.values())) == 1]
     if constant:
         yield (
-            f"{_join(constant)}: all {found.seeds} seeds gave the same value; a rare different outcome could have been"
+            f"{_join_names(constant)}: all {found.seeds} seeds gave the same value; a rare different outcome could have been"
             " missed"
         )
     if found.seeds > 1 and any(row.variant.source.has_fixed_weights for row in found.rows):

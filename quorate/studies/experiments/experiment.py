@@ -14,9 +14,9 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.report.run_record import load
 from quorate.runs.report.target import Target
 from quorate.runs.run import configured
-from quorate.studies.experiments.measure import COSTS, Measure, Wanted, largest, require_direction
+from quorate.studies.experiments.measure import COSTS, Measure, Wanted, metric_upper_bound, require_direction
 from quorate.studies.experiments.statistics import Difference, Interval, differences, interval, resolution
-from quorate.studies.experiments.trials import Outcome, carry_out
+from quorate.studies.experiments.trials import Outcome, run_trials
 from quorate.studies.experiments.variants import Variant
 
 Progress = Callable[[int, int], None]
@@ -93,7 +93,7 @@ class Row:
         found = {seed: measure.value(each) for seed, each in self.outcomes.items()}
         return {} if None in found.values() else {seed: value for seed, value in found.items() if value is not None}
 
-    def cost(self, name: str) -> float | None:
+    def mean_cost(self, name: str) -> float | None:
         """Return the mean of a final cost, such as "bytes", over the successful runs; None if all failed."""
         found = [each.result[name] for each in self.outcomes.values() if not each.failed]
         return fmean(found) if found else None
@@ -116,11 +116,11 @@ class Experiment:
     def intervals(self) -> dict[str, Interval]:
         """The confidence interval of each variant's mean, by name."""
         step = resolution(each.values() for each in self.values.values())
-        most = largest(self.measure.name, (value for each in self.values.values() for value in each.values()))
+        most = metric_upper_bound(self.measure.name, (value for each in self.values.values() for value in each.values()))
         found = {name: interval([*values.values()], step) for name, values in self.values.items()}
         if self.measure.name in COSTS and self.seeds > 1:
             return {name: replace(each, low=max(each.low, 0.0)) for name, each in found.items()}
-        return {name: each.within(most) for name, each in found.items()}
+        return {name: each.clip_to(most) for name, each in found.items()}
 
     @cached_property
     def deviations(self) -> dict[str, float]:
@@ -187,7 +187,7 @@ def _measure_gap(outcome: Outcome, target: Target, cost: str) -> float:
     return (target.cost(record, key) or 0.0) - (target.least_cost(record, key) or 0.0)
 
 
-def outcomes_of(variants: Sequence[Variant], options: Options) -> list[dict[int, Outcome]]:
+def run_variants(variants: Sequence[Variant], options: Options) -> list[dict[int, Outcome]]:
     """Run each variant with all seeds, and return each variant's outcomes by seed.
 
     Raises:
@@ -195,7 +195,7 @@ def outcomes_of(variants: Sequence[Variant], options: Options) -> list[dict[int,
     """
     recipes = [options.recipes(variant) for variant in variants]
     flat = [recipe for each in recipes for recipe in each]
-    found = carry_out(
+    found = run_trials(
         flat, options.data, options.processes, lambda done: options.progress(done, len(flat)), options.fresh
     )
     if found and all(each.failed for each in found):
@@ -204,13 +204,13 @@ def outcomes_of(variants: Sequence[Variant], options: Options) -> list[dict[int,
     return [{recipe.seed: next(left) for recipe in each} for each in recipes]
 
 
-def measured(variants: Sequence[Variant], options: Options, wanted: Wanted = None) -> Experiment:
+def run_experiment(variants: Sequence[Variant], options: Options, wanted: Wanted = None) -> Experiment:
     """Run each variant with all seeds, and return the `Experiment` that compares them.
 
     Args:
         wanted: the metric by which the variants are compared.
     """
     require_direction(wanted, [each.recipe for each in variants], options.data)
-    found = outcomes_of(variants, options)
+    found = run_variants(variants, options)
     rows = tuple(Row(variant, outcomes) for variant, outcomes in zip(variants, found, strict=True))
-    return Experiment(rows, Measure.of(wanted, [each for outcomes in found for each in outcomes.values()]))
+    return Experiment(rows, Measure.from_outcomes(wanted, [each for outcomes in found for each in outcomes.values()]))

@@ -42,7 +42,7 @@ Wanted = str | WithMode | Until | None
 """The requested metric: a name, or the cost of reaching a target; None: accuracy, else the first metric or the loss."""
 
 
-def wanted(target: str | None, metric: str | None, mode: str | None = None) -> Wanted:
+def parse_metric_options(target: str | None, metric: str | None, mode: str | None = None) -> Wanted:
     """Parse the user's options into the metric to compare by; with a target, the cost (default: time) to reach it.
 
     Args:
@@ -82,7 +82,7 @@ def require_direction(wanted: Wanted, recipes: Iterable[Recipe], data: Path | No
     common = [each for each in tasks[0] if all(each in others for others in tasks)]
     declared = metrics.join_directions(map(metrics.read_directions, tasks))
     if not isinstance(wanted, Until):
-        Measure.among(wanted, [*common, "loss"], declared)
+        Measure.select_from_names(wanted, [*common, "loss"], declared)
     elif name in common:  # a target may also name what a program records
         wanted.target.with_direction(declared)
 
@@ -106,7 +106,7 @@ class Measure:
     mode: str = field(default="auto", compare=False)
 
     @classmethod
-    def of(cls, name: Wanted, outcomes: Sequence[Outcome]) -> Measure:
+    def from_outcomes(cls, name: Wanted, outcomes: Sequence[Outcome]) -> Measure:
         """Resolve the requested metric against the metrics that all successful runs report.
 
         Raises:
@@ -119,12 +119,12 @@ class Measure:
         common = [each for each in (known[0] if known else {}) if all(each in others for others in known)]
         if not known and isinstance(name, str):
             return cls(name)
-        return cls.among(
+        return cls.select_from_names(
             name, common, metrics.join_directions(each.result.get("higher_is_better") for each in outcomes)
         )
 
     @classmethod
-    def among(cls, wanted: str | WithMode | None, names: Sequence[str], declared: Mapping[str, bool]) -> Measure:
+    def select_from_names(cls, wanted: str | WithMode | None, names: Sequence[str], declared: Mapping[str, bool]) -> Measure:
         """Select the requested or default metric from `names`, and resolve its direction; see `from_outcomes`.
 
         Args:
@@ -154,11 +154,11 @@ class Measure:
         if outcome.failed:
             return None
         if self.target is not None:
-            return _first(outcome.curve, self.target, _IN_CURVES.get(self.name, self.name))
+            return _cost_to_target(outcome.curve, self.target, _IN_CURVES.get(self.name, self.name))
         found = outcome.measures.get(self.name, outcome.result.get(self.name))
         return float(found) if found is not None and isfinite(found) else None
 
-    def signed(self, value: float) -> str:
+    def format_signed(self, value: float) -> str:
         """Format a difference of two values with an explicit sign."""
         return ("\N{MINUS SIGN}" if value < 0 else "+") + self.text(abs(value))
 
@@ -171,11 +171,11 @@ class Measure:
         return units.NOTHING if value is None else f"{value:.4f}" if abs(value) < 100 else f"{value:.4g}"
 
 
-def largest(name: str, values: Iterable[float] = ()) -> float:
+def metric_upper_bound(name: str, values: Iterable[float] = ()) -> float:
     """Return 1 if the metric is a fraction and all values lie in [0, 1]; otherwise infinity."""
     return 1.0 if metrics.bounds(name) == (0, 1) and all(0 <= each <= 1 for each in values) else inf
 
 
-def _first(curve: Sequence[Mapping[str, Any]], target: Target, cost: str) -> float | None:
+def _cost_to_target(curve: Sequence[Mapping[str, Any]], target: Target, cost: str) -> float | None:
     """Return the cost at the first evaluation that has reached a target."""
     return next((point[cost] for point in curve if target.reached(point.get(target.measure))), None)

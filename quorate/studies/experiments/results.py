@@ -24,7 +24,7 @@ class Results(Experiment):
     report: Path
 
     @classmethod
-    def of(cls, found: Experiment, title: str, to: Path) -> Results:
+    def from_experiment(cls, found: Experiment, title: str, to: Path) -> Results:
         """Write the experiment's HTML report to the path `to`, and return its `Results`."""
         return cls(found.rows, found.measure, page.write(found, title, to))
 
@@ -40,4 +40,4 @@ class Results(Experiment):
         return tables.text(self)
 
     def _repr_html_(self) -> str:
-        return page.sketch(self)
+        return page.render_notebook_html(self)

@@ -49,7 +49,7 @@ class Interval:
         """Whether the interval contains zero."""
         return self.low <= 0 <= self.high
 
-    def within(self, most: float) -> Interval:
+    def clip_to(self, most: float) -> Interval:
         """Return the interval clipped to [0, `most`], or unchanged if `most` is infinite."""
         return self if most == inf else Interval(self.mean, max(0.0, self.low), min(self.high, most))
 
@@ -80,10 +80,10 @@ def interval(values: Sequence[float], step: float = 0.0, level: float = LEVEL) -
     mean, count = fmean(values), len(values)
     if count < 2:
         return Interval(mean, -inf, inf)
-    return _around(mean, max(stdev(values), step / sqrt(12)) / sqrt(count), count - 1, level)
+    return _t_interval(mean, max(stdev(values), step / sqrt(12)) / sqrt(count), count - 1, level)
 
 
-def _around(mean: float, error: float, freedom: float, level: float) -> Interval:
+def _t_interval(mean: float, error: float, freedom: float, level: float) -> Interval:
     """Return Student's t interval for a mean with the given standard error and degrees of freedom."""
     half = float(stdtrit(freedom, (1 + level) / 2)) * error
     return Interval(mean, mean - half, mean + half)
@@ -159,7 +159,7 @@ def _compare_paired(values: Mapping[str, Mapping[int, float]], step: float, leve
     names, seeds = list(values), sorted(next(iter(values.values())))
     table = np.array([[values[name][seed] for seed in seeds] for name in names])  # (methods, seeds)
     variances = np.maximum(table.var(axis=1, ddof=1), step**2 / 12)
-    pools = [_pool(table, variances, each) for each in variances]
+    pools = [_pooled_variance(table, variances, each) for each in variances]
     for i, j in combinations(range(len(names)), 2):
         if all(isclose(one, other, rel_tol=1e-12) for one, other in zip(table[i], table[j], strict=True)):
             yield Difference(names[i], names[j], Interval(0.0, 0.0, 0.0), True)
@@ -173,13 +173,13 @@ def _compare_paired(values: Mapping[str, Mapping[int, float]], step: float, leve
             for count in SEED_COUNTS
             if count > len(seeds)
             and abs(mean) * sqrt(count / variance)
-            > _critical_value(count, len(names), borrowed, level) + _quantile(count - 1, _POWER)
+            > _critical_value(count, len(names), borrowed, level) + _t_quantile(count - 1, _POWER)
         )
         needed = next(enough, None) if 0 < abs(mean) <= half else None
         yield Difference(names[i], names[j], Interval(mean, mean - half, mean + half), True, needed)
 
 
-def _pool(table: NDArray[np.float64], variances: NDArray[np.float64], own: float) -> tuple[float, int]:
+def _pooled_variance(table: NDArray[np.float64], variances: NDArray[np.float64], own: float) -> tuple[float, int]:
     """Return the pooled variance of a difference, by a two-way analysis of variance, and the degrees of freedom gained.
 
     Much noisier methods stay out of the pool, or one unstable method would hide all other differences. A method may
@@ -204,14 +204,14 @@ def _critical_value(seeds: int, methods: int, borrowed: int, level: float) -> fl
     Args:
         borrowed: the degrees of freedom that the pooled variance adds.
     """
-    corrected = _quantile(seeds - 1 + borrowed, 1 - (1 - level) / 2 / comb(methods, 2))
+    corrected = _t_quantile(seeds - 1 + borrowed, 1 - (1 - level) / 2 / comb(methods, 2))
     # If one method is much noisier than all others, they tell nothing about its variance.
-    alone = _quantile(seeds - 1, 1 - (1 - level) / 2 / min(methods - 1, 2))
+    alone = _t_quantile(seeds - 1, 1 - (1 - level) / 2 / min(methods - 1, 2))
     return max(corrected, alone)
 
 
 @cache
-def _quantile(freedom: float, probability: float) -> float:
+def _t_quantile(freedom: float, probability: float) -> float:
     return float(stdtrit(freedom, probability))
 
 
@@ -227,7 +227,7 @@ def _compare_unpaired(values: Mapping[str, Mapping[int, float]], step: float, le
         parts = [(max(stdev(each) ** 2, step**2 / 12) / len(each), len(each) - 1) for each in pair]
         total = sum(part for part, _ in parts)
         freedom = total**2 / sum(part**2 / count for part, count in parts) if total else 1.0
-        yield Difference(one, other, _around(fmean(pair[0]) - fmean(pair[1]), sqrt(total), freedom, corrected), False)
+        yield Difference(one, other, _t_interval(fmean(pair[0]) - fmean(pair[1]), sqrt(total), freedom, corrected), False)
 
 
 def _widen(difference: Difference, below: float, above: float) -> Difference:

@@ -18,7 +18,7 @@ from quorate.runs.report.table import Cell, drawn, printable
 from quorate.studies.experiments.conclusions import describe_reuse, headline, notes, summarize, verdict
 from quorate.studies.experiments.experiment import Experiment, Row
 from quorate.studies.experiments.statistics import LEVEL, Difference, Interval
-from quorate.studies.experiments.variants import text_of
+from quorate.studies.experiments.variants import format_value
 
 if TYPE_CHECKING:
     import polars
@@ -28,7 +28,7 @@ PERCENT = f"{_LEVEL} interval"
 COSTS = {"clock_seconds": ("clock", units.seconds), "bytes": ("sent", units.size)}
 
 
-def range_of(found: Experiment, given: Interval | None) -> str:
+def format_interval(found: Experiment, given: Interval | None) -> str:
     """Return an interval as text."""
     if given is None or not isfinite(given.low):
         return units.NOTHING
@@ -45,7 +45,7 @@ def mark_verdict(found: Experiment, row: Row) -> str:
     return ", ".join(filter(None, [verdict(found, row), "selected on test" if row.selected_on_test else ""]))
 
 
-def cells(found: Experiment, deviations: bool = False) -> tuple[list[str], list[list[Cell]]]:
+def build_table_cells(found: Experiment, deviations: bool = False) -> tuple[list[str], list[list[Cell]]]:
     """Return the results table's column headings and rows, the best mean first.
 
     Args:
@@ -64,8 +64,8 @@ def cells(found: Experiment, deviations: bool = False) -> tuple[list[str], list[
         mean = measure.text(None if own is None else own.mean)
         if deviations and has_spread and own is not None:
             mean += f" ± {measure.text(found.deviations[row.name])}"
-        entries = [row.name, mean, *([range_of(found, own)] if ranged else []), mark_verdict(found, row)]
-        entries += [write(row.cost(key)) for key, (_, write) in shown.items()]
+        entries = [row.name, mean, *([format_interval(found, own)] if ranged else []), mark_verdict(found, row)]
+        entries += [write(row.mean_cost(key)) for key, (_, write) in shown.items()]
         rows.append([Cell(text) for text in entries])
     return heads, rows
 
@@ -79,7 +79,7 @@ def _describe_test(found: Experiment) -> list[str]:
 
 def table(found: Experiment) -> Table:
     """Return the experiment's results as a terminal table."""
-    made = drawn(*cells(found))
+    made = drawn(*build_table_cells(found))
     lines = [*_describe_test(found), *notes(found), *describe_reuse(found)]
     made.caption = Text("\n".join(map(printable, lines)), style="table.caption")
     made.caption_justify = "left"
@@ -102,7 +102,7 @@ def records(found: Experiment) -> list[dict[str, Any]]:
     for row in found.rows:
         for seed, outcome in row.outcomes.items():
             costs = {name: outcome.result.get(name) for name in ("steps", "clock_seconds", "wall_seconds", "bytes")}
-            settings = {key: _plain(value) for key, value in (row.variant.settings or row.tuned).items()}
+            settings = {key: _to_scalar(value) for key, value in (row.variant.settings or row.tuned).items()}
             until = {"target": str(measure.target), f"{measure.name}_until_target": measure.value(outcome)}
             lines.append(
                 {"name": row.name, **settings, "seed": seed, **outcome.measures, **costs}
@@ -113,9 +113,9 @@ def records(found: Experiment) -> list[dict[str, Any]]:
     return lines
 
 
-def _plain(value: Any) -> Any:
+def _to_scalar(value: Any) -> Any:
     """Return a bool, number or string unchanged, and any other setting value as text."""
-    return value if isinstance(value, bool | int | float | str) else text_of(value)
+    return value if isinstance(value, bool | int | float | str) else format_value(value)
 
 
 def frame(found: Experiment) -> polars.DataFrame:
@@ -134,7 +134,7 @@ def write(found: Experiment, to: Path) -> Path:
         text = polars.selectors.string()
         safe = frame(found).with_columns(text.map_elements(table_file.as_text, polars.String))
         return written(safe.rename(table_file.as_text).write_csv(), to)
-    heads, rows = cells(found, deviations=True)
+    heads, rows = build_table_cells(found, deviations=True)
     lines = [*summarize(found), *_describe_test(found), *notes(found)]
     return written((table_file.latex if to.suffix == ".tex" else table_file.markdown)(heads, rows, lines), to)
 
@@ -152,7 +152,7 @@ def as_json(found: Experiment) -> dict[str, Any]:
         "variants": [
             {
                 "name": row.name,
-                "settings": {key: _plain(value) for key, value in (row.variant.settings or row.tuned).items()},
+                "settings": {key: _to_scalar(value) for key, value in (row.variant.settings or row.tuned).items()},
                 "mean": own.mean if (own := found.intervals.get(row.name)) else None,
                 "interval": [own.low, own.high] if own else None,
                 "deviation": found.deviations.get(row.name),
@@ -163,12 +163,12 @@ def as_json(found: Experiment) -> dict[str, Any]:
             }
             for row in found.ranking
         ],
-        "differences": [_difference(each) for each in found.differences],
+        "differences": [_difference_to_json(each) for each in found.differences],
         "runs": records(found),
     }
 
 
-def _difference(each: Difference) -> dict[str, Any]:
+def _difference_to_json(each: Difference) -> dict[str, Any]:
     own = each.interval
     return {
         "of": [each.one, each.other],

@@ -84,7 +84,7 @@ class _Trial(NamedTuple):
     fresh: bool
 
 
-def carry_out(
+def run_trials(
     recipes: Sequence[Recipe],
     data: Path | None = None,
     processes: int | None = None,

@@ -14,7 +14,7 @@ from typing import Any
 
 from quorate.core.errors import RecipeError, RunError
 from quorate.runs.recipe.builders import VALIDATION_SHARE
-from quorate.studies.experiments.experiment import Options, outcomes_of
+from quorate.studies.experiments.experiment import Options, run_variants
 from quorate.studies.experiments.measure import Measure, Wanted, require_direction
 from quorate.studies.experiments.trials import Outcome
 from quorate.studies.experiments.variants import Grid, Variant, variants
@@ -42,7 +42,7 @@ class Choice:
     runs: tuple[Outcome, ...] = ()
 
 
-def tuned(methods: Sequence[Variant], grid: Grid, options: Options, wanted: Wanted, seeds: int) -> list[Choice]:
+def tune_methods(methods: Sequence[Variant], grid: Grid, options: Options, wanted: Wanted, seeds: int) -> list[Choice]:
     """For each method, choose the grid combination with the best mean validation result over several seeds.
 
     Args:
@@ -54,31 +54,31 @@ def tuned(methods: Sequence[Variant], grid: Grid, options: Options, wanted: Want
     if seeds < 1:
         raise RecipeError(f"tuning needs at least one seed, got {seeds}", "--tuning-seeds 3")
     tried = [variants(method, grid) for method in methods]
-    flat = [_evaluated_on_training_data(each) for own in tried for each in own]
+    flat = [_with_validation_split(each) for own in tried for each in own]
     require_direction(wanted, [each.recipe for each in flat], options.data)
-    found = outcomes_of(flat, replace(options, seeds=seeds, first=options.first + _AWAY))
-    measure = Measure.of(wanted, [each for outcomes in found for each in outcomes.values()])
+    found = run_variants(flat, replace(options, seeds=seeds, first=options.first + _AWAY))
+    measure = Measure.from_outcomes(wanted, [each for outcomes in found for each in outcomes.values()])
     chosen, left = list[Choice](), iter(found)
     for method, own in zip(methods, tried, strict=True):
         outcomes = [next(left) for _ in own]
-        ranks = {place: _rank(each, measure) for place, each in enumerate(outcomes)}
+        ranks = {place: _selection_key(each, measure) for place, each in enumerate(outcomes)}
         best = min(ranks, key=lambda place: ranks[place])
         if ranks[best][0] == inf:
             raise RunError(f"`{method.name}` has no {measure.title} with any value that was tried", "try other values")
         settings = own[best].settings
         variant = replace(own[best], name=method.name, settings=method.settings)
         runs = tuple(run for each in outcomes for run in each.values())
-        chosen.append(Choice(variant, settings, tuple(at_edge(settings, grid)), runs))
+        chosen.append(Choice(variant, settings, tuple(describe_edge_values(settings, grid)), runs))
     return chosen
 
 
-def _evaluated_on_training_data(variant: Variant) -> Variant:
+def _with_validation_split(variant: Variant) -> Variant:
     """Return the variant set to evaluate on validation data, and to skip a federation's per-client baselines."""
     baselines = {"comparison.clients": 0} if variant.recipe.compares_clients else {}
-    return variant.having({f"task.{VALIDATION_SHARE}": SHARE, **baselines})
+    return variant.with_values({f"task.{VALIDATION_SHARE}": SHARE, **baselines})
 
 
-def _rank(outcomes: Mapping[int, Outcome], measure: Measure) -> tuple[float, float]:
+def _selection_key(outcomes: Mapping[int, Outcome], measure: Measure) -> tuple[float, float]:
     """Return a sort key that is smallest for the best settings: the mean metric, with ties broken by mean loss."""
     values = [measure.value(each) for each in outcomes.values()]
     known = [value for value in values if value is not None]
@@ -88,7 +88,7 @@ def _rank(outcomes: Mapping[int, Outcome], measure: Measure) -> tuple[float, flo
     return fmean(known) * (-1 if measure.rises else 1), fmean(losses)
 
 
-def at_edge(settings: Mapping[str, Any], grid: Grid) -> list[str]:
+def describe_edge_values(settings: Mapping[str, Any], grid: Grid) -> list[str]:
     """Return a warning for each chosen numeric value that is the smallest or the largest in its grid."""
     lines = []
     for key, value in settings.items():

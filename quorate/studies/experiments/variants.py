@@ -44,14 +44,14 @@ class Variant:
         """The recipe with its defaults."""
         return resolve(*self.source)
 
-    def having(self, values: Mapping[str, Any]) -> Variant:
+    def with_values(self, values: Mapping[str, Any]) -> Variant:
         """Return a copy with these settings overridden; component names are applied before their settings.
 
         Raises:
             RecipeError: if the recipe can't run with them.
         """
         changed = self
-        for key, value in sorted(values.items(), key=lambda each: not _names_part(*each)):
+        for key, value in sorted(values.items(), key=lambda each: not _selects_component(*each)):
             changed = _with_value(changed, key, value)
         changed = _without_unused(changed) if {"program", "program.name"} & values.keys() else changed
         _ = changed.recipe
@@ -67,7 +67,7 @@ def parse(words: Sequence[str]) -> dict[str, list[Any]]:
     grid = dict[str, list[Any]]()
     for word in words:
         key, equals, texts = word.partition("=")
-        values = [_value(text) for text in _split(texts)]
+        values = [_parse_value(text) for text in _split_at_commas(texts)]
         if not equals or not key or "" in values:
             raise RecipeError(f"`{word}` is not of the form KEY=VALUE,VALUE", "optimizer.lr=0.01,0.1")
         if key in grid:
@@ -76,7 +76,7 @@ def parse(words: Sequence[str]) -> dict[str, list[Any]]:
     return grid
 
 
-def _split(text: str) -> list[str]:
+def _split_at_commas(text: str) -> list[str]:
     """Split at the commas that are outside of brackets and quotation marks."""
     parts, depth, quote = [""], 0, ""
     for character in text:
@@ -91,7 +91,7 @@ def _split(text: str) -> list[str]:
     return [part.strip() for part in parts]
 
 
-def _value(text: str) -> Any:
+def _parse_value(text: str) -> Any:
     """Parse text as a TOML value; return the text itself if it is not one."""
     try:
         value = tomllib.loads(f"value = {text}")["value"]
@@ -110,36 +110,36 @@ def variants(of: Variant, grid: Grid) -> list[Variant]:
     for values in product(*grid.values()):
         settings = dict(zip(grid, values, strict=True))
         varied = {key: value for key, value in settings.items() if len(grid[key]) > 1}
-        name = ", ".join(_called(key, value, varied) for key, value in varied.items())
-        made.append(replace(of.having(settings), name=name or of.name, settings=settings))
-    names = unique([each.name for each in made])
+        name = ", ".join(_format_setting_label(key, value, varied) for key, value in varied.items())
+        made.append(replace(of.with_values(settings), name=name or of.name, settings=settings))
+    names = make_names_unique([each.name for each in made])
     return [replace(each, name=name) for each, name in zip(made, names, strict=True)]
 
 
-def unique(names: Sequence[str]) -> list[str]:
+def make_names_unique(names: Sequence[str]) -> list[str]:
     """Return the names, with the 1-based position appended to each duplicate."""
     return [name if names.count(name) == 1 else f"{name} ({place})" for place, name in enumerate(names, start=1)]
 
 
-def _called(key: str, value: Any, among: Collection[str]) -> str:
+def _format_setting_label(key: str, value: Any, among: Collection[str]) -> str:
     """Format a setting for a variant's name: a component as its bare name, anything else as `key=value`. The key is
     shortened to its last segment if that is unambiguous among the keys `among`.
     """
     if (key in PARTS or key.endswith(".name")) and not isinstance(value, Mapping | list):
-        return text_of(value)
+        return format_value(value)
     last = key.rpartition(".")[2]
     is_clear = sum(each.rpartition(".")[2] == last for each in among) == 1
-    return f"{last if is_clear else key}={text_of(value)}"
+    return f"{last if is_clear else key}={format_value(value)}"
 
 
-def text_of(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Format a setting's value for display; functions and classes are shown by name."""
     if isinstance(value, partial):
-        return f"{text_of(value.func)}({', '.join(f'{key}={text_of(each)}' for key, each in value.keywords.items())})"
+        return f"{format_value(value.func)}({', '.join(f'{key}={format_value(each)}' for key, each in value.keywords.items())})"
     return f"{value:g}" if isinstance(value, float) else str(getattr(value, "__name__", value))
 
 
-def _names_part(key: str, value: Any) -> bool:
+def _selects_component(key: str, value: Any) -> bool:
     """Return whether a setting selects a component by name, as `program.name` does."""
     table, _, last = key.partition(".")
     return table in PARTS and table not in OF_LISTS and (last == "name" or (not last and isinstance(value, str)))
@@ -151,9 +151,9 @@ def _with_value(variant: Variant, key: str, value: Any) -> Variant:
     tables = deepcopy(dict(source.tables))
     if key == "seed":
         raise RecipeError("`seed` can't be swept like other settings", "--seeds 5")
-    if _names_part(key, value):
+    if _selects_component(key, value):
         kind = key.partition(".")[0]
-        table, left_out = _renamed(kind, tables.get(kind, DEFAULTS.get(kind, {})), value, source.folder)
+        table, left_out = _switch_component(kind, tables.get(kind, DEFAULTS.get(kind, {})), value, source.folder)
         source = source._replace(tables={**tables, kind: table})
         return replace(variant, source=source, left_out=(*variant.left_out, *left_out))
     if key in PARTS:
@@ -162,11 +162,11 @@ def _with_value(variant: Variant, key: str, value: Any) -> Variant:
     place: Any = tables
     for depth, part in enumerate(path):
         if isinstance(place, list):
-            place = _entry(place, part, key)
+            place = _table_at_index(place, part, key)
         else:
             place = place.setdefault(part, deepcopy(DEFAULTS.get(part, {})) if not depth else {})
     if isinstance(place, list):
-        place = _entry(place, last if last.isdigit() else "0", key)
+        place = _table_at_index(place, last if last.isdigit() else "0", key)
     if not isinstance(place, dict):
         raise RecipeError(f"`{key}` is not a setting: `{'.'.join(path)}` is {place!r}", "optimizer.lr=0.01,0.1")
     place[last] = value
@@ -174,7 +174,7 @@ def _with_value(variant: Variant, key: str, value: Any) -> Variant:
     return replace(variant, source=source._replace(tables=tables))
 
 
-def _entry(tables: list[Any], part: str, key: str) -> Any:
+def _table_at_index(tables: list[Any], part: str, key: str) -> Any:
     """Return the table at the 0-based index `part` of an array of tables; raise `RecipeError` if there is none."""
     if not part.isdigit() or int(part) >= len(tables):
         name = key.partition(".")[0]
@@ -182,7 +182,7 @@ def _entry(tables: list[Any], part: str, key: str) -> Any:
     return tables[int(part)]
 
 
-def _renamed(kind: str, table: Any, name: Any, folder: Path) -> tuple[dict[str, Any], list[str]]:
+def _switch_component(kind: str, table: Any, name: Any, folder: Path) -> tuple[dict[str, Any], list[str]]:
     """Return the table switched to the component `name`, and the keys dropped because that component lacks them."""
     part = optimizer_class(str(name)) if kind == "optimizer" else None
     part = registry.find(kind, name, folder) if part is None else part

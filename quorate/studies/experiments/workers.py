@@ -23,7 +23,7 @@ from quorate.core.registry import OwnFiles
 _ENDING = 60.0  # seconds that an interrupted process gets to save its progress; it usually needs a tenth
 
 
-def prepare(module: str) -> None:
+def preload_module(module: str) -> None:
     """Start the fork server and let it import a module in the background, so that later processes start quickly."""
     if choose_context().get_start_method() != "forkserver":
         return
@@ -37,7 +37,7 @@ def prepare(module: str) -> None:
         os.environ.update({} if before is None else {"PYTHONPATH": before})
 
 
-def results(function: Callable[[Any], Any], items: Sequence[Any], processes: int) -> Iterator[tuple[int, Any]]:
+def map_unordered(function: Callable[[Any], Any], items: Sequence[Any], processes: int) -> Iterator[tuple[int, Any]]:
     """Apply `function` to the items in parallel processes, and yield (index, result) as each one finishes.
 
     Args:
@@ -47,7 +47,7 @@ def results(function: Callable[[Any], Any], items: Sequence[Any], processes: int
     Raises:
         RunError: if a process was killed.
     """
-    prepare(getattr(function, "func", function).__module__)
+    preload_module(getattr(function, "func", function).__module__)
     context, started, working = choose_context(), [], dict[Any, int]()
     try:
         for number in range(min(processes, len(items))):

@@ -13,7 +13,7 @@ from quorate.core.prng import Rand
 from quorate.privacy.leakage import Finding, View, membership, reconstruction
 from quorate.privacy.leakage.attributes import attribute_inference
 from quorate.privacy.leakage.federated_membership import attacks_on_updates
-from quorate.studies.privacy_audit.cost import PER_SECOND, operations
+from quorate.studies.privacy_audit.cost import PER_SECOND, flops_per_sample
 from quorate.studies.privacy_audit.parties import RunViews
 from quorate.tasks import Data
 
@@ -32,65 +32,65 @@ _SHADOWS, _LEAST = 64, 8  # shadow models
 _OPERATIONS = 3e10  # floating-point operations that shadow models may take
 
 
-def on_updates(played: RunViews, views: Sequence[View], progress: Callable[[float], None]) -> list[Finding]:
+def attack_updates(played: RunViews, views: Sequence[View], progress: Callable[[float], None]) -> list[Finding]:
     """Run reconstruction attacks on individual and averaged updates from a sample of rounds.
 
     Args:
         views: one party's views, by round.
     """
-    targets, found, until = list(_targets(views)), list[Finding](), time.monotonic() + SECONDS
+    targets, found, until = list(_select_target_updates(views)), list[Finding](), time.monotonic() + SECONDS
     if not targets:
         return found
-    each = 3 * _BATCH * operations(played.training)  # of a step, which differentiates gradients
+    each = 3 * _BATCH * flops_per_sample(played.training)  # of a step, which differentiates gradients
     steps = min(_STEPS, max(_FEWEST_STEPS, int(SECONDS * PER_SECOND / each)))
     for number, (who, view) in enumerate(targets):
         if found and time.monotonic() > until:
             break
         rand = played.training.rand.fold("audit", view.party)
-        shown = reconstruction.attacks(view, played.knowledge, _truth(played, view), rand, steps)
+        shown = reconstruction.attacks(view, played.knowledge, _ground_truth_samples(played, view), rand, steps)
         found += [replace(each, target=each.target.replace("a client", who)) for each in shown]
         progress((number + 1) / len(targets))
     return found
 
 
-def _targets(views: Sequence[View]) -> Iterator[tuple[str, View]]:
+def _select_target_updates(views: Sequence[View]) -> Iterator[tuple[str, View]]:
     """Yield (client label, view of one update) to attack: the smallest and a median-sized client in a few rounds."""
     if len(views) == 1:
         (view,) = views
         for name in list(view.updates)[:_ROUNDS]:
             yield "a client", replace(view, updates={name: view.updates[name]})
         return
-    for view in (views[place] for place in _spread(len(views), _ROUNDS)):
+    for view in (views[place] for place in _evenly_spaced_indices(len(views), _ROUNDS)):
         names = sorted(view.updates, key=lambda name: view.numbers.get(name, {}).get("samples", 0.0))
         chosen = {"the smallest client": names[0], "a client": names[len(names) // 2]}
         for who, name in list(chosen.items())[len(names) == 1 :]:
             yield who, replace(view, updates={name: view.updates[name]})
 
 
-def _truth(played: RunViews, view: View) -> dict[str, Data]:
+def _ground_truth_samples(played: RunViews, view: View) -> dict[str, Data]:
     """Return the samples on which each update of a view was computed, subsampled if there are very many."""
     data, rand = played.training.task.train, played.training.rand.fold("audit", "truth")
-    return {name: _some(data, played.samples[view.round, name], rand) for name in view.updates}
+    return {name: _random_subset(data, played.samples[view.round, name], rand) for name in view.updates}
 
 
-def on_clients(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
+def attack_client_membership(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
     """Run membership inference on individual clients' updates across rounds, if the server can read them."""
     names = [name for view in played.server for name in view.updates if name.startswith("client ")]
     data, rand = played.training.task.train, played.training.rand.fold("audit", "clients")
     if not names or not len(played.training.task.test):
         return []
     rounds, cohort = len(played.server), len(names) / len(played.server)
-    views = [played.server[place] for place in _spread(rounds, int(_MODELS / cohort))]
+    views = [played.server[place] for place in _evenly_spaced_indices(rounds, int(_MODELS / cohort))]
     most = _affordable_samples(played, len(views) * (cohort + 1))
     others = _test_samples(played, rand, most)
     shards = {name: each for (_, name), each in sorted(played.samples.items()) if name in names}
     share, members = min(1.0, most / sum(map(len, shards.values()))), dict[str, Data]()
     for name, shard in shards.items():
-        members[name] = _some(data, shard, rand.fold(name), max(1, round(share * len(shard))))
-    return _measurable(attacks_on_updates(views, played.knowledge, members, others, rand), others)
+        members[name] = _random_subset(data, shard, rand.fold(name), max(1, round(share * len(shard))))
+    return _drop_unmeasurable(attacks_on_updates(views, played.knowledge, members, others, rand), others)
 
 
-def on_model(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
+def attack_final_model(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
     """Run membership inference on the final model, which every participant has.
 
     Members are training samples, non-members are test samples. Shadow models train for as many epochs as the run did,
@@ -109,16 +109,16 @@ def on_model(played: RunViews, progress: Callable[[float], None]) -> Sequence[Fi
     found = membership.attacks(
         played.parameters, knowledge, members, others, rand, shadows, party=played.model_reader, start=start
     )
-    return _measurable(found, others)
+    return _drop_unmeasurable(found, others)
 
 
 def training_and_other_samples(played: RunViews, rand: Rand) -> tuple[Data, Data]:
     """Return random training samples (members) and test samples (non-members), both capped by the time budget."""
     used, most = torch.cat(list(played.training.shards)).unique(), _affordable_samples(played, 1)
-    return _some(played.training.task.train, used, rand, most), _test_samples(played, rand, most)
+    return _random_subset(played.training.task.train, used, rand, most), _test_samples(played, rand, most)
 
 
-def on_attributes(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
+def attack_attributes(played: RunViews, progress: Callable[[float], None]) -> Sequence[Finding]:
     """Use the final model to infer sensitive attributes of people whose other features are known."""
     rand, found = played.training.rand.fold("audit", "attributes"), list[Finding]()
     attributes = played.training.task.attributes
@@ -143,12 +143,12 @@ def on_attributes(played: RunViews, progress: Callable[[float], None]) -> Sequen
     return found
 
 
-def _measurable(findings: Sequence[Finding], others: Data) -> list[Finding]:
+def _drop_unmeasurable(findings: Sequence[Finding], others: Data) -> list[Finding]:
     """Drop the findings at false-positive rates that are too low to measure with the non-member samples `others`."""
     return [each for each in findings if each.chance >= _FEWEST / len(others)]
 
 
-def _spread(count: int, most: int) -> list[int]:
+def _evenly_spaced_indices(count: int, most: int) -> list[int]:
     """Return up to max(2, `most`) evenly spaced indices into `count` items, including the first and the last."""
     chosen = min(count, max(2, most))
     return [place * (count - 1) // max(1, chosen - 1) for place in range(chosen)]
@@ -156,28 +156,28 @@ def _spread(count: int, most: int) -> list[int]:
 
 def _affordable_samples(played: RunViews, models: float) -> int:
     """Return how many members (and as many non-members) `models` models can evaluate within the time budget."""
-    each = 2 * models * operations(played.training) / 3  # without the backward pass
+    each = 2 * models * flops_per_sample(played.training) / 3  # without the backward pass
     return min(_SAMPLES, max(_FEWEST_SAMPLES, int(SECONDS / 4 * PER_SECOND / each)))
 
 
 def _test_samples(played: RunViews, rand: Rand, most: int) -> Data:
     test = played.training.task.test
-    return _some(test, torch.arange(len(test)), rand.fold("others"), most)
+    return _random_subset(test, torch.arange(len(test)), rand.fold("others"), most)
 
 
-def _some(data: Data, indices: Tensor, rand: Rand, most: int = _SAMPLES) -> Data:
+def _random_subset(data: Data, indices: Tensor, rand: Rand, most: int = _SAMPLES) -> Data:
     """Return a random subset of at most `most` of the samples at `indices`."""
     chosen = indices[torch.randperm(len(indices), generator=rand.generator())[:most]]
     return Data(data.x[chosen], data.y[chosen])
 
 
 PARTS: Mapping[str, Attack] = {
-    "server": lambda played, progress: on_updates(played, played.server, progress),
-    "clients": on_clients,
-    "network": lambda played, progress: on_updates(played, played.network, progress),
-    "participants": lambda played, progress: on_updates(played, played.peer, progress),
-    "model": on_model,
+    "server": lambda played, progress: attack_updates(played, played.server, progress),
+    "clients": attack_client_membership,
+    "network": lambda played, progress: attack_updates(played, played.network, progress),
+    "participants": lambda played, progress: attack_updates(played, played.peer, progress),
+    "model": attack_final_model,
 }
 """The audit's attacks by name, in the order of the report."""
-OF_TABLES: Mapping[str, Attack] = {"attributes": on_attributes}
+OF_TABLES: Mapping[str, Attack] = {"attributes": attack_attributes}
 """Additional attacks for tasks that declare sensitive attributes."""

@@ -21,9 +21,9 @@ from quorate.studies.cache_key import compute_keys
 from quorate.studies.part_store import PartStore
 from quorate.studies.privacy_audit import split_attacks
 from quorate.studies.privacy_audit.attacks import OF_TABLES, PARTS, Attack
-from quorate.studies.privacy_audit.limits import bounds, guarantee
-from quorate.studies.privacy_audit.records import Record, records_of
-from quorate.studies.privacy_audit.run_views import PEER, SPLIT, RunViews, load, views_of
+from quorate.studies.privacy_audit.limits import compute_bounds, noise_guarantee
+from quorate.studies.privacy_audit.records import Record, findings_to_records
+from quorate.studies.privacy_audit.run_views import PEER, SPLIT, RunViews, load, record_views
 from quorate.studies.used_files import is_unchanged, record_files
 from quorate.training.training import Training
 
@@ -89,10 +89,10 @@ def audit(
     (key,) = compute_keys([recipe], data, "audit", FORMAT, given, recipe.old_reading, task=training.task)
     store = PartStore(folder / FILE, "part", key=key.digest)
     parts = {name: line["found"] for name, line in store.lines.items() if not fresh and is_unchanged(line.get("files"))}
-    earlier, played, chosen = set(parts), None, parts_of(recipe, training)
+    earlier, played, chosen = set(parts), None, select_attacks(recipe, training)
     with record_files(key.task, ignore=folder) as files:
 
-        def add(name: str, found: Any) -> None:
+        def store_part(name: str, found: Any) -> None:
             """Cache a finished part of the audit, and mark it as newly computed."""
             store.add({"part": name, "found": found, "files": dict(files)})
             parts[name] = found
@@ -102,16 +102,16 @@ def audit(
             if name in parts and "facts" in parts:
                 continue
             if played is None:
-                played = _played(recipe, training, given, progress)
-                add("facts", _facts(played))
+                played = _simulate_views(recipe, training, given, progress)
+                store_part("facts", _summarize_run(played))
             width = (1 - _PLAYING) / len(chosen)
-            found = attack(played, partial(_within, progress, _PLAYING + number * width, width))
-            add(name, records_of(found, training.task))
+            found = attack(played, partial(_report_scaled_progress, progress, _PLAYING + number * width, width))
+            store_part(name, findings_to_records(found, training.task))
         facts = parts["facts"]
-        noise = guarantee(recipe, facts, PEER)
+        noise = noise_guarantee(recipe, facts, PEER)
         if "bounds" not in parts:
-            played = played or _played(recipe, training, given, progress)
-            add("bounds", bounds(played, recipe, noise))
+            played = played or _simulate_views(recipe, training, given, progress)
+            store_part("bounds", compute_bounds(played, recipe, noise))
     progress(1.0)
     findings = [each for name in chosen for each in parts[name]]
     if noise is not None:
@@ -119,9 +119,9 @@ def audit(
     return Audit(recipe, facts, findings, parts["bounds"], len(earlier & chosen.keys()))
 
 
-def _played(recipe: Recipe, training: Training, given: Tensor | None, progress: Progress) -> RunViews:
+def _simulate_views(recipe: Recipe, training: Training, given: Tensor | None, progress: Progress) -> RunViews:
     """Simulate the recipe and record each party's view; `given` parameters, if any, replace the final model."""
-    played = views_of(recipe, training, lambda done, of: progress(_PLAYING * done / of))
+    played = record_views(recipe, training, lambda done, of: progress(_PLAYING * done / of))
     if given is None:
         return played
     spent = played.epsilon
@@ -131,18 +131,18 @@ def _played(recipe: Recipe, training: Training, given: Tensor | None, progress: 
     return replace(played, parameters=given, epsilon=spent)
 
 
-def parts_of(recipe: Recipe, training: Training) -> Mapping[str, Attack]:
+def select_attacks(recipe: Recipe, training: Training) -> Mapping[str, Attack]:
     """Return the attacks that apply to a recipe, by name, in the order of the report."""
     own = split_attacks.PARTS if recipe.tables["program"]["name"] == SPLIT else {}
     return {**own, **PARTS, **(OF_TABLES if training.task.attributes else {})}
 
 
-def _within(progress: Progress, start: float, width: float, share: float) -> None:
+def _report_scaled_progress(progress: Progress, start: float, width: float, share: float) -> None:
     """Report a part's completed fraction as overall progress in the range [`start`, `start` + `width`]."""
     progress(start + width * share)
 
 
-def _facts(played: RunViews) -> dict[str, Any]:
+def _summarize_run(played: RunViews) -> dict[str, Any]:
     """Return the simulated run's statistics for `Audit.facts`: rounds, accuracy, shard sizes and update norm."""
     views = [*played.server, *played.network] or list(played.peer)
     norms = [float(update.norm()) for view in views for update in view.updates.values()]

@@ -36,14 +36,14 @@ class Change:
     @property
     def text(self) -> str:
         """The settings in one line."""
-        parts = [f"[{name}] {', '.join(_lines(table))}" for name, table in self.tables.items()]
+        parts = [f"[{name}] {', '.join(_toml_lines(table))}" for name, table in self.tables.items()]
         return "; ".join(parts)
 
 
-def _lines(table: Mapping[str, Any]) -> list[str]:
+def _toml_lines(table: Mapping[str, Any]) -> list[str]:
     """Return a table's settings as TOML lines, with nested tables written inline."""
     return [
-        f"{key} = {{{', '.join(_lines(value))}}}" if isinstance(value, Mapping) else tomli_w.dumps({key: value}).strip()
+        f"{key} = {{{', '.join(_toml_lines(value))}}}" if isinstance(value, Mapping) else tomli_w.dumps({key: value}).strip()
         for key, value in table.items()
     ]
 
@@ -64,7 +64,7 @@ def with_changes(recipe: Recipe, changes: Sequence[Change]) -> Recipe:
     return made
 
 
-def advise(
+def propose_changes(
     recipe: Recipe, sizes: Sequence[int], norm: float, leaks: Set[str], split: Mapping[str, Any] | None = None
 ) -> tuple[list[Change], dict[str, str]]:
     """Return compatible countermeasures for the leaks, most effective first, and rejected ones with the reasons.
@@ -77,19 +77,19 @@ def advise(
     """
     chosen, refused = list[Change](), dict[str, str]()
     if split is None:
-        candidates = _candidates(recipe, sizes, norm, leaks, chosen)
+        candidates = _generate_candidate_changes(recipe, sizes, norm, leaks, chosen)
     else:
-        candidates = _of_split_learning(recipe, leaks, split, refused)
+        candidates = _generate_split_learning_changes(recipe, leaks, split, refused)
     for change in candidates:
         try:
             changed = with_changes(recipe, [*chosen, change])
-            chosen.append(_with_epsilon(change, changed) if "noise_multiplier" in _keys(change) else change)
+            chosen.append(_with_epsilon(change, changed) if "noise_multiplier" in _changed_keys(change) else change)
         except QuorateError as error:
             refused[change.text] = error.problem
     return chosen, refused
 
 
-def _candidates(
+def _generate_candidate_changes(
     recipe: Recipe, sizes: Sequence[int], norm: float, leaks: Set[str], chosen: Sequence[Change]
 ) -> Iterator[Change]:
     """Yield candidate countermeasures; the caller appends each accepted one to `chosen` before the next is made."""
@@ -113,8 +113,8 @@ def _candidates(
         yield Change({"program": {"cohort": cohort}}, "a sum over more clients reveals less about each")
     if leaks - {"server"} and not recipe.privacy.noise_multiplier:
         why = "noise hides whether a client has taken part, at the cost of accuracy"
-        noise = {"clip_norm": _rounded(norm), "noise_multiplier": _NOISE}
-        if recipe.privacy.secure_aggregation or any("secure_aggregation" in _keys(change) for change in chosen):
+        noise = {"clip_norm": _round_to_one_digit(norm), "noise_multiplier": _NOISE}
+        if recipe.privacy.secure_aggregation or any("secure_aggregation" in _changed_keys(change) for change in chosen):
             distributed = {"noise": "distributed", "min_clients": max(2, cohort * 4 // 5)}
             yield Change({"privacy": noise | distributed}, why)
         else:
@@ -127,7 +127,7 @@ def _with_epsilon(change: Change, changed: Recipe) -> Change:
     return replace(change, why=f"{change.why}; epsilon = {value:.3g} after all rounds: {strength(value)}")
 
 
-def _of_split_learning(
+def _generate_split_learning_changes(
     recipe: Recipe, leaks: Set[str], split: Mapping[str, Any], refused: dict[str, str]
 ) -> Iterator[Change]:
     """Yield countermeasures for a split learning recipe; those that the model rules out are added to `refused`."""
@@ -147,14 +147,14 @@ def _of_split_learning(
             yield Change({"distance_correlation": {[split["layer"], *weights][-1]: _NO_PEEK}}, why)
         if not program.get("noise"):
             why = "noise on activations hides details from a server that follows the protocol; it costs accuracy"
-            yield Change({"program": {"noise": _rounded(split["spread"])}}, why)
+            yield Change({"program": {"noise": _round_to_one_digit(split["spread"])}}, why)
 
 
-def _keys(change: Change) -> set[str]:
+def _changed_keys(change: Change) -> set[str]:
     return {key for table in change.tables.values() for key in table}
 
 
-def _rounded(value: float) -> float:
+def _round_to_one_digit(value: float) -> float:
     """Round to one significant digit; return 1.0 if the value is not positive and finite."""
     return float(f"{value:.1g}") if value > 0 and math.isfinite(value) else 1.0
 
@@ -164,5 +164,5 @@ def to_toml(changes: Sequence[Change]) -> str:
     tables: dict[str, list[str]] = {}
     for change in changes:
         for name, settings in change.tables.items():
-            tables.setdefault(name, []).extend([f"# {change.why}", *_lines(settings)])
+            tables.setdefault(name, []).extend([f"# {change.why}", *_toml_lines(settings)])
     return "\n\n".join("\n".join([f"[{name}]", *lines]) for name, lines in tables.items())

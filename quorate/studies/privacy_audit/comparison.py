@@ -16,7 +16,7 @@ from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.run import load_recipe
 from quorate.studies.privacy_audit.audit import Audit, audit
-from quorate.studies.privacy_audit.changes import advise, to_toml, with_changes
+from quorate.studies.privacy_audit.changes import propose_changes, to_toml, with_changes
 from quorate.studies.privacy_audit.split_views import HOLDER
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ class Comparison:
         )
 
 
-def subject_of(path: Path, seed: int | None, data: Path | None) -> Subject:
+def load_subject(path: Path, seed: int | None, data: Path | None) -> Subject:
     """Load the audit's subject from a path, which is a recipe or the folder of a finished run.
 
     Raises:
@@ -125,7 +125,7 @@ def run(
     """
     recipe, width = subject.recipe, 0.5 if compare else 1.0
     first = audit(recipe, folder, subject.data, lambda share: progress(width * share), subject.parameters, fresh)
-    changes, refused = advise(recipe, first.facts["sizes"], first.facts["norm"], first.leaks, first.facts.get("split"))
+    changes, refused = propose_changes(recipe, first.facts["sizes"], first.facts["norm"], first.leaks, first.facts.get("split"))
     audits = [first]
     if compare and changes:
         changed = with_changes(recipe, changes)
@@ -138,14 +138,14 @@ def run(
             f"{HOLDER} holds the clients' layers and reads their gradients, so it should be a party that everyone"
             " trusts"
         )
-    notes += _on_malicious_server(first)
+    notes += _describe_malicious_server(first)
     if reused := sum(each.reused for each in audits):
         count = f"{reused} attack{'s' * (reused > 1)}"
         notes.append(f"reused {count} from `{folder}`, with the same recipe, code and data; --fresh repeats them")
     return Comparison(audits, to_toml(changes), notes)
 
 
-def _on_malicious_server(found: Audit) -> Iterator[str]:
+def _describe_malicious_server(found: Audit) -> Iterator[str]:
     """Yield a note on whether NoPeek's loss stopped a malicious server."""
     weights = found.recipe.distance_correlation.weights
     for each in found.findings:

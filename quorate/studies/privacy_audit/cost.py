@@ -20,14 +20,14 @@ PER_SECOND = 1e10
 _OF_A_STEP = 1e-4  # fixed overhead of a step, in seconds
 
 
-def operations(training: Training) -> float:
+def flops_per_sample(training: Training) -> float:
     """Return the floating-point operations needed to compute the gradient of one sample."""
     batch = Batch(torch.zeros(MIN_SAMPLES, dtype=torch.int64), MIN_SAMPLES, ("audit",), Rand(0))
-    counted = operations_of(lambda: training.gradient(training.initial(), batch)) / MIN_SAMPLES
+    counted = count_flops(lambda: training.gradient(training.initial(), batch)) / MIN_SAMPLES
     return max(counted, 4.0 * training.layout.numel)
 
 
-def operations_of(call: Callable[[], object]) -> float:
+def count_flops(call: Callable[[], object]) -> float:
     """Run `call`, and return the floating-point operations of its matrix products and convolutions."""
     with FlopCounterMode(display=False) as counter:
         call()
@@ -42,16 +42,16 @@ def steps_within(seconds: float, step: Callable[[], object], most: int, fewest: 
         most: maximum number of steps.
         fewest: minimum number of steps for a meaningful result.
     """
-    each = operations_of(step) / PER_SECOND + 10 * _OF_A_STEP  # of many small operations
+    each = count_flops(step) / PER_SECOND + 10 * _OF_A_STEP  # of many small operations
     return min(most, max(fewest, int(seconds / each)))
 
 
-def affordable(training: Training, seconds: float, samples: float, steps: float) -> int:
+def affordable_rounds(training: Training, seconds: float, samples: float, steps: float) -> int:
     """Estimate how many rounds fit into a time budget; the result is at least 1.
 
     Args:
         samples: number of samples processed in a round.
         steps: number of batch gradients computed in a round.
     """
-    each = samples * operations(training) / PER_SECOND + steps * _OF_A_STEP
+    each = samples * flops_per_sample(training) / PER_SECOND + steps * _OF_A_STEP
     return max(1, int(seconds / each))

@@ -51,7 +51,7 @@ class Guarantee:
         return None
 
 
-def guarantee(recipe: Recipe, spent: Mapping[str, Any], reader: str) -> Guarantee | None:
+def noise_guarantee(recipe: Recipe, spent: Mapping[str, Any], reader: str) -> Guarantee | None:
     """Return the differential privacy guarantee that the recipe's noise gives; None without noise.
 
     Args:
@@ -67,7 +67,7 @@ def guarantee(recipe: Recipe, spent: Mapping[str, Any], reader: str) -> Guarante
     return min(found, key=lambda each: each.epsilon, default=None)
 
 
-def bounds(played: RunViews, recipe: Recipe, noise: Guarantee | None) -> Sequence[Record]:
+def compute_bounds(played: RunViews, recipe: Recipe, noise: Guarantee | None) -> Sequence[Record]:
     """Run the loss threshold attack on the final model, and return its result with the bounds for this run.
 
     Returns:

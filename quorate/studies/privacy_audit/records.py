@@ -25,7 +25,7 @@ _COLUMNS = 12  # that are shown of a row without a description
 Record = dict[str, Any]
 
 
-def records_of(findings: Sequence[Finding], task: Task) -> list[Record]:
+def findings_to_records(findings: Sequence[Finding], task: Task) -> list[Record]:
     """Return a record for each attack on a target: the mean over its trials, and up to `PAIRS` of the best samples.
 
     Returns:
@@ -36,15 +36,15 @@ def records_of(findings: Sequence[Finding], task: Task) -> list[Record]:
     groups: dict[tuple[str, str, str, str], list[Finding]] = {}
     for each in findings:
         groups.setdefault((each.party, each.target, each.measure, each.attack), []).append(each)
-    return [_record(group, task) for group in groups.values()]
+    return [_summarize_trials(group, task) for group in groups.values()]
 
 
-def _record(group: Sequence[Finding], task: Task) -> Record:
+def _summarize_trials(group: Sequence[Finding], task: Task) -> Record:
     """Summarize the trials of one attack as a record: mean, confidence interval, `leaks` flag and best samples."""
     first, values, chances = group[0], [each.value for each in group], [each.chance for each in group]
     value, low, high = fmean(values), first.low, first.high
     if len(group) > 1:
-        half, (least, most) = _half_width(values), _range(first.measure)
+        half, (least, most) = _half_width(values), _metric_range(first.measure)
         low, high = max(least, value - half), min(most, value + half)
         gains = [each.value - each.chance for each in group]  # in pairs, as some targets are easier to guess
         leaks = fmean(gains) > _half_width(gains)
@@ -57,7 +57,7 @@ def _record(group: Sequence[Finding], task: Task) -> Record:
     found["exact"] = sum(recovered for recovered, _ in exact)
     if pairs := _best_pairs(group):
         recovered, true = (torch.stack(each) for each in zip(*pairs, strict=True))
-        found["samples"] = _samples(recovered, true, task)
+        found["samples"] = _serialize_samples(recovered, true, task)
     return found
 
 
@@ -76,7 +76,7 @@ def _best_pairs(group: Sequence[Finding]) -> list[tuple[Tensor, Tensor]]:
     return found
 
 
-def _range(measure: str) -> tuple[float, float]:
+def _metric_range(measure: str) -> tuple[float, float]:
     """Return the smallest and the largest possible value of a metric."""
     return (0.0, HIGHEST) if measure.endswith("dB") else (0.0, 100.0) if measure.endswith("%") else (0.0, 1.0)
 
@@ -88,14 +88,14 @@ def _half_width(values: Sequence[float]) -> float:
     return float(stdtrit(len(values) - 1, 0.975)) * stdev(values) / math.sqrt(len(values))
 
 
-def _samples(recovered: Tensor, true: Tensor, task: Task) -> Record:
+def _serialize_samples(recovered: Tensor, true: Tensor, task: Task) -> Record:
     """Serialize recovered and true samples for JSON, as base64 images or as table rows."""
     shape = _image_shape(true.shape[1:]) if true.is_floating_point() else None
     if shape is None or task.describe is not None:
-        rows = [[_row(each, task) for each in pair] for pair in zip(true, recovered, strict=True)]
-        return {"rows": rows, "frequent": _frequent(task)}
+        rows = [[_format_sample_row(each, task) for each in pair] for pair in zip(true, recovered, strict=True)]
+        return {"rows": rows, "frequent": _most_frequent_values(task)}
     low, high = float(task.test.x.min()), float(task.test.x.max())
-    pixels = [_pixels(each.reshape(-1, *shape), low, high) for each in (true, recovered)]
+    pixels = [_encode_images(each.reshape(-1, *shape), low, high) for each in (true, recovered)]
     return {"shape": list(shape), "true": pixels[0], "recovered": pixels[1]}
 
 
@@ -108,20 +108,20 @@ def _image_shape(shape: Sequence[int]) -> tuple[int, int, int] | None:
     return None
 
 
-def _pixels(images: Tensor, low: float, high: float) -> list[str]:
+def _encode_images(images: Tensor, low: float, high: float) -> list[str]:
     """Scale images from [`low`, `high`] to 8 bits, and return each one's raw bytes in base64."""
     scaled = (images.double() - low) / max(high - low, 1e-12)
     whole = (scaled.nan_to_num(0.0).clamp(0, 1) * 255).round().to(torch.uint8)
     return [base64.b64encode(each.contiguous().numpy().tobytes()).decode() for each in whole]
 
 
-def _frequent(task: Task) -> dict[str, str]:
+def _most_frequent_values(task: Task) -> dict[str, str]:
     """Return each column's most frequent value in the test data, which can be guessed without any attack."""
-    public = [_row(each, task) for each in task.test.x[:_PUBLIC]]
+    public = [_format_sample_row(each, task) for each in task.test.x[:_PUBLIC]]
     return {name: mode([each[name] for each in public]) for name in (public[0] if public else ())}
 
 
-def _row(sample: Tensor, task: Task) -> dict[str, str]:
+def _format_sample_row(sample: Tensor, task: Task) -> dict[str, str]:
     """Return a sample's inputs as text, by column."""
     if task.describe is not None:
         return dict(task.describe(sample))

@@ -51,32 +51,32 @@ def table(columns: Sequence[Column]) -> Table:
     for title in (*(column.title for column in columns), "guessing"):
         drawn.add_column(title, no_wrap=True)
     party = None
-    for first, *others in _best(columns):
+    for first, *others in _best_findings(columns):
         if first["party"] != party:
             party = first["party"]
             drawn.add_row(Text(party, "bold"))
         found, measure = (first, *others), first["measure"].partition(", ")
         values = [
-            Text(units.NOTHING if each is None else amount(each["value"], measure[2]), _style(each)) for each in found
+            Text(units.NOTHING if each is None else format_amount(each["value"], measure[2]), _finding_colour(each)) for each in found
         ]
-        drawn.add_row(f"  {first['target']}", *values, amount(first["chance"], measure[2]))
-        how = _attack(first) if measure[2] else f"{first['attack']}, {measure[0]}"
-        drawn.add_row(*[Text(text, "dim") for text in (f"    {how}", *map(interval, found))])
-        if any(map(_limit, found)):
-            drawn.add_row(*[Text(text, "dim") for text in ("    differential privacy allows", *map(_limit, found))])
+        drawn.add_row(f"  {first['target']}", *values, format_amount(first["chance"], measure[2]))
+        how = _format_attack_name(first) if measure[2] else f"{first['attack']}, {measure[0]}"
+        drawn.add_row(*[Text(text, "dim") for text in (f"    {how}", *map(format_interval, found))])
+        if any(map(_format_privacy_limit, found)):
+            drawn.add_row(*[Text(text, "dim") for text in ("    differential privacy allows", *map(_format_privacy_limit, found))])
     return drawn
 
 
-def _attack(each: Record) -> str:
+def _format_attack_name(each: Record) -> str:
     """Return the name of an attack, and how often it has recovered a sample exactly."""
     return f"{each['attack']}, {each['exact']} of {each['trials']} exact" if each.get("exact") else each["attack"]
 
 
-def _style(each: Record | None) -> str:
+def _finding_colour(each: Record | None) -> str:
     return "" if each is None else "red" if each["leaks"] else "green"
 
 
-def _best(columns: Sequence[Column]) -> list[list[Any]]:
+def _best_findings(columns: Sequence[Column]) -> list[list[Any]]:
     """Return a row for each party, target and metric, holding the best attack's finding in each column.
 
     A changed recipe may average updates over different groups, so that it lacks the same target. Its best finding with
@@ -85,22 +85,22 @@ def _best(columns: Sequence[Column]) -> list[list[Any]]:
     rows: dict[tuple[Any, ...], list[Any]] = {}
     for each in columns[0].findings:
         key = each["party"], each["target"], each["measure"]
-        if key not in rows or _rank(each) > _rank(rows[key][0]):
+        if key not in rows or _finding_strength(each) > _finding_strength(rows[key][0]):
             rows[key] = [each]
     for key, row in rows.items():
         for column in columns[1:]:
             alike = [each for each in column.findings if (each["party"], each["measure"]) == (key[0], key[2])]
             same = [each for each in alike if each["target"] == key[1]] or alike
-            row.append(max(same, key=_rank) if same else None)
+            row.append(max(same, key=_finding_strength) if same else None)
     return list(rows.values())
 
 
-def _rank(each: Record) -> tuple[bool, float]:
+def _finding_strength(each: Record) -> tuple[bool, float]:
     """Return a sort key that is largest for the strongest finding: leaks first, then by value."""
     return each["leaks"], each["value"]
 
 
-def amount(value: float | None, unit: str) -> str:
+def format_amount(value: float | None, unit: str) -> str:
     """Format a value with its unit."""
     if value is None:
         return units.NOTHING
@@ -108,16 +108,16 @@ def amount(value: float | None, unit: str) -> str:
     return f"{digits} {unit}" if unit else digits
 
 
-def interval(each: Record | None) -> str:
+def format_interval(each: Record | None) -> str:
     """Format the 95 % confidence interval of a finding, e.g. "[28, 34]"; "" if it has none."""
     if each is None or each["low"] is None or each["high"] is None:
         return ""
-    return f"[{amount(each['low'], '')}, {amount(each['high'], '')}]"
+    return f"[{format_amount(each['low'], '')}, {format_amount(each['high'], '')}]"
 
 
-def _limit(each: Record | None) -> str:
+def _format_privacy_limit(each: Record | None) -> str:
     """Format a finding's differential privacy bound, e.g. "at most 0.62"; "" if it has none."""
-    return "" if each is None or each.get("limit") is None else f"at most {amount(each['limit'], '')}"
+    return "" if each is None or each.get("limit") is None else f"at most {format_amount(each['limit'], '')}"
 
 
 def summary(facts: Mapping[str, Any]) -> str:
@@ -144,7 +144,7 @@ def conclusion(columns: Sequence[Column], advice: str) -> str:
         advice: the changes, as TOML.
     """
     before = columns[0]
-    if not _leaks(before):
+    if not _has_leaks(before):
         return "Nothing needs to be changed: no attack was better than guessing."
     if not advice:
         return f"This recipe reveals training data: {verdict(before)}. No known change helps here."
@@ -153,7 +153,7 @@ def conclusion(columns: Sequence[Column], advice: str) -> str:
     if len(columns) == 1:
         return f"{text}; `--compare` shows how much they help, and what they cost."
     after = columns[1]
-    left = f"then, {verdict(after)}" if _leaks(after) else "then, no attack is better than guessing"
+    left = f"then, {verdict(after)}" if _has_leaks(after) else "then, no attack is better than guessing"
     old, new = (each.facts.get("accuracy") for each in columns)
     if old is None or new is None:
         return f"{text}: {left}."
@@ -164,7 +164,7 @@ def conclusion(columns: Sequence[Column], advice: str) -> str:
 _TABLE = re.compile(r"^\[+([\w.]+)\]+", re.MULTILINE)
 
 
-def _leaks(column: Column) -> bool:
+def _has_leaks(column: Column) -> bool:
     return any(each["leaks"] for each in column.findings)
 
 
@@ -175,27 +175,27 @@ def write(title: str, columns: Sequence[Column], advice: str, notes: Sequence[st
         advice: what to change in the recipe, as TOML.
         notes: further remarks, as plain text.
     """
-    best = _best(columns)
+    best = _best_findings(columns)
     page = render_page(
         title,
         "studies/privacy_audit/templates/page.html",
         columns=columns,
         lead=[f"{each.title}: {summary(each.facts)}" for each in columns],
-        leaks=_leaks(columns[0]),
+        leaks=_has_leaks(columns[0]),
         conclusion=conclusion(columns, advice),
-        best=[_line(row) for row in best],
-        every=[(column.title, [_line([each]) for each in column.findings]) for column in columns],
-        bounds=[_of_bounds(column) for column in columns if column.bounds],
-        recovered=[(f"{row[0]['party']}: {row[0]['target']}", _recovered(columns, row)) for row in best],
-        mark=_mark,
-        png=_png,
+        best=[_format_table_row(row) for row in best],
+        every=[(column.title, [_format_table_row([each]) for each in column.findings]) for column in columns],
+        bounds=[_plot_bounds(column) for column in columns if column.bounds],
+        recovered=[(f"{row[0]['party']}: {row[0]['target']}", _captioned_recoveries(columns, row)) for row in best],
+        mark=_style_recovered_values,
+        png=_png_data_url,
         advice=advice,
         notes=notes,
     )
     return written(page, to)
 
 
-def _of_bounds(column: Column) -> Picture:
+def _plot_bounds(column: Column) -> Picture:
     """Plot the measured membership inference attack together with the bounds that hold for all attacks."""
     figure, names = frame(height=110 + 34 * len(column.bounds)), [html.escape(each["name"]) for each in column.bounds]
     for kind, colour, symbol in (
@@ -236,20 +236,20 @@ def _of_bounds(column: Column) -> Picture:
     return Picture(f"Membership inference and its bounds, {column.title}", figure, reading, numbers=[heads, *rows])
 
 
-def _line(row: Sequence[Any]) -> list[str | Styled]:
+def _format_table_row(row: Sequence[Any]) -> list[str | Styled]:
     """Format corresponding findings, one per recipe, as a row of the HTML table."""
     first = row[0]
     measure, _, unit = first["measure"].partition(", ")
-    line = [first["party"], first["target"], _attack(first), measure]
+    line = [first["party"], first["target"], _format_attack_name(first), measure]
     for each in row:
         kind = "leak" if each is not None and each["leaks"] else "safe"
-        value = units.NOTHING if each is None else amount(each["value"], unit)
-        limit = f" ({_limit(each)} by differential privacy)" if _limit(each) else ""
-        line.append(Styled(f"{value} {interval(each)}{limit}", kind))
-    return [*line, amount(first["chance"], unit)]
+        value = units.NOTHING if each is None else format_amount(each["value"], unit)
+        limit = f" ({_format_privacy_limit(each)} by differential privacy)" if _format_privacy_limit(each) else ""
+        line.append(Styled(f"{value} {format_interval(each)}{limit}", kind))
+    return [*line, format_amount(first["chance"], unit)]
 
 
-def _recovered(columns: Sequence[Column], row: Sequence[Any]) -> list[tuple[str, Record]]:
+def _captioned_recoveries(columns: Sequence[Column], row: Sequence[Any]) -> list[tuple[str, Record]]:
     """Return the findings of a row that have recovered samples, each with its caption."""
     found = zip(columns, row, strict=True)
     return [(_caption(column, each), each) for column, each in found if each is not None and "samples" in each]
@@ -257,17 +257,17 @@ def _recovered(columns: Sequence[Column], row: Sequence[Any]) -> list[tuple[str,
 
 def _caption(column: Column, each: Record) -> str:
     measure, _, unit = each["measure"].partition(", ")
-    return f"{column.title}: {each['target']}, by {each['attack']}, {measure} {amount(each['value'], unit)}"
+    return f"{column.title}: {each['target']}, by {each['attack']}, {measure} {format_amount(each['value'], unit)}"
 
 
-def _mark(finding: Record, true: Mapping[str, str], recovered: Mapping[str, str]) -> Iterator[Styled]:
+def _style_recovered_values(finding: Record, true: Mapping[str, str], recovered: Mapping[str, str]) -> Iterator[Styled]:
     """Yield the values of a recovered table row, each styled as wrong, correct but guessable, or leaked."""
     for name, value in recovered.items():
         guessed = not finding["leaks"] or value == finding["samples"].get("frequent", {}).get(name)
         yield Styled(value, "wrong" if value != true.get(name) else "right" if guessed else "leak")
 
 
-def _png(pixels: str, shape: Sequence[int]) -> str:
+def _png_data_url(pixels: str, shape: Sequence[int]) -> str:
     """Return an image as a data URL.
 
     Args:

@@ -37,11 +37,11 @@ from quorate.runs.federation.simulation import exchange_of, simulator_of
 from quorate.runs.open_run import program_of
 from quorate.runs.privacy_ledger import epsilons, with_budget
 from quorate.runs.recipe.recipe import Recipe
-from quorate.studies.privacy_audit.cost import affordable
+from quorate.studies.privacy_audit.cost import affordable_rounds
 from quorate.studies.privacy_audit.parties import SECONDS, Progress, learning_rate
 from quorate.studies.privacy_audit.parties import RunViews as RunViews
 from quorate.studies.privacy_audit.split_views import SplitRun
-from quorate.studies.privacy_audit.worker_views import PROGRAMS, replicated
+from quorate.studies.privacy_audit.worker_views import PROGRAMS, record_worker_views
 from quorate.training.own_code import refuse_steps
 from quorate.training.training import Training
 
@@ -153,7 +153,7 @@ def load(recipe: Recipe, data: Path | None) -> Training:
     return training
 
 
-def views_of(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
+def record_views(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
     """Simulate a recipe, and return what each party sees.
 
     Args:
@@ -165,25 +165,25 @@ def views_of(recipe: Recipe, training: Training, progress: Progress) -> RunViews
     recipe = replace(recipe, privacy=recipe.privacy.model_copy(update={"ledger": None, "max_epsilon": None}))
     recipe = recipe.with_steps(training)
     if recipe.plan(recipe.workers).federated:
-        return _federation(recipe, recipe.workers, training, progress)
-    played = _split if recipe.tables["program"]["name"] == SPLIT else replicated
+        return _record_federated_views(recipe, recipe.workers, training, progress)
+    played = _record_split_views if recipe.tables["program"]["name"] == SPLIT else record_worker_views
     return played(recipe, training, progress)
 
 
-def _federation(recipe: Recipe, size: int, training: Training, progress: Progress) -> RunViews:
+def _record_federated_views(recipe: Recipe, size: int, training: Training, progress: Progress) -> RunViews:
     """Simulate as many federated rounds as time and memory allow, and return what each party sees."""
     if training.own_code is not None:
         refuse_steps("a privacy audit")
     program = recipe.program
     chosen, all_rounds = program.keywords, int(program.keywords["rounds"])
     cohort = chosen.get("cohort", chosen.get("buffer", 10))
-    count = min(all_rounds, _fitting(training, cohort), _affordable(training, cohort, chosen))
+    count = min(all_rounds, _rounds_within_memory(training, cohort), _rounds_within_time(training, cohort, chosen))
     length, exchange = {"rounds": count}, exchange_of(recipe, size, training)
     clients = client_of(partial(program, **length), training, exchange, size)
     seen = _Rounds(training, clients.algorithm, size, progress, count)
     trainer = CohortTrainer(training.gradient, exact=recipe.needs_bits(size))
-    with _ledger(exchange, recipe) as exchange:
-        observed = _observed(exchange, on_decode=seen.on_decode)
+    with _temporary_ledger(exchange, recipe) as exchange:
+        observed = _with_hooks(exchange, on_decode=seen.on_decode)
         simulator = simulator_of(
             recipe, clients, recorder=seen, train=trainer, on_accept=seen.on_accept, on_leave_out=seen.on_leave_out
         )
@@ -191,12 +191,12 @@ def _federation(recipe: Recipe, size: int, training: Training, progress: Progres
             parameters = simulator.run(program_of(recipe, size, training, observed, length))
         spent = epsilons(exchange)
     return RunViews(
-        Knowledge(training.task, training.layout, learning_rate(chosen["optimizer"]), *_batches(clients)),
+        Knowledge(training.task, training.layout, learning_rate(chosen["optimizer"]), *_batch_size_and_epochs(clients)),
         training,
         _server_views(seen, exchange),
         _peer_views(seen),
         [],
-        _samples(seen, clients, training),
+        _update_sample_indices(seen, clients, training),
         parameters,
         count,
         all_rounds,
@@ -206,27 +206,27 @@ def _federation(recipe: Recipe, size: int, training: Training, progress: Progres
     )
 
 
-def _observed(exchange: Exchange, **hooks: Any) -> _ObservedExchange:
+def _with_hooks(exchange: Exchange, **hooks: Any) -> _ObservedExchange:
     """Return a copy of the exchange that calls the given hooks on its messages."""
     given = {name: getattr(exchange, name) for name in Exchange.__dataclass_fields__}
     return _ObservedExchange(**{**given, **hooks})
 
 
-def _fitting(training: Training, cohort: int) -> int:
+def _rounds_within_memory(training: Training, cohort: int) -> int:
     """Return how many rounds' updates fit into the memory budget, but at least two."""
     each = training.layout.numel * training.initial().element_size() * (cohort + 1)
     return max(2, _MEMORY // each)
 
 
-def _affordable(training: Training, cohort: int, chosen: Mapping[str, Any]) -> int:
+def _rounds_within_time(training: Training, cohort: int, chosen: Mapping[str, Any]) -> int:
     """Return how many rounds can be simulated within the time budget."""
     samples = cohort * chosen.get("epochs", 1) * len(training.task.train) / training.size
     batch = chosen.get("batch", 10)
-    return affordable(training, SECONDS, samples, cohort if batch == "full" else samples / batch)
+    return affordable_rounds(training, SECONDS, samples, cohort if batch == "full" else samples / batch)
 
 
 @contextmanager
-def _ledger(exchange: Exchange, recipe: Recipe) -> Iterator[Exchange]:
+def _temporary_ledger(exchange: Exchange, recipe: Recipe) -> Iterator[Exchange]:
     """Yield the exchange with a temporary privacy ledger, so that the audit spends no real client's budget."""
     with tempfile.TemporaryDirectory(prefix="quorate-") as folder:
         where = run_folder.create(Path(folder) / "run", recipe, "simulator", recipe.workers, None, {})
@@ -234,19 +234,19 @@ def _ledger(exchange: Exchange, recipe: Recipe) -> Iterator[Exchange]:
             yield opened
 
 
-def _batches(clients: Client) -> tuple[int | None, int]:
+def _batch_size_and_epochs(clients: Client) -> tuple[int | None, int]:
     """Return the clients' batch size (None for full batches) and their number of local epochs."""
     settings = clients.settings
     return None if settings.batch == "full" else settings.batch, settings.epochs
 
 
-def _samples(seen: _Rounds, clients: Client, training: Training) -> dict[tuple[int, str], Tensor]:
+def _update_sample_indices(seen: _Rounds, clients: Client, training: Training) -> dict[tuple[int, str], Tensor]:
     """Return the indices of the training samples behind each update and each mean, by round and name."""
     found = dict[tuple[int, str], Tensor]()
     for round, replies in seen.replies.items():
         used = [clients.local(each.client, each.round, training.shards[each.client], {}).shard for each in replies]
-        found |= {(each.round, _client(each.client)): own for each, own in zip(replies, used, strict=True)}
-        found[round, _group(len(replies))] = torch.cat(used)
+        found |= {(each.round, _client_label(each.client)): own for each, own in zip(replies, used, strict=True)}
+        found[round, _group_label(len(replies))] = torch.cat(used)
     return found
 
 
@@ -259,7 +259,7 @@ def _server_views(seen: _Rounds, exchange: Exchange) -> list[View]:
     for reply in sorted(itertools.chain(*seen.replies.values()), key=lambda reply: reply.round):
         if (reply.round, reply.client) in seen.decoded:
             view = found.setdefault(reply.round, View("server", reply.round, seen.models[reply.round], {}, {}))
-            name, update = _client(reply.client), seen.decoded[reply.round, reply.client]
+            name, update = _client_label(reply.client), seen.decoded[reply.round, reply.client]
             updates, numbers = {**view.updates, name: update}, {**view.numbers, name: dict(reply.numbers)}
             found[reply.round] = replace(view, updates=updates, numbers=numbers)
     return list(found.values())
@@ -271,8 +271,8 @@ def _mean_view(seen: _Rounds, round: int, replies: Sequence[Reply]) -> Iterator[
     """
     for reply in replies:
         if (reply.round, reply.client) in seen.decoded:
-            name, update = _group(len(replies)), seen.decoded[reply.round, reply.client]
-            yield View("server", round, seen.models[round], {name: update}, {name: _numbers(replies)})
+            name, update = _group_label(len(replies)), seen.decoded[reply.round, reply.client]
+            yield View("server", round, seen.models[round], {name: update}, {name: _aggregate_counts(replies)})
             return
 
 
@@ -284,32 +284,32 @@ def _peer_views(seen: _Rounds) -> list[View]:
     found = list[View]()
     for round, replies in seen.replies.items():
         if round + 1 < len(seen.models):
-            name, (before, after) = _group(len(replies)), seen.models[round : round + 2]
-            found.append(View(PEER, round, before, {name: before - after}, {name: _numbers(replies)}))
+            name, (before, after) = _group_label(len(replies)), seen.models[round : round + 2]
+            found.append(View(PEER, round, before, {name: before - after}, {name: _aggregate_counts(replies)}))
     return found
 
 
-def _numbers(replies: Sequence[Reply]) -> dict[str, float]:
+def _aggregate_counts(replies: Sequence[Reply]) -> dict[str, float]:
     """Return the replies' total number of samples, and their sample-weighted mean number of local steps."""
     samples = sum(each.numbers["samples"] for each in replies)
     steps = sum(each.numbers["samples"] / samples * each.numbers["steps"] for each in replies)
     return {"samples": samples, "steps": max(1.0, round(steps))}
 
 
-def _client(number: int) -> str:
+def _client_label(number: int) -> str:
     return f"client {number}"
 
 
-def _group(count: int) -> str:
+def _group_label(count: int) -> str:
     return f"{count} clients"
 
 
-def _split(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
+def _record_split_views(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
     """Simulate split learning, and return what each party sees; the server's view is in `RunViews.split`."""
     chosen, clients = recipe.program.keywords, training.size
     all_steps, batch, parallel = int(chosen["steps"]), chosen.get("batch", 32), bool(chosen.get("parallel", False))
     used = (len(training.task.train) / clients if batch == "full" else batch) * (clients if parallel else 1)
-    steps = min(all_steps, affordable(training, SECONDS, used, 4 * (clients if parallel else 1)))
+    steps = min(all_steps, affordable_rounds(training, SECONDS, used, 4 * (clients if parallel else 1)))
     run = SplitRun(recipe, training, steps)
     parameters, _, seen = run.play(steps, lambda step: False)
     progress(steps, steps)

@@ -21,7 +21,7 @@ from quorate.privacy.leakage.feature_hijacking import Hijacker, tune_hijacker
 from quorate.privacy.leakage.prior import Prior
 from quorate.privacy.leakage.split_learning import CutView, score_hijacking, run_inversion_attacks, run_label_attacks
 from quorate.privacy.leakage.surrogate_layers import train_surrogate
-from quorate.studies.privacy_audit.cost import PER_SECOND, operations, steps_within
+from quorate.studies.privacy_audit.cost import PER_SECOND, flops_per_sample, steps_within
 from quorate.studies.privacy_audit.parties import RunViews
 from quorate.studies.privacy_audit.split_views import SplitRun
 from quorate.tasks import Data
@@ -37,7 +37,7 @@ _SECONDS = 5.0  # for each decoder, surrogate and search, as estimated
 _HIJACKED, _REHEARSED = 600, 100  # steps, of the attack and of each rehearsal
 
 
-def on_activations(played: RunViews, progress: Callable[[float], None]) -> list[Finding]:
+def attack_activations(played: RunViews, progress: Callable[[float], None]) -> list[Finding]:
     """Reconstruct inputs and labels from the cut layer's messages in the first batch and in the last batches.
 
     The server knows the clients' layers for the first batch, but not for the last ones. A network eavesdropper sees
@@ -46,48 +46,48 @@ def on_activations(played: RunViews, progress: Callable[[float], None]) -> list[
     run = played.split
     if run is None:
         return []
-    x, y = _public(played)
+    x, y = _public_samples(played)
     prior, true = Prior.from_samples(x, y), played.training.task.train
     _, batches, _ = run.play(1, lambda step: True)
     view, indices = batches.whole
-    found = _inverted(
+    found = _invert_activations(
         run, run.split(played.training.initial())[0], view, true.x[indices], prior, "first batch", "server"
     )
-    found += run_label_attacks(view, true.y[indices], "first batch", _classes(played), partial(_derivatives, run), y)
+    found += run_label_attacks(view, true.y[indices], "first batch", _count_classes(played), partial(_output_gradients, run), y)
     progress(0.3)
     view, indices = run.last_batches(played.parameters)
-    surrogate = _surrogate(run, played.parameters, view.activations, x, y)
+    surrogate = _fit_surrogate(run, played.parameters, view.activations, x, y)
     progress(0.6)
-    found += _inverted(run, surrogate, view, true.x[indices], prior, "last batches", "server")
-    found += run_label_attacks(view, true.y[indices], "last batches", _classes(played), partial(_derivatives, run), y)
+    found += _invert_activations(run, surrogate, view, true.x[indices], prior, "last batches", "server")
+    found += run_label_attacks(view, true.y[indices], "last batches", _count_classes(played), partial(_output_gradients, run), y)
     progress(0.8)
     known = run.split(played.parameters)[0] if run.clients > 1 else surrogate
-    return found + _inverted(run, known, view, true.x[indices], prior, "last batches", "network")
+    return found + _invert_activations(run, known, view, true.x[indices], prior, "last batches", "network")
 
 
-def on_hijacking(played: RunViews, progress: Callable[[float], None]) -> list[Finding]:
+def attack_by_hijacking(played: RunViews, progress: Callable[[float], None]) -> list[Finding]:
     """Run feature-space hijacking: a malicious server steers the clients' layers to its encoder, then decodes
     inputs.
     """
     run = played.split
     if run is None:
         return []
-    (x, y), (initial, *_) = _public(played), run.split(played.training.initial())
+    (x, y), (initial, *_) = _public_samples(played), run.split(played.training.initial())
     with torch.no_grad():
         target, huge = (run.parts[0].differentiable_outputs(initial, factor * x) for factor in (1, 1e3))
     parallel = run.clients if run.is_parallel else 1
-    each = run.batch * (operations(played.training) + 2 * target[0].numel() * min(len(target), 512)) / PER_SECOND
+    each = run.batch * (flops_per_sample(played.training) + 2 * target[0].numel() * min(len(target), 512)) / PER_SECOND
     affordable = int(3 * _SECONDS / (parallel * (each + 3e-3)))
     steps, rehearsals = min(played.of, _HIJACKED, max(20, affordable)), itertools.count(1)
     rehearsed_steps = min(steps, _REHEARSED, max(20, affordable // 12))
 
-    def error(hijacker: Hijacker) -> float:
+    def rehearsal_error(hijacker: Hijacker) -> float:
         """Rehearse the attack with this hijacker on public data, and return the relative error of the activations."""
         progress(min(0.5, 0.04 * next(rehearsals)))
         return _rehearse(run, hijacker, x, y, rehearsed_steps)
 
-    hijacker = tune_hijacker(target, float(huge.abs().max()) < 10 * float(target.abs().max()), error)
-    decode = _decoder(run, initial, x)
+    hijacker = tune_hijacker(target, float(huge.abs().max()) < 10 * float(target.abs().max()), rehearsal_error)
+    decode = _fit_decoder(run, initial, x)
     batches = _hijack(run, hijacker, steps, 256, lambda share: progress(0.5 + 0.5 * share))
     if batches is None:
         return []
@@ -107,13 +107,13 @@ def _hijack(
     parallel = run.clients if run.is_parallel else 1
     last = math.ceil(samples / (run.batch * parallel))
 
-    def forge(activations: Tensor, number: int) -> Tensor:
+    def forge_gradient(activations: Tensor, number: int) -> Tensor:
         """Return the hijacker's forged gradient for the activations of batch `number`, and report progress."""
         progress(number / (parallel * steps))
         return hijacker.derivative(activations, number // parallel)
 
     try:
-        _, batches, _ = run.play(steps, lambda step: step >= steps - last, forge=forge)
+        _, batches, _ = run.play(steps, lambda step: step >= steps - last, forge=forge_gradient)
     except QuorateError:  # the clients' loss is no longer finite
         return None
     return batches.whole
@@ -132,32 +132,32 @@ def _rehearse(run: SplitRun, hijacker: Hijacker, x: Tensor, y: Tensor, steps: in
     return float((view.activations / hijacker.factor(steps) - expected).norm() / expected.norm())
 
 
-def _public(played: RunViews) -> tuple[Tensor, Tensor]:
+def _public_samples(played: RunViews) -> tuple[Tensor, Tensor]:
     """Return the inputs and targets that the server is assumed to have: a subset of the test data."""
     test = played.training.task.test
     rows = torch.arange(0, len(test), max(1, -(-len(test) // _PUBLIC)))
     return test.x[rows], test.y[rows]
 
 
-def _classes(played: RunViews) -> int:
+def _count_classes(played: RunViews) -> int:
     """Return the number of classes; 0 if the targets are not class labels."""
     y = torch.cat([played.training.task.train.y, played.training.task.test.y])
     return 0 if y.is_floating_point() or y.dim() > 1 or int(y.min()) < 0 else int(y.max()) + 1
 
 
-def _inverted(
+def _invert_activations(
     run: SplitRun, parameters: Tensor, view: CutView, true: Tensor, prior: Prior, when: str, party: str
 ) -> list[Finding]:
     """Reconstruct inputs from activations, assuming that the clients' layers have these parameters (k,)."""
     first, x = run.parts[0], prior.x
     layers = partial(first.differentiable_outputs, parameters)
-    decode = _decoder(run, parameters, x)
+    decode = _fit_decoder(run, parameters, x)
     few = x[:32].clone().requires_grad_()
     steps = steps_within(_SECONDS, lambda: torch.autograd.grad(layers(few).sum(), few), _SEARCH)
     return run_inversion_attacks(view, layers, decode, true, prior, when, steps, party)
 
 
-def _decoder(run: SplitRun, parameters: Tensor, x: Tensor) -> Callable[[Tensor], Tensor]:
+def _fit_decoder(run: SplitRun, parameters: Tensor, x: Tensor) -> Callable[[Tensor], Tensor]:
     """Train a decoder from activations to inputs on public samples (m, ...), for layers with these parameters (k,)."""
     with torch.no_grad():
         activations = run.as_sent(
@@ -169,7 +169,7 @@ def _decoder(run: SplitRun, parameters: Tensor, x: Tensor) -> Callable[[Tensor],
     return train_decoder(activations, x, rand, epochs=max(1, steps * 64 // len(x)))
 
 
-def _surrogate(run: SplitRun, final: Tensor, activations: Tensor, x: Tensor, y: Tensor) -> Tensor:
+def _fit_surrogate(run: SplitRun, final: Tensor, activations: Tensor, x: Tensor, y: Tensor) -> Tensor:
     """Train the server's surrogate of the clients' layers on public samples, and return its parameters (k,)."""
     first, middle, *ends = run.parts
     (start, *_), (_, own, *_) = run.split(run.training.initial()), run.split(final)
@@ -185,7 +185,7 @@ def _surrogate(run: SplitRun, final: Tensor, activations: Tensor, x: Tensor, y: 
     return train(steps_within(_SECONDS, lambda: train(1), _SURROGATE))
 
 
-def _derivatives(run: SplitRun, outputs: Tensor, y: Tensor) -> Tensor:
+def _output_gradients(run: SplitRun, outputs: Tensor, y: Tensor) -> Tensor:
     """Return the loss gradient w.r.t. the server's outputs for labels `y`, using the clients' initial last layers."""
     last = run.parts[-1]
     known = run.split(run.training.initial())[-1]
@@ -194,7 +194,7 @@ def _derivatives(run: SplitRun, outputs: Tensor, y: Tensor) -> Tensor:
 
 
 PARTS: dict[str, Callable[[RunViews, Callable[[float], None]], Sequence[Finding]]] = {
-    "activations": on_activations,
-    "hijacking": on_hijacking,
+    "activations": attack_activations,
+    "hijacking": attack_by_hijacking,
 }
 """The attacks on split learning, by name."""

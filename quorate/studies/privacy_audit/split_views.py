@@ -85,7 +85,7 @@ class _Batches:
         return CutView(*parts), torch.cat(self.indices)  # type: ignore[arg-type]
 
 
-class _Watched:
+class _NodeProxy:
     """A proxy for a node; subclasses intercept some of its calls."""
 
     def __init__(self, node: Node) -> None:
@@ -95,7 +95,7 @@ class _Watched:
         return getattr(self._node, name)
 
 
-class _Server(_Watched):
+class _Server(_NodeProxy):
     """A proxy for the server's node that records activations, labels and output gradients, and may forge replies."""
 
     def __init__(self, node: Node, batches: _Batches) -> None:
@@ -110,22 +110,22 @@ class _Server(_Watched):
             parameters, x, y, batch = args
             forged = self._batches.add(CutView(x.detach(), y), batch)
             if forged is not None:
-                return self._node.compute(partial(_constant, (0.0, torch.zeros_like(parameters), forged)))
+                return self._node.compute(partial(_identity, (0.0, torch.zeros_like(parameters), forged)))
         elif isinstance(part, ModelPart) and name == "backward":
             done, received = args
             view = CutView(done.x.detach(), None, done.output.detach(), received.detach())
             forged = self._batches.add(view, self._batch)
             if forged is not None:
                 gradient = torch.zeros(part.layout.numel, dtype=part.layout.dtype)
-                return self._node.compute(partial(_constant, (gradient, forged)))
+                return self._node.compute(partial(_identity, (gradient, forged)))
         return self._node.compute(function, *args, samples=samples, donate=donate)
 
 
-def _constant(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
-class _Client(_Watched):
+class _Client(_NodeProxy):
     """A proxy for a client's node that records the parameters and gradients exchanged with rank 0.
 
     Args:
@@ -207,7 +207,7 @@ class SplitRun:
     def _of_clients(self) -> JoinedParts:
         return JoinedParts([self.parts[0], *self.parts[2:]])
 
-    def _joined(self, clients: Tensor, server: Tensor) -> Tensor:
+    def _merge_client_and_server(self, clients: Tensor, server: Tensor) -> Tensor:
         """Merge the flat tensors of the clients' layers and of the server's layers into one for the whole model
         (d,).
         """
@@ -241,12 +241,12 @@ class SplitRun:
         settings = {"steps": before + steps, **settings}
         program = program_of(self.recipe, size, self.training, self.recipe.exchange, settings)
 
-        def watched(node: Node) -> Any:
+        def run_with_proxy(node: Node) -> Any:
             """Run the program on a proxy of the node that records the server's or the client's view."""
             return program(_Server(node, batches) if node.rank == size - 1 else _Client(node, sent, seen))
 
         batching = Batching(exact=True)
-        played = play(self.recipe, size, self.training, program=watched, recorder=recorder, batching=batching)
+        played = play(self.recipe, size, self.training, program=run_with_proxy, recorder=recorder, batching=batching)
         return played[0], batches, seen
 
     def last_batches(self, parameters: Tensor) -> tuple[CutView, Tensor]:
@@ -303,8 +303,8 @@ class SplitRun:
         views, samples = list[View](), dict[tuple[int, str], Tensor]()
         middle = self.parts[1].initial
         for client, (step, parameters, gradient) in sorted(seen.items()):
-            known, name, hidden = self._joined(parameters, middle), f"client {client}", torch.zeros_like(middle)
-            update, visible = self._joined(gradient, hidden), self._joined(torch.ones_like(gradient), hidden)
+            known, name, hidden = self._merge_client_and_server(parameters, middle), f"client {client}", torch.zeros_like(middle)
+            update, visible = self._merge_client_and_server(gradient, hidden), self._merge_client_and_server(torch.ones_like(gradient), hidden)
             used = self.training.batch(client, step, self.recipe.program.keywords.get("batch", 32)).indices
             views.append(View(HOLDER, step, known, {name: update}, {name: {"samples": len(used), "steps": 1}}, visible))
             samples[step, name] = used

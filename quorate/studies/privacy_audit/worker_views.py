@@ -22,7 +22,7 @@ from quorate.programs._deltas import is_lossless
 from quorate.runs.engines.simulator import play
 from quorate.runs.open_run import exchange_of
 from quorate.runs.recipe.recipe import Recipe
-from quorate.studies.privacy_audit.cost import affordable
+from quorate.studies.privacy_audit.cost import affordable_rounds
 from quorate.studies.privacy_audit.parties import SECONDS, Progress, RunViews, learning_rate
 from quorate.training.training import Training
 
@@ -59,7 +59,7 @@ PROGRAMS: Mapping[str, Messages] = {
 
 
 @dataclass
-class _Read:
+class _MessageRecorder:
     """Records the pieces of each worker's first data-dependent message, as the receiver decodes them."""
 
     exchange: Exchange
@@ -69,10 +69,10 @@ class _Read:
 
     def __call__(self, update: Tensor, at: StepContext) -> None:
         if at.step >= self.first and self.steps.setdefault(at.rank, at.step) == at.step:
-            self.pieces.setdefault(at.rank, []).append(_as_sent(self.exchange, update, at))
+            self.pieces.setdefault(at.rank, []).append(_encode_and_decode(self.exchange, update, at))
 
 
-def _as_sent(exchange: Exchange, update: Tensor, at: StepContext) -> Tensor:
+def _encode_and_decode(exchange: Exchange, update: Tensor, at: StepContext) -> Tensor:
     """Return an update as its receiver decodes it."""
     if exchange.runs_own_collective:
         return update.clone()
@@ -82,29 +82,29 @@ def _as_sent(exchange: Exchange, update: Tensor, at: StepContext) -> Tensor:
     return exchange.decode(message, update, at).clone()
 
 
-def replicated(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
+def record_worker_views(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
     """Simulate a recipe whose program is in `PROGRAMS`, and return what each party sees."""
     size, chosen, trainers = recipe.workers, recipe.program.keywords, training.size
     shown = PROGRAMS[recipe.tables["program"]["name"]]
     all_steps, batch = int(chosen["steps"]), chosen.get("batch", 32)
     used = len(training.task.train) if batch == "full" else trainers * batch
-    steps = min(all_steps, affordable(training, SECONDS, used, trainers))
+    steps = min(all_steps, affordable_rounds(training, SECONDS, used, trainers))
     exchange = exchange_of(recipe, size, training)
-    read = _Read(exchange, shown.first)
+    read = _MessageRecorder(exchange, shown.first)
     length = {"steps": max(steps, shown.first + 1)}
     parameters = play(
         recipe, size, training, exchange=exchange, settings=length, batching=Batching(exact=True), on_update=read
     )[0]
     progress(steps, steps)
-    return _views(recipe, training, read, shown, parameters, steps, all_steps)
+    return _build_run_views(recipe, training, read, shown, parameters, steps, all_steps)
 
 
-def _views(
-    recipe: Recipe, training: Training, read: _Read, shown: Messages, parameters: Tensor, steps: int, all_steps: int
+def _build_run_views(
+    recipe: Recipe, training: Training, read: _MessageRecorder, shown: Messages, parameters: Tensor, steps: int, all_steps: int
 ) -> RunViews:
     """Build the server's, peers' and network's views from the workers' recorded first messages."""
     batch, initial = recipe.program.keywords.get("batch", 32), training.initial()
-    convert = _to_update(shown, read.exchange, initial)
+    convert = _make_update_converter(shown, read.exchange, initial)
     updates, samples, numbers = dict[str, Tensor](), dict[tuple[int, str], Tensor](), dict[str, dict[str, float]]()
     seen = 0
     for rank, pieces in sorted(read.pieces.items()):
@@ -122,7 +122,7 @@ def _views(
     present = [weights[rank] for rank in sorted(read.pieces)]  # a worker may fail before its first message
     total = sum(present) if len(present) < training.size else 1.0
     mean = torch.stack([update * (own / total) for update, own in zip(updates.values(), present, strict=True)]).sum(0)
-    visible = None if seen >= training.layout.parameters.numel else _first_entries(training, seen)
+    visible = None if seen >= training.layout.parameters.numel else _prefix_mask(training, seen)
     view = partial(View, round=0, parameters=initial, visible=visible)
     gathered = shown.reader is None and not read.exchange.uses_all_reduce  # then every worker receives every update
     peers = [view("another worker", updates=updates, numbers=numbers)] if gathered else []
@@ -131,7 +131,7 @@ def _views(
     reader = [] if shown.reader is None else [view(shown.reader, updates=updates, numbers=numbers)]
     own = next(iter(read.pieces.values()))
     if shown.reader == SERVER and len(own) > 1:  # the first of several servers sees its range only
-        visible = _first_entries(training, len(own[0]))
+        visible = _prefix_mask(training, len(own[0]))
         ranges = {name: update * visible for name, update in updates.items()}
         reader = [replace(reader[0], updates=ranges, visible=visible)]
     if shown.reader == "neighbour":
@@ -143,12 +143,12 @@ def _views(
     return RunViews(knowledge, training, reader, peers, network, samples, parameters, steps, all_steps, passes)
 
 
-def _first_entries(training: Training, count: int) -> Tensor:
+def _prefix_mask(training: Training, count: int) -> Tensor:
     """Return a mask (d,) that is 1 for the first `count` elements of an update, and 0 elsewhere."""
     return (torch.arange(training.layout.numel) < count).to(training.layout.dtype)
 
 
-def _to_update(shown: Messages, exchange: Exchange, initial: Tensor) -> Callable[[Tensor], Tensor]:
+def _make_update_converter(shown: Messages, exchange: Exchange, initial: Tensor) -> Callable[[Tensor], Tensor]:
     """Return a function that converts a message to an update: the old parameters minus the new ones."""
     if shown.holds != "parameters":
         return lambda message: message

@@ -109,7 +109,7 @@ def test_a_resumed_run_is_federated_averaging_by_samples_with_each_clients_state
     assert all(compared[name]["clients"] == 3 for name in ("federated", "alone", "pooled"))
     assert call(monkeypatch, "predict", where) == 0
     with pytest.raises(QuorateError, match="the task's own code"):
-        run_views._federation(read, 3, training, None)
+        run_views._record_federated_views(read, 3, training, None)
 
 
 @pytest.mark.integration

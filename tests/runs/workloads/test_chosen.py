@@ -7,8 +7,8 @@ import pytest
 from quorate.runs.forecast import forecast, summary
 from quorate.runs.recipe.recipe import parse
 from quorate.runs.run import resume, simulate
-from quorate.studies.advice.costs import costs_of_step
-from quorate.studies.advice.strategies import strategies
+from quorate.studies.advice.costs import forecast_step_costs
+from quorate.studies.advice.strategies import list_strategies
 
 RECIPE = """
 workers = 2
@@ -40,9 +40,9 @@ def recipe(tmp_path, rate="10 Mbit/s", slow="2 ms", steps=60):
 def test_takes_what_advise_forecasts_to_be_cheapest(tmp_path, rate, slow):
     found = recipe(tmp_path, rate, slow)
     training = found.training(2, None)
-    listed = [each for each in strategies(found, False) if each.name.startswith(("synchronous_sgd", "local_sgd"))]
-    costs = [costs_of_step(each.recipe, training)["time"] * each.steps for each in listed if each.recipe]
-    chosen = costs_of_step(found, training)["time"]
+    listed = [each for each in list_strategies(found, False) if each.name.startswith(("synchronous_sgd", "local_sgd"))]
+    costs = [forecast_step_costs(each.recipe, training)["time"] * each.steps for each in listed if each.recipe]
+    chosen = forecast_step_costs(found, training)["time"]
     assert chosen < 1.15 * min([*costs, 128e-3])  # or the first machine alone
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorate.studies.advice import search
-from quorate.studies.advice.strategies import strategies
+from quorate.studies.advice.strategies import list_strategies
 from tests.commands import write_recipe
 
 NAMES = ("the recipe as it is", "local_sgd, every 4 steps", "ad_psgd, ring", "pipeline of 4 stages", "parameter_server")
@@ -15,6 +15,6 @@ def few(monkeypatch, tmp_path, **changes):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(search, "single_machine_strategy", lambda recipe: None)
     monkeypatch.setattr(
-        search, "list_strategies", lambda recipe, leave_out: [each for each in strategies(recipe) if each.name in NAMES]
+        search, "list_strategies", lambda recipe, leave_out: [each for each in list_strategies(recipe) if each.name in NAMES]
     )
     return write_recipe(tmp_path, {"workers": 4, **changes})

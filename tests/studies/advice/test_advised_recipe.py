@@ -7,28 +7,28 @@ import pytest
 from quorate.core.errors import RunError
 from quorate.runs.recipe.recipe import load
 from quorate.studies.advice import search
-from quorate.studies.advice.advised_recipe import place_of, tables_of_best
-from quorate.studies.advice.strategies import strategies
+from quorate.studies.advice.advised_recipe import choose_output_path, build_best_tables
+from quorate.studies.advice.strategies import list_strategies
 from tests.commands import write_recipe
 from tests.studies.advice.few import few
 
 
 def test_the_recipe_lies_beside_the_user_s_or_here_for_a_ready_one(tmp_path):
     own = write_recipe(tmp_path)
-    assert place_of(own, None) == tmp_path / "advised.toml"
-    assert place_of(Path("first_run"), None) == Path("advised.toml")
-    assert place_of(own, tmp_path / "other") == tmp_path / "other" / "advised.toml"
+    assert choose_output_path(own, None) == tmp_path / "advised.toml"
+    assert choose_output_path(Path("first_run"), None) == Path("advised.toml")
+    assert choose_output_path(own, tmp_path / "other") == tmp_path / "other" / "advised.toml"
 
 
 def test_files_of_the_user_are_not_overwritten(tmp_path):
     own, advised = write_recipe(tmp_path), tmp_path / "advised.toml"
     advised.write_text("# mine\n")
     with pytest.raises(RunError, match="would be overwritten"):
-        place_of(own, None)
+        choose_output_path(own, None)
     advised.write_text("# Written by `quorate advise`\n")
-    assert place_of(own, None) == advised
+    assert choose_output_path(own, None) == advised
     with pytest.raises(RunError, match="would be overwritten"):
-        place_of(advised, None)
+        choose_output_path(advised, None)
 
 
 TASK = """
@@ -46,7 +46,7 @@ def make():
 def test_the_target_is_measured_on_validation_data_and_the_advised_run_on_test_data(monkeypatch, tmp_path):
     (tmp_path / "shifted.py").write_text(TASK)
     path = few(monkeypatch, tmp_path, task={"name": "shifted.py:make"})
-    monkeypatch.setattr(search, "list_strategies", lambda recipe, leave_out: strategies(recipe)[:1])
+    monkeypatch.setattr(search, "list_strategies", lambda recipe, leave_out: list_strategies(recipe)[:1])
     advice = search.advise(load(path), "loss=0.5")  # the test loss is about 100
     assert advice.selected_on == "validation"
-    assert tables_of_best(advice)["task"] == {"name": "shifted.py:make"}
+    assert build_best_tables(advice)["task"] == {"name": "shifted.py:make"}

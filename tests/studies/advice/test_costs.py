@@ -10,7 +10,7 @@ from quorate.engines.trace import Trace
 from quorate.runs.pipelines import changed
 from quorate.runs.recipe.cluster_file import load_cluster
 from quorate.runs.recipe.recipe import load
-from quorate.studies.advice.costs import OBJECTIVES, costs_at, costs_of_step, require_objective
+from quorate.studies.advice.costs import OBJECTIVES, costs_at, forecast_step_costs, require_objective
 from quorate.studies.advice.trial import simulate
 from tests.commands import write_recipe
 
@@ -39,7 +39,7 @@ def test_the_forecast_of_a_step_is_that_of_a_simulation(ready, tmp_path):
     recipe = load(write_recipe(tmp_path, {"record": {"evaluate": 100, "checkpoint": 0}}, ready))
     recipe = changed(recipe, program={"steps": 60})
     training = recipe.training(8, None, divided=True)
-    forecast, last = costs_of_step(recipe, training), simulate(recipe, training).points[-1]
+    forecast, last = forecast_step_costs(recipe, training), simulate(recipe, training).points[-1]
     for name in ("time", "bytes", "energy"):
         assert forecast[name] == pytest.approx(last.costs[name] / 60, rel=0.1)
     assert forecast["money"] is None

@@ -17,14 +17,14 @@ MEASURES = {"accuracy": 0.1, "test_loss": 2.3}
 )
 def test_a_goal_is_a_minimum_or_of_losses_a_maximum(text, reached, missed):
     goal = Goal.parse(text, 100, MEASURES)
-    assert (goal.reached(reached), goal.reached(missed), goal.reached({})) == (True, False, False)
+    assert (goal.is_met_by(reached), goal.is_met_by(missed), goal.is_met_by({})) == (True, False, False)
     assert str(goal) == text.replace("=", " ")
 
 
 def test_steps_are_a_goal_that_only_the_end_reaches():
     goal = Goal.parse("steps=50", 100, MEASURES)
     assert (goal.steps, goal.target, str(goal)) == (50, None, "50 steps")
-    assert not goal.reached({"accuracy": 1.0})
+    assert not goal.is_met_by({"accuracy": 1.0})
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_a_typo_is_refused_with_what_to_type(text, hint):
 
 
 def test_the_goal_to_be_as_good_is_the_accuracy_or_else_the_loss():
-    assert str(Goal.of(MEASURES, 10)) == "accuracy 0.1"
-    assert str(Goal.of({"test_loss": 2.3}, 10)) == "loss 2.3"
+    assert str(Goal.from_metrics(MEASURES, 10)) == "accuracy 0.1"
+    assert str(Goal.from_metrics({"test_loss": 2.3}, 10)) == "loss 2.3"
     with pytest.raises(QuorateError, match="no test data"):
-        Goal.of({}, 10)
+        Goal.from_metrics({}, 10)

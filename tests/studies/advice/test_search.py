@@ -6,7 +6,7 @@ from quorate.core.errors import QuorateError
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
 from quorate.studies.advice.advised_recipe import write_recipe
-from quorate.studies.advice.report import reasons
+from quorate.studies.advice.report import explain_ranking
 from quorate.studies.advice.search import advise
 from tests.studies.advice.few import TARGET, few
 
@@ -42,7 +42,7 @@ def test_an_interrupted_search_continues_to_the_same_advice(monkeypatch, tmp_pat
     assert continued.outcomes == whole.outcomes
     assert continued.simulated < whole.simulated
     assert continued.reused > whole.reused == 0
-    assert reasons(continued)[-1].startswith(f"Reused {continued.reused} simulation")
+    assert explain_ranking(continued)[-1].startswith(f"Reused {continued.reused} simulation")
 
 
 def test_a_model_too_large_for_the_recipe_is_trained_by_another_strategy(monkeypatch, tmp_path):

@@ -7,17 +7,17 @@ import pytest
 from quorate.runs.recipe.recipe import load
 from quorate.runs.report.target import Target
 from quorate.studies.advice.goal import Goal
-from quorate.studies.advice.simulations import Reached, Simulations, Stopped, Trainings, candidate
+from quorate.studies.advice.simulations import Reached, Simulations, Stopped, Trainings, prepare_candidate
 from quorate.studies.advice.store import CurveStore
-from quorate.studies.advice.strategies import strategies
+from quorate.studies.advice.strategies import list_strategies
 from tests.commands import write_recipe
 
 
 @pytest.fixture
 def tried(tmp_path):
     recipe = load(write_recipe(tmp_path, {"workers": 4}))
-    found = next(each for each in strategies(recipe) if each.name == "gossip, ring")
-    return candidate(found, Trainings(None), 20)
+    found = next(each for each in list_strategies(recipe) if each.name == "gossip, ring")
+    return prepare_candidate(found, Trainings(None), 20)
 
 
 def test_a_run_of_the_steps_that_were_found_reaches_the_target(tried, tmp_path):

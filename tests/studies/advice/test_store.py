@@ -13,16 +13,16 @@ CURVE = Curve((Point(5, {"time": 0.5, "money": None}, {"accuracy": 0.25}),), com
 
 def test_curves_are_found_again_until_recipe_or_data_change(tmp_path):
     recipe = load(write_recipe(tmp_path))
-    store = CurveStore.of(recipe, recipe.training(8, None), tmp_path)
+    store = CurveStore.for_recipe(recipe, recipe.training(8, None), tmp_path)
     assert store.get(recipe) is None
     store.add(recipe, CURVE)
     with (store.folder / "curves.jsonl").open("a") as file:
         file.write('{"key": "cut sho')
-    again = CurveStore.of(recipe, recipe.training(8, None), tmp_path)
+    again = CurveStore.for_recipe(recipe, recipe.training(8, None), tmp_path)
     assert again.get(recipe) == CURVE
     other = load(write_recipe(tmp_path, {"seed": 8}))
     assert again.get(other) is None
-    assert CurveStore.of(other, other.training(8, None), tmp_path).folder != store.folder
+    assert CurveStore.for_recipe(other, other.training(8, None), tmp_path).folder != store.folder
 
 
 def test_a_damaged_store_is_refused_with_what_to_do(tmp_path):

@@ -8,12 +8,12 @@ import pytest
 from quorate.core.errors import RecipeError
 from quorate.runs.recipe.recipe import load
 from quorate.runs.run import load_recipe
-from quorate.studies.advice.strategies import AS_IT_IS, alone, require_replaceable, strategies
+from quorate.studies.advice.strategies import AS_IT_IS, single_machine_strategy, require_replaceable, list_strategies
 
 
 def test_strategies_train_the_same_task_with_the_same_batch():
     recipe = load_recipe(Path("first_run"), None, None, Path("volunteers"))
-    found = strategies(recipe)
+    found = list_strategies(recipe)
     assert found[0].name == AS_IT_IS
     assert len({each.name for each in found}) == len(found) > 40
     for each in found[1:]:
@@ -26,19 +26,19 @@ def test_strategies_train_the_same_task_with_the_same_batch():
 
 
 def test_what_a_recipe_s_own_checks_refuse_has_their_reason():
-    found = strategies(load_recipe(Path("first_run"), None, 5))
+    found = list_strategies(load_recipe(Path("first_run"), None, 5))
     refused = {each.name: each.refused for each in found if each.recipe is None}
     assert "bipartite" in refused["ad_psgd, ring"]
 
 
 def test_machines_are_left_out_only_if_their_data_may_move():
     recipe = load_recipe(Path("first_run"), None, None, Path("one_slow"))
-    assert {each.left_out for each in strategies(recipe)} == {(), (7,)}
-    assert {each.left_out for each in strategies(recipe, leave_out=False)} == {()}
+    assert {each.left_out for each in list_strategies(recipe)} == {(), (7,)}
+    assert {each.left_out for each in list_strategies(recipe, leave_out=False)} == {()}
     tied = replace(recipe, tables={**recipe.tables, "partition": {"name": "natural"}})
-    assert {each.left_out for each in strategies(tied)} == {()}
-    assert alone(tied) is None
-    assert alone(recipe).recipe.workers == 1
+    assert {each.left_out for each in list_strategies(tied)} == {()}
+    assert single_machine_strategy(tied) is None
+    assert single_machine_strategy(recipe).recipe.workers == 1
 
 
 @pytest.mark.parametrize("ready", ["federated/fed_avg", "split_learning", "robust/draco"])

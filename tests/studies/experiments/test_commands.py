@@ -40,7 +40,7 @@ def test_reuse_is_reported_everywhere_also_that_of_tuning_runs(tmp_path, monkeyp
     assert (first.reused, found.reused, compare(seeds=1, fresh=True).reused) == (0, 3, 0)
     assert "reused" not in tables.text(first)
     written = page.write(found, "title", tmp_path / "page.html").read_text()
-    for text in (tables.text(found), page.sketch(found), written, tables.as_json(found)["cache"][0]):
+    for text in (tables.text(found), page.render_notebook_html(found), written, tables.as_json(found)["cache"][0]):
         assert "reused 1 of 2 runs and 2 of 2 tuning runs" in text
     assert tables.frame(found)["reused"].to_list() == [True, False]
     row = replace(first.rows[0], outcomes={0: replace(first.rows[0].outcomes[0], unidentified="why")})

@@ -14,17 +14,17 @@ from quorate.runs.recipe.given import source_of
 from quorate.runs.report.target import Target
 from quorate.studies.experiments import commands
 from quorate.studies.experiments.experiment import Options
-from quorate.studies.experiments.measure import Measure, wanted
+from quorate.studies.experiments.measure import Measure, parse_metric_options
 from quorate.tasks import Task
 from tests.studies.experiments.made import outcome
 
 
 def test_the_accuracy_is_compared_or_what_there_is():
-    assert Measure.of(None, [outcome(0.5)]).name == "accuracy"
-    assert Measure.of(None, [outcome(0.5, metrics={"rmse": 3.0}, accuracy=None)]).name == "rmse"
-    assert Measure.of("bytes", [outcome(0.5), outcome(None)]).value(outcome(0.5)) == 1000
+    assert Measure.from_outcomes(None, [outcome(0.5)]).name == "accuracy"
+    assert Measure.from_outcomes(None, [outcome(0.5, metrics={"rmse": 3.0}, accuracy=None)]).name == "rmse"
+    assert Measure.from_outcomes("bytes", [outcome(0.5), outcome(None)]).value(outcome(0.5)) == 1000
     with pytest.raises(QuorateError, match="no metric `acuracy`\nhint: did you mean `accuracy`"):
-        Measure.of("acuracy", [outcome(0.5)])
+        Measure.from_outcomes("acuracy", [outcome(0.5)])
 
 
 @pytest.mark.parametrize(("name", "rises"), [("accuracy", True), ("loss", False), ("rmse", False), ("bytes", False)])
@@ -43,7 +43,7 @@ def test_less_is_better_of_losses_and_costs(name, rises):
 def test_a_target_is_compared_by_what_it_takes_to_reach_it(metric, value, title, text, tmp_path):
     lines = [{"step": step, "clock_seconds": step / 2, "bytes": 100 * step, "accuracy": step / 10} for step in (2, 4)]
     (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-    run, until = outcome(0.6, str(tmp_path)), wanted("accuracy=0.35", metric)
+    run, until = outcome(0.6, str(tmp_path)), parse_metric_options("accuracy=0.35", metric)
     measure = Measure(until.cost, until.target)
     assert (measure.value(run), measure.title, measure.text(value)) == (value, title, text)
     assert not measure.rises
@@ -52,7 +52,7 @@ def test_a_target_is_compared_by_what_it_takes_to_reach_it(metric, value, title,
 
 def test_what_does_not_lead_to_a_target_is_refused():
     with pytest.raises(QuorateError, match="`step` is not a cost of reaching"):
-        wanted("accuracy=0.9", "step")
+        parse_metric_options("accuracy=0.9", "step")
 
 
 def task_with(name, **attributes):
@@ -82,7 +82,7 @@ def test_a_sweep_ranks_by_the_direction_of_its_metric(tmp_path, monkeypatch, nam
         source_of(task_with(name, **attributes), {key: TABLES[key] for key in ("program", "optimizer")}),
         RATES,
         Options(1, 0, 1, processes=1),
-        wanted(None, None, mode),
+        parse_metric_options(None, None, mode),
     )
     assert found.ranking[0].variant.settings == {"optimizer.lr": best}
 

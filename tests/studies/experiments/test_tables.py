@@ -16,7 +16,7 @@ BAD, GOOD = (0.5, 0.51, 0.49, 0.5), (0.9, 0.92, 0.88, 0.9)
 
 def test_a_failed_run_takes_its_variant_out_and_is_named():
     found = experiment({"a": GOOD, "b": (0.99, None, 0.99, 0.99)})
-    heads, rows = tables.cells(found)
+    heads, rows = tables.build_table_cells(found)
     assert [row[heads.index("against the best")].text for row in rows] == ["", "not comparable"]
     assert "b: 1 of 4 runs failed, the first: the loss is not finite" in [*tables.notes(found)]
 
@@ -24,7 +24,7 @@ def test_a_failed_run_takes_its_variant_out_and_is_named():
 def test_files_hold_means_with_deviations_or_all_runs(tmp_path, monkeypatch):
     monkeypatch.setattr("quorate.studies.experiments.page.plot_curves", lambda found: Picture("none", None, ""))
     made = experiment({"a": BAD, "=b": GOOD}, optimizer__lr=[0.1, 0.2])
-    found = Results.of(made, "two", tmp_path / "page.html")
+    found = Results.from_experiment(made, "two", tmp_path / "page.html")
     assert r"a & 0.5000 $\pm$ 0.0082 & worse" in found.write(tmp_path / "t.tex").read_text()
     assert "| a | 0.5000 ± 0.0082 | worse |" in found.write(tmp_path / "t.md").read_text()
     frame = polars.read_csv(found.write(tmp_path / "t.csv"))

@@ -13,7 +13,7 @@ from quorate.runs import run, run_folder
 from quorate.runs.recipe.recipe import resolve
 from quorate.studies import used_files
 from quorate.studies.experiments import trials
-from quorate.studies.experiments.trials import TRIALS, carry_out
+from quorate.studies.experiments.trials import TRIALS, run_trials
 from tests.studies.experiments.few import small
 
 
@@ -28,27 +28,27 @@ def recipes(*seeds, **tables):
 
 def test_a_run_has_the_result_of_the_same_recipe_alone_and_is_not_repeated(tmp_path, monkeypatch):
     done = []
-    (first,) = carry_out(recipes(3), processes=1, progress=done.append)
+    (first,) = run_trials(recipes(3), processes=1, progress=done.append)
     alone = run.simulate(recipes(3)[0], 2, tmp_path / "alone")
     assert first.result["parameters_sha256"] == alone["parameters_sha256"]
     assert first.measures == {name: alone[name] for name in ("accuracy", "loss")}
     assert first.folder.parent == TRIALS
     assert not (first.folder / "checkpoints").exists()
     monkeypatch.setattr(trials, "_simulate", None)
-    (again,) = carry_out(recipes(3), progress=done.append)
+    (again,) = run_trials(recipes(3), progress=done.append)
     assert (again, again.reused, first.reused) == (first, True, False)
     assert done == [0, 1, 1]
 
 
 @pytest.mark.integration
 def test_other_seeds_and_settings_are_other_runs():
-    before = carry_out([*recipes(0, 1), *recipes(0, optimizer={"name": "sgd", "lr": 0.1})], processes=1)
+    before = run_trials([*recipes(0, 1), *recipes(0, optimizer={"name": "sgd", "lr": 0.1})], processes=1)
     assert len({each.folder for each in before}) == 3
 
 
 def test_an_interrupted_run_goes_on_from_its_checkpoint(monkeypatch):
     record = {"checkpoint": 4, "evaluate": 4}
-    (whole,) = carry_out(recipes(0, record=record), processes=1)
+    (whole,) = run_trials(recipes(0, record=record), processes=1)
     result = dict(whole.result)
     trials.shutil.rmtree(whole.folder)
     simulate = run.simulate
@@ -60,8 +60,8 @@ def test_an_interrupted_run_goes_on_from_its_checkpoint(monkeypatch):
 
     monkeypatch.setattr(run, "simulate", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        carry_out(recipes(0, record=record), processes=1)
-    (again,) = carry_out(recipes(0, record=record), processes=1)
+        run_trials(recipes(0, record=record), processes=1)
+    (again,) = run_trials(recipes(0, record=record), processes=1)
     assert again.result["parameters_sha256"] == result["parameters_sha256"]
 
 
@@ -76,10 +76,10 @@ def test_a_run_that_was_interrupted_is_not_continued_after_a_file_that_it_read_h
         changed.setattr(used_files, "_earlier", {})  # as if another process ran it
         changed.setattr(run_folder, "write_result", interrupted)
         with pytest.raises(KeyboardInterrupt):
-            carry_out(recipes(0), processes=1)
+            run_trials(recipes(0), processes=1)
     (begun,) = TRIALS.glob("small-*")
     (tmp_path / "setting").write_text("2")
-    assert carry_out(recipes(0), processes=1)[0].folder == begun.with_name(f"{begun.name}-2")
+    assert run_trials(recipes(0), processes=1)[0].folder == begun.with_name(f"{begun.name}-2")
     assert not run_folder.is_over(begun)
 
 
@@ -100,14 +100,14 @@ def test_a_command_waits_for_a_run_of_another_one_and_reuses_it(monkeypatch):
     monkeypatch.setattr(trials, "lock_file", announce)
     monkeypatch.setattr(trials, "_simulate", start_other)
     with ThreadPoolExecutor(1) as pool:
-        (first,) = carry_out(recipes(0), processes=1)
+        (first,) = run_trials(recipes(0), processes=1)
     (second,) = (each.result() for each in futures)
     assert (second, second.reused, first.reused) == (first, True, False)
 
 
 def test_a_run_that_diverges_fails_alone():
     diverging = {"name": "sgd", "lr": 1e38}
-    well, failed = carry_out([*recipes(0), *recipes(0, optimizer=diverging)], processes=1)
+    well, failed = run_trials([*recipes(0), *recipes(0, optimizer=diverging)], processes=1)
     assert not well.failed
     assert "not finite" in failed.failed
     assert failed.measures == {}
@@ -115,12 +115,12 @@ def test_a_run_that_diverges_fails_alone():
 
 def test_missing_data_are_refused_before_the_first_run(tmp_path):
     with pytest.raises(DataError):
-        carry_out(recipes(0, task={"name": "mnist"}), tmp_path)
+        run_trials(recipes(0, task={"name": "mnist"}), tmp_path)
     assert not TRIALS.exists()
 
 
 def test_processes_give_the_same_results():
-    alone = [each.result["parameters_sha256"] for each in carry_out(recipes(0, 1, 2), processes=1)]
+    alone = [each.result["parameters_sha256"] for each in run_trials(recipes(0, 1, 2), processes=1)]
     trials.shutil.rmtree(TRIALS)
-    together = carry_out(recipes(0, 1, 2), processes=2)
+    together = run_trials(recipes(0, 1, 2), processes=2)
     assert [each.result["parameters_sha256"] for each in together] == alone

@@ -23,9 +23,9 @@ def test_each_method_gets_its_best_value_by_as_many_runs_on_validation_data(monk
         return [{seed: outcome(value) for seed in range(2)} for value in values]
 
     monkeypatch.setattr(tuning, "run_variants", outcomes_of)
-    gossip = Variant("gossip", small()).having({"program.name": "gossip"})
+    gossip = Variant("gossip", small()).with_values({"program.name": "gossip"})
     grid = {"optimizer.lr": [0.05, 0.1, 0.2]}
-    found = tuning.tuned([gossip, Variant("other", small())], grid, Options(seeds=5, first=7), None, 2)
+    found = tuning.tune_methods([gossip, Variant("other", small())], grid, Options(seeds=5, first=7), None, 2)
     assert [each.settings for each in found] == [{"optimizer.lr": 0.1}, {"optimizer.lr": 0.2}]
     assert [len(each.notes) for each in found] == [0, 1]
     assert [each.variant.recipe.tables["optimizer"]["lr"] for each in found] == [0.1, 0.2]
@@ -42,9 +42,9 @@ def test_a_value_with_a_failed_run_is_not_chosen_and_none_at_all_is_an_error(mon
         methods, grid = [Variant("one", small())], {"optimizer.lr": [0.1, 0.2]}
         if chosen is None:
             with pytest.raises(RunError, match="`one` has no"):
-                tuning.tuned(methods, grid, Options(), None, 2)
+                tuning.tune_methods(methods, grid, Options(), None, 2)
         else:
-            assert tuning.tuned(methods, grid, Options(), None, 2)[0].settings == {"optimizer.lr": chosen}
+            assert tuning.tune_methods(methods, grid, Options(), None, 2)[0].settings == {"optimizer.lr": chosen}
 
 
 @pytest.mark.parametrize(
@@ -52,5 +52,5 @@ def test_a_value_with_a_failed_run_is_not_chosen_and_none_at_all_is_an_error(mon
     [(0.1, [0.01, 0.1], "largest"), (0.01, [0.01, 0.1, 1], "smallest"), (0.1, [0.01, 0.1, 1], ""), (1, [1], "")],
 )
 def test_a_value_at_the_edge_of_the_grid_is_named(value, values, says):
-    lines = tuning.at_edge({"lr": value, "name": "a"}, {"lr": values, "name": ["a", "b"]})
+    lines = tuning.describe_edge_values({"lr": value, "name": "a"}, {"lr": values, "name": ["a", "b"]})
     assert [says in line for line in lines] == [True] * bool(says)

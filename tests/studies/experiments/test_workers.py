@@ -9,7 +9,7 @@ import time
 import pytest
 
 from quorate.core.errors import RunError
-from quorate.studies.experiments.workers import results
+from quorate.studies.experiments.workers import map_unordered
 
 
 def square(number):
@@ -29,12 +29,12 @@ def interrupted(path):
 
 
 def test_each_item_has_its_result():
-    assert dict(results(square, range(5), 2)) == {number: number**2 for number in range(5)}
+    assert dict(map_unordered(square, range(5), 2)) == {number: number**2 for number in range(5)}
 
 
 def test_a_process_that_was_killed_is_an_error():
     with pytest.raises(RunError, match="memory"):
-        list(results(killed, [0], 1))
+        list(map_unordered(killed, [0], 1))
 
 
 def test_processes_are_interrupted_if_nobody_waits_for_them(tmp_path, monkeypatch):
@@ -47,12 +47,12 @@ def test_processes_are_interrupted_if_nobody_waits_for_them(tmp_path, monkeypatc
 
     monkeypatch.setattr("quorate.studies.experiments.workers.wait", stop)
     with pytest.raises(KeyboardInterrupt):
-        list(results(interrupted, paths, 2))
+        list(map_unordered(interrupted, paths, 2))
     assert all(path.exists() for path in paths)
 
 
 @pytest.mark.processes
 def test_an_exception_is_raised_in_the_parent_with_its_traceback():
     with pytest.raises(TypeError, match="unsupported operand") as error:
-        list(results(square, [1, "two"], 1))
+        list(map_unordered(square, [1, "two"], 1))
     assert "in square" in error.value.__notes__[0]

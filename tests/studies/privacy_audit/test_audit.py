@@ -53,7 +53,7 @@ def test_the_command_shows_what_the_server_learns_and_that_the_changed_recipe_hi
 
 
 def test_an_interrupted_audit_does_only_the_missing_parts(recipe, tmp_path, monkeypatch):
-    subject, done = comparison.subject_of(recipe, None, None), []
+    subject, done = comparison.load_subject(recipe, None, None), []
 
     def interrupted(played, progress):
         raise KeyboardInterrupt
@@ -75,7 +75,7 @@ def test_an_interrupted_audit_does_only_the_missing_parts(recipe, tmp_path, monk
 
 @pytest.mark.integration
 def test_stored_attacks_are_reused_and_that_is_said(recipe, tmp_path, monkeypatch):
-    subject, out = comparison.subject_of(recipe, None, None), tmp_path / "out"
+    subject, out = comparison.load_subject(recipe, None, None), tmp_path / "out"
     before = comparison.run(subject, out, False, lambda share: None)
     file = out / auditing.FILE
     lines = [json.loads(line) for line in file.read_text().splitlines()]
@@ -90,13 +90,13 @@ def test_stored_attacks_are_reused_and_that_is_said(recipe, tmp_path, monkeypatc
 def test_a_finished_run_is_audited_with_its_own_model(recipe, tmp_path, monkeypatch, without_reports):
     run, seen = start(recipe, out=tmp_path / "run"), []
     monkeypatch.setattr(auditing, "PARTS", {"model": lambda played, progress: seen.append(played.parameters) or []})
-    subject = comparison.subject_of(tmp_path / "run", None, None)
+    subject = comparison.load_subject(tmp_path / "run", None, None)
     found = comparison.run(subject, tmp_path / "out", False, lambda share: None)
     assert found.audits[0].facts["accuracy"] == pytest.approx(run.result["accuracy"])
     with pytest.raises(RunError, match="whose seed is 0"):
-        comparison.subject_of(tmp_path / "run", 1, None)
+        comparison.load_subject(tmp_path / "run", 1, None)
 
 
 def test_a_folder_without_a_run_is_refused(tmp_path):
     with pytest.raises(RunError, match="not a run folder"):
-        comparison.subject_of(tmp_path, None, None)
+        comparison.load_subject(tmp_path, None, None)

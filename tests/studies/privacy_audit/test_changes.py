@@ -6,7 +6,7 @@ import tomllib
 from pathlib import Path
 
 from quorate.runs.run import load_recipe
-from quorate.studies.privacy_audit.changes import advise, to_toml, with_changes
+from quorate.studies.privacy_audit.changes import propose_changes, to_toml, with_changes
 
 LEAKS = {"server", "another client"}
 MANY = [50] * 100
@@ -14,7 +14,7 @@ MANY = [50] * 100
 
 def changes(name, sizes=MANY, leaks=LEAKS):
     recipe = load_recipe(Path(name), None, None)
-    chosen, refused = advise(recipe, sizes, 0.47, leaks)
+    chosen, refused = propose_changes(recipe, sizes, 0.47, leaks)
     return recipe, chosen, refused
 
 
@@ -63,14 +63,14 @@ def test_workers_without_a_federation_get_larger_batches():
 def test_split_learning_gets_what_its_model_allows():
     recipe = load_recipe(Path("split_learning"), None, None)
     facts = {"cuts": [[1, 0], [2, 0]], "layer": "1", "spread": 0.34}
-    chosen, refused = advise(recipe, MANY, 0.5, {"server", "client 0"}, facts)
+    chosen, refused = propose_changes(recipe, MANY, 0.5, {"server", "client 0"}, facts)
     assert tomllib.loads(to_toml(chosen)) == {
         "distance_correlation": {"1": 1.0},
         "program": {"noise": 0.3},
     }
     assert list(refused) == ["[program] last = 1"]
     facts["cuts"] += [[2, 1], [3, 0], [4, 1]]
-    (labels, cut, *_), refused = advise(recipe, MANY, 0.5, {"server"}, facts)
+    (labels, cut, *_), refused = propose_changes(recipe, MANY, 0.5, {"server"}, facts)
     assert (labels.text, cut.text) == ("[program] last = 1", "[program] cut = 4")
     assert refused == {}
-    assert advise(recipe, MANY, 0.5, {"malicious server"}, facts) == ([], {})
+    assert propose_changes(recipe, MANY, 0.5, {"malicious server"}, facts) == ([], {})

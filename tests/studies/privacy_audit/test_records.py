@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from quorate.privacy.leakage import Finding
-from quorate.studies.privacy_audit.records import records_of
+from quorate.studies.privacy_audit.records import findings_to_records
 from quorate.tasks import Data
 from quorate.tasks.digits import digits
 
@@ -18,7 +18,7 @@ FOUND = Finding("closed form", "server", "an image of a client", "PSNR, dB", 40.
 
 
 def records(*findings, task=DIGITS):
-    return records_of(findings, task)
+    return findings_to_records(findings, task)
 
 
 def test_trials_of_an_attack_become_a_mean_with_its_confidence_interval():

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from rich.console import Console
 
-from quorate.studies.privacy_audit.report import Column, _png, conclusion, table, verdict, write
+from quorate.studies.privacy_audit.report import Column, _png_data_url, conclusion, table, verdict, write
 
 FOUND = {
     "party": "server",
@@ -105,6 +105,6 @@ def test_bounds_are_drawn_with_their_conditions(tmp_path):
 def test_pictures_are_png_files(channels):
     image = pytest.importorskip("PIL.Image")
     pixels = np.arange(channels * 6, dtype=np.uint8).reshape(channels, 2, 3)
-    url = _png(base64.b64encode(pixels.tobytes()).decode(), pixels.shape)
+    url = _png_data_url(base64.b64encode(pixels.tobytes()).decode(), pixels.shape)
     opened = np.asarray(image.open(BytesIO(base64.b64decode(url.removeprefix("data:image/png;base64,")))))
     assert np.array_equal(opened.reshape(2, 3, channels), pixels.transpose(1, 2, 0))

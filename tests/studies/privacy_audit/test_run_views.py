@@ -11,7 +11,7 @@ import pytest
 from quorate.core.errors import RecipeError
 from quorate.runs.recipe.recipe import load as load_recipe
 from quorate.runs.run import load_recipe as ready
-from quorate.studies.privacy_audit.run_views import load, views_of
+from quorate.studies.privacy_audit.run_views import load, record_views
 from tests.federated.encrypted_proofs.federation import make_recipe
 from tests.federated_runs import write_federated
 from tests.tiny import torch
@@ -19,7 +19,7 @@ from tests.tiny import torch
 
 def played(folder, **changes):
     recipe = load_recipe(write_federated(folder, {"program": {"rounds": 2}} | changes))
-    return views_of(recipe, load(recipe, None), lambda done, of: None)
+    return record_views(recipe, load(recipe, None), lambda done, of: None)
 
 
 def mean_of(view):
@@ -52,7 +52,7 @@ def test_with_secure_aggregation_the_server_reads_the_mean_only(tmp_path):
 def test_with_encrypted_proofs_the_server_reads_the_mean_of_the_updates_that_pass():
     attack = {"attack": {"name": "sign_flip"}, "adversary": {"ranks": [2], "knowledge": "own"}}
     recipe = make_recipe(program={"rounds": 1}, **attack)
-    found = views_of(recipe, load(recipe, None), lambda done, of: None)
+    found = record_views(recipe, load(recipe, None), lambda done, of: None)
     ((server,), (peer,)) = found.server, found.peer
     assert list(server.updates) == ["3 clients"]
     torch.testing.assert_close(server.updates["3 clients"], peer.updates["3 clients"])
@@ -94,14 +94,14 @@ def test_personal_layers_are_missing_in_what_the_server_reads(tmp_path):
 
 def test_workers_that_gather_updates_see_each_of_them():
     recipe = ready(Path("robust"), None, None)
-    found = views_of(recipe, load(recipe, None), lambda done, of: None)
+    found = record_views(recipe, load(recipe, None), lambda done, of: None)
     assert found.peer[0].updates.keys() == found.network[0].updates.keys()
 
 
 def test_workers_without_a_federation_show_their_gradients_to_the_network():
     recipe = ready(Path("first_run"), None, 4)
     training = load(recipe, None)
-    found = views_of(recipe, training, lambda done, of: None)
+    found = record_views(recipe, training, lambda done, of: None)
     assert found.server == []
     updates = found.network[0].updates
     assert list(updates) == [f"worker {rank}" for rank in range(4)]
@@ -115,7 +115,7 @@ def test_first_messages_show_what_local_training_has_changed(name, steps):
     recipe = ready(Path(name), None, 4)
     recipe = replace(recipe, tables={**recipe.tables, "program": {**recipe.tables["program"], "steps": 12}})
     training = load(recipe, None)
-    found = views_of(recipe, training, lambda done, of: None)
+    found = record_views(recipe, training, lambda done, of: None)
     chosen, parameters, state = recipe.program.keywords["optimizer"], training.initial().clone(), {}
     update = chosen.update(training.layout)
     for step in range(steps):
@@ -132,7 +132,7 @@ def test_neighbours_and_servers_see_single_updates_and_others_the_mean():
     def parties(name):
         recipe = ready(Path(name), None, 4)
         recipe = replace(recipe, tables={**recipe.tables, "program": {**recipe.tables["program"], "steps": 8}})
-        found = views_of(recipe, load(recipe, None), lambda done, of: None)
+        found = record_views(recipe, load(recipe, None), lambda done, of: None)
         return {view.party: len(view.updates) for view in (*found.server, *found.peer)}
 
     assert parties("gossip") == {"neighbour": 4}
@@ -145,7 +145,7 @@ def test_the_first_of_several_parameter_servers_sees_its_range():
     program = {**recipe.tables["program"], "steps": 2, "servers": 2}
     recipe = replace(recipe, tables={**recipe.tables, "program": program})
     training = load(recipe, None)
-    found = views_of(recipe, training, lambda done, of: None)
+    found = record_views(recipe, training, lambda done, of: None)
     half, whole = training.layout.numel // 2, found.network[0].updates["worker 1"]
     seen = found.server[0].updates["worker 1"]
     assert torch.equal(seen[:half], whole[:half])

@@ -7,7 +7,7 @@ from statistics import fmean
 import pytest
 
 from quorate.studies.privacy_audit import comparison, split_attacks
-from quorate.studies.privacy_audit.run_views import load, views_of
+from quorate.studies.privacy_audit.run_views import load, record_views
 from tests.studies.privacy_audit.test_split_views import TASKS, played, recipe_of
 
 
@@ -29,7 +29,7 @@ def by_target(found):
 
 def test_the_server_reads_the_first_batch_and_the_network_all(fast):
     _, found = played(f"{TASKS}:deep_digits", steps=40, last=1)
-    gains = by_target(split_attacks.on_activations(found, lambda share: None))
+    gains = by_target(split_attacks.attack_activations(found, lambda share: None))
     assert gains["server", "an image of the first batch", "decoder"] > 3
     assert gains["network", "an image of the last batches", "decoder"] > 3
     assert gains["server", "labels of the first batch", "derivative of each label"] > 80
@@ -37,7 +37,7 @@ def test_the_server_reads_the_first_batch_and_the_network_all(fast):
 
 def test_noise_hides_images_from_a_server_that_follows_the_protocol(fast):
     _, found = played(steps=4, noise=1.0)
-    gains = by_target(split_attacks.on_activations(found, lambda share: None))
+    gains = by_target(split_attacks.attack_activations(found, lambda share: None))
     assert gains["server", "an image of the first batch", "decoder"] < 1
 
 
@@ -45,9 +45,9 @@ def test_a_malicious_server_reads_images_in_spite_of_nopeek(fast, monkeypatch):
     monkeypatch.setattr(split_attacks, "_REHEARSED", 40)
     recipe = recipe_of("digits", steps=150)
     assert recipe.distance_correlation.weights
-    found = views_of(recipe, load(recipe, None), lambda done, of: None)
+    found = record_views(recipe, load(recipe, None), lambda done, of: None)
     shares = []
-    (gain,) = by_target(split_attacks.on_hijacking(found, shares.append)).values()
+    (gain,) = by_target(split_attacks.attack_by_hijacking(found, shares.append)).values()
     assert gain > 2
     assert shares == sorted(shares)
     assert shares[-1] <= 1

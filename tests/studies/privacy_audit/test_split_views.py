@@ -10,7 +10,7 @@ import torch
 
 from quorate.core.errors import RecipeError
 from quorate.runs.run import load_recipe
-from quorate.studies.privacy_audit.run_views import load, views_of
+from quorate.studies.privacy_audit.run_views import load, record_views
 
 TASKS = "tests/studies/privacy_audit/other_tasks.py"
 
@@ -25,7 +25,7 @@ def recipe_of(task, **program):
 def played(task="digits", **program):
     recipe = recipe_of(task, **program)
     training = load(recipe, None)
-    return training, views_of(recipe, training, lambda done, of: None)
+    return training, record_views(recipe, training, lambda done, of: None)
 
 
 def test_the_server_sees_activations_and_labels_or_derivatives():
