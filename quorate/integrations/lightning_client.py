@@ -165,7 +165,7 @@ class _Rounds:
 
         hooks = {"on_fit_start": prepare_fit, "on_train_start": load_state, "on_train_batch_end": record_loss}
         with self._open_trainer(model, hooks) as trainer:
-            trainer.fit(model, datamodule=self._serve(model, data, test))
+            trainer.fit(model, datamodule=self._make_datamodule(model, data, test))
         if self.keep_optimizer:
             if not state:
                 _check_remaining_schedule(trainer)
@@ -177,14 +177,14 @@ class _Rounds:
         received = _copy_weights(model)
         hooks = {"on_validation_start": lambda _, module: _restore_weights(module, received)}
         with self._open_trainer(model, hooks) as trainer:
-            results = trainer.validate(model, datamodule=self._serve(model, None, data), verbose=False)
+            results = trainer.validate(model, datamodule=self._make_datamodule(model, None, data), verbose=False)
         logged = {name: value for each in results for name, value in each.items()}
         short = {name: re.sub(r"^val(id|idation)?[_/]|[_/]val$", "", name) for name in logged}
         short = {name: "accuracy" if each == "acc" else each for name, each in short.items()}
         names = list(short.values())
         return {short[name] if names.count(short[name]) == 1 else name: value for name, value in logged.items()}
 
-    def _serve(self, model: Any, train: Any, validation: Any) -> Any:
+    def _make_datamodule(self, model: Any, train: Any, validation: Any) -> Any:
         """Return a DataModule that serves a client's loaders, keeping the user's hooks but skipping data setup."""
         served = _find_package(model).LightningDataModule() if self.datamodule is None else copy.copy(self.datamodule)
         served.prepare_data = served.setup = served.teardown = lambda *_, **__: None
@@ -202,7 +202,7 @@ class _Rounds:
         # Without it, Lightning would join the other tasks of a SLURM or MPI job.
         alone = import_module(f"{lightning.__name__}.plugins.environments").LightningEnvironment()
         options["plugins"] = [*_as_list(options.get("plugins")), alone]
-        with self._quietly(), _without_global_seed():
+        with self._silence_lightning(), _without_global_seed():
             trainer = lightning.Trainer(**options)
             trainer._signal_connector.register_signal_handlers = lambda: None  # Quorate's own stop the run
             interrupt = signal.getsignal(signal.SIGINT)
@@ -216,7 +216,7 @@ class _Rounds:
                 raise error.__context__ from None
 
     @contextmanager
-    def _quietly(self) -> Iterator[None]:
+    def _silence_lightning(self) -> Iterator[None]:
         """Suppress Lightning's info logs and performance hints, and show other warnings once instead of every round."""
         with ExitStack() as stack:
             for logger in map(logging.getLogger, _LOGGERS):
@@ -242,7 +242,7 @@ def _without_global_seed() -> Iterator[None]:
         os.environ.update(before)
 
 
-def _name_weights(module: nn.Module) -> dict[str, Tensor]:
+def _named_weights(module: nn.Module) -> dict[str, Tensor]:
     """Return a module's parameters and running statistics by name."""
     weights: dict[str, Tensor] = dict(module.named_parameters())
     for prefix, part in module.named_modules():
@@ -256,13 +256,13 @@ def _copy_weights(module: nn.Module) -> dict[str, Tensor]:
     base = _find_package(module).LightningModule
     if all(getattr(type(module), name) is getattr(base, name) for name in ("setup", "configure_model")):
         return {}
-    return {name: each.detach().clone() for name, each in _name_weights(module).items()}
+    return {name: each.detach().clone() for name, each in _named_weights(module).items()}
 
 
 def _restore_weights(module: nn.Module, received: Mapping[str, Tensor]) -> None:
     """Copy the received weights back into the module, undoing any re-initialization by `setup` or `configure_model`."""
     with torch.no_grad():
-        for name, now in _name_weights(module).items():
+        for name, now in _named_weights(module).items():
             if name in received and received[name].shape == now.shape:  # other changes are refused after the round
                 now.copy_(received[name])
 

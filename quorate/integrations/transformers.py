@@ -120,7 +120,7 @@ def _attach(trainer: Trainer) -> QuorateCallback:
         "save_model": callback.averaged,
         "_maybe_log_save_evaluate": callback.averaged_if_due,
         "_save_checkpoint": callback.checkpoint,
-        "_load_best_model": callback.finished,
+        "_load_best_model": callback.finish_before_loading,
     }
     for name, context in contexts.items():
         setattr(trainer, name, _run_within(context, getattr(trainer, name)))
@@ -174,7 +174,7 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
             raise
 
     @contextmanager
-    def finished(self) -> Iterator[None]:
+    def finish_before_loading(self) -> Iterator[None]:
         """Return a context that ends the program first, so that the last average does not replace loaded weights."""
         self.on_train_end()
         yield
