@@ -43,7 +43,7 @@ from quorate.network.identity import provisioning
 from quorate.serving.language import model
 from quorate.serving.language.placement import Division, measure_costs, divide, to_placement
 from quorate.serving.placement import plan
-from quorate.tasks.language.generation import Sampling, text_after, tokens_after
+from quorate.tasks.language.generation import Sampling, generate_text, generate_tokens
 
 TABLE = "a language model on several machines"
 RATE, DELAY = "50mbit", "20ms"  # one way
@@ -79,7 +79,7 @@ def beside_transformers(name: str, tokens: int, rounds: int) -> None:
         return own.model.generate(x, attention_mask=torch.ones_like(x), **options)[0, len(prompt) :].tolist()
 
     def ours() -> list[int]:
-        return list(tokens_after(own, prompt, Sampling(tokens, temperature=0)))
+        return list(generate_tokens(own, prompt, Sampling(tokens, temperature=0)))
 
     ratios, rates = [], []
     assert theirs() == ours(), "the tokens differ"
@@ -280,7 +280,7 @@ def killed(folder: Path, kills: int, tokens: int, length: int) -> None:
     alone = model.load(run)
     prompt = alone.tokens.encode(PROMPT)
     same = sum(
-        text == "".join(each.text for each in text_after(alone, prompt, Sampling(length, seed=seed)))
+        text == "".join(each.text for each in generate_text(alone, prompt, Sampling(length, seed=seed)))
         for seed, text in texts.items()
     )
     gaps = list(pairwise(arrivals))

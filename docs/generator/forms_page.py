@@ -18,7 +18,7 @@ from quorate.tasks import images
 from quorate.tasks.columns import MISSING, layout, workbooks
 from quorate.tasks.columns.delimited import SEPARATORS
 from quorate.tasks.columns.files import read
-from quorate.tasks.columns.kinds import decided
+from quorate.tasks.columns.kinds import parse_columns
 from quorate.tasks.columns.written import read_dates, read_numbers
 
 _NUMBERS = (
@@ -62,7 +62,7 @@ def _files() -> list[tuple[str, str, str]]:
         def notes(content: str | bytes) -> str:
             path.write_bytes(content.encode() if isinstance(content, str) else content)
             table = read(path)
-            if {name: each.written().to_list() for name, each in table.columns.items()} != {
+            if {name: each.as_text().to_list() for name, each in table.columns.items()} != {
                 "name": ["Ann", "Zo\u00eb"],
                 "age": ["5", "7"],
             }:
@@ -174,7 +174,7 @@ def _category(cells: list[str]) -> str:
     with TemporaryDirectory() as folder:
         path = Path(folder) / "table.csv"
         path.write_text("\n".join(["a;b", *(f"{each};x y" for each in cells)]))
-        column = decided(read(path), {}, "")["a"]
+        column = parse_columns(read(path), {}, "")["a"]
     if column.kind != "category":
         raise ValueError(f"{cells} are no longer categories")
     return ", ".join(f"`{each}`" for each in sorted(column.values.unique()))

@@ -100,11 +100,11 @@ def _show_table(file: Path, write: bool, sheet: str, encoding: str, as_json: boo
     """Print how each column of a table is read, and write `site.toml` if requested."""
     import tomli_w
 
-    from quorate.tasks.columns.description import described, site_file
+    from quorate.tasks.columns.description import describe_column, site_file
     from quorate.tasks.columns.tables import SITE, read_rows, site_settings
 
     folder, rows = file.parent, read_rows(file.parent, file.name, sheet, encoding)
-    found = [described(each) for each in rows.columns.values()]
+    found = [describe_column(each) for each in rows.columns.values()]
     table = Table("column", "read as", "values", "missing", "note", box=None, pad_edge=False, header_style="")
     for each in found:
         missing = str(each.missing) if each.missing else ""

@@ -66,7 +66,7 @@ def generate(
     from quorate.serving.language import model as language_model
     from quorate.serving.language.client import stream_from_server
     from quorate.tasks.language.documents import Message
-    from quorate.tasks.language.generation import Sampling, text_after
+    from quorate.tasks.language.generation import Sampling, generate_text
 
     if server is not None and client is not None:
         raise RecipeError("a server serves one model, not the clients' personal models", "leave out --client")
@@ -95,7 +95,7 @@ def generate(
             if len(tokens) >= model.context:
                 limit = f"its context is {model.context:,} tokens, including the generated ones"
                 err_console.print(f"the model sees only the last of the {len(tokens):,} tokens: {limit}", markup=False)
-            pieces = text_after(model, tokens, sampling)
+            pieces = generate_text(model, tokens, sampling)
         if not as_json and not chat:
             print(prompt, end="", flush=True)
         text, finish = "", None

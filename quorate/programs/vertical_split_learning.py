@@ -48,7 +48,7 @@ from quorate.programs._party_batch import PartyBatch, PartyRows
 from quorate.tasks import Data
 from quorate.tasks.partitions.iid import iid
 from quorate.tasks.vertical import TOP, PartyData, PartyTables, no_common_rows
-from quorate.tasks.vertical.binned import rows_of
+from quorate.tasks.vertical.binned import select_input_rows
 from quorate.training.data_shards import DataShards
 from quorate.training.gradient import Batch
 from quorate.training.lr_schedules import LearningRate
@@ -176,12 +176,12 @@ async def _common_rows(node: Node, tables: PartyTables, device: torch.device) ->
     own = tables[tables.names[node.rank]]
     places = torch.arange(len(own.x)) if own.keys is None else await matched_rows(node, own.keys)
     if own.keys is not None and len(places):
-        tables.question_matches(tables.names[node.rank], len(places))
+        tables.warn_if_few_matches(tables.names[node.rank], len(places))
     train, test = (places[tables.rows(part, len(places))] for part in ("train", "test"))
     if not len(train):
         raise no_common_rows(tables.names)
     y = torch.empty(len(own.x), 0) if own.y is None else own.y
-    x, test_x = (rows_of(own.x, part).to(device) for part in (train, test))
+    x, test_x = (select_input_rows(own.x, part).to(device) for part in (train, test))
     return PartyRows(x, test_x, y[train].to(device), y[test])
 
 

@@ -29,7 +29,7 @@ from quorate.runs.trace_sums import Forecast as Forecast
 from quorate.runs.trace_sums import NotForecast
 from quorate.runs.validation import check_study
 from quorate.tasks.data import readable
-from quorate.tasks.data.damaged import DamagedSamples, facts_of, lines_of
+from quorate.tasks.data.damaged import DamagedSamples, skipped_facts, format_skipped
 from quorate.tasks.data.samples import WrongType
 from quorate.tasks.data_gate import list_pretrained_models
 from quorate.tasks.models.pretrained import without_weights
@@ -193,7 +193,7 @@ def _check_training(recipe: Recipe, training: PreparedTask, data: Path | None) -
 
 def _left_out(training: PreparedTask) -> list[tuple[str, str]]:
     """Return (label, text) lines on damaged samples."""
-    return [("left out", each) for each in lines_of(facts_of(training.task).get("skipped", {}))]
+    return [("left out", each) for each in format_skipped(skipped_facts(training.task).get("skipped", {}))]
 
 
 @contextmanager

@@ -156,9 +156,9 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
         lines.append(alone)
     lines += kind.outcome(where, facts)
     if facts.get("skipped"):
-        from quorate.tasks.data.damaged import lines_of
+        from quorate.tasks.data.damaged import format_skipped
 
-        lines += [f"left out: {each}" for each in lines_of(facts["skipped"])]
+        lines += [f"left out: {each}" for each in format_skipped(facts["skipped"])]
     if facts.get("ended_early"):
         lines.append(f"ended early: {facts['ended_early']}")
     if facts.get("selection_warning"):

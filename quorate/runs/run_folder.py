@@ -59,7 +59,7 @@ from quorate.core.version import VERSION
 from quorate.runs import workloads
 from quorate.runs.recipe.recipe import Recipe, parse, resolve
 from quorate.runs.trackers.selection import track_run
-from quorate.tasks.data import Data, digest_of, digest_stride
+from quorate.tasks.data import Data, hash_tensors, digest_stride
 
 HOSTS_NOTE = "hosts.json"
 PROOF = "proof"
@@ -202,7 +202,7 @@ def identify_test_data(training: Any) -> dict[str, str]:
     test = getattr(training.task, "test", None)
     if not isinstance(test, Data) or not test.in_memory or not len(test):
         return {}
-    return {TEST_TARGETS: digest_of(test.y[:: digest_stride(test.y.numel() * test.y.element_size())])}
+    return {TEST_TARGETS: hash_tensors(test.y[:: digest_stride(test.y.numel() * test.y.element_size())])}
 
 
 def base_model_of(training: Any) -> dict[str, Any]:
@@ -238,9 +238,9 @@ def skipped_of(training: Any) -> dict[str, Any]:
     """Return the entry of `run.json` on samples that were left out; {} if none were."""
     if all(getattr(getattr(training.task, name, None), "damage", None) is None for name in ("train", "test")):
         return {}
-    from quorate.tasks.data.damaged import facts_of
+    from quorate.tasks.data.damaged import skipped_facts
 
-    return facts_of(training.task)
+    return skipped_facts(training.task)
 
 
 def tell_changed_data(folder: Path, training: Any, log: Callable[[str], None]) -> None:

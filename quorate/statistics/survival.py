@@ -24,7 +24,7 @@ from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, S
 from quorate.statistics.cohort_counts import join_records, weigh_people
 from quorate.statistics.results import Estimate, SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask
-from quorate.tasks.columns import normal
+from quorate.tasks.columns import normalize_name
 from quorate.tasks.records import Floats, Integers, Schema
 
 ALL = "all"
@@ -67,7 +67,7 @@ def find_group(schema: Schema, settings: StudySettings) -> int | None:
     if not settings.curves_by:
         return None
     names = [each.name for each in schema.predictors]
-    alike = [name for name in names if normal(name) == normal(settings.curves_by)]
+    alike = [name for name in names if normalize_name(name) == normalize_name(settings.curves_by)]
     if not alike:
         raise RecipeError(
             f"`curves_by` in [study] is `{settings.curves_by}`, which is none of the task's predictors",

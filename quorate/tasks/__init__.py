@@ -164,10 +164,10 @@ class Task:
             )
         for name in ("train", "test", *(() if self.validation is None else ("validation",))):
             if not isinstance(getattr(self, name), Data):
-                from quorate.tasks.data.samples import data_of
+                from quorate.tasks.data.samples import convert_to_data
 
                 notes = list(self.notes)
-                object.__setattr__(self, name, data_of(getattr(self, name), name, notes))
+                object.__setattr__(self, name, convert_to_data(getattr(self, name), name, notes))
                 object.__setattr__(self, "notes", tuple(notes))
         _require_same_order(self.train.columns, self.test.columns)
         if self.validation is not None:
@@ -201,7 +201,7 @@ def own_loss(output: Any, y: Any) -> Tensor:
     found = next((each for each in several if isinstance(each, Tensor) and each.dim() == 0), None)
     if found is None:
         raise RecipeError(
-            f"the model's output has no `loss`: it is {_kind(output)}",
+            f"the model's output has no `loss`: it is {_describe_type(output)}",
             "name a loss function in [task]: (output, y) -> mean over the batch",
         )
     return found
@@ -220,13 +220,13 @@ def logits(output: Any) -> Tensor:
     found = next((each for each in several if isinstance(each, Tensor) and each.dim() > 0), None)
     if found is None:
         raise RecipeError(
-            f"the model must return a tensor, or an object with `logits`, but returns {_kind(output)}",
+            f"the model must return a tensor, or an object with `logits`, but returns {_describe_type(output)}",
             "name a module in [task] that calls it and returns a tensor",
         )
     return found
 
 
-def _kind(output: Any) -> str:
+def _describe_type(output: Any) -> str:
     return f"a `{type(output).__name__}`"
 
 

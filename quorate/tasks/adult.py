@@ -60,19 +60,19 @@ def adult(
     """
     if not 0 <= hidden <= 2**16:
         raise RecipeError(f"`hidden` must be an integer from 0 to {2**16}; got {hidden}", "hidden = 32")
-    train, test = (_prepared(read_census(find(data, name)), institution) for name in (file, test_file))
+    train, test = (_encode_census(read_census(find(data, name)), institution) for name in (file, test_file))
     return Task(
-        model=lambda: _build(train.x.shape[1], hidden),
+        model=lambda: _build_model(train.x.shape[1], hidden),
         loss=functional.cross_entropy,
         train=train,
         test=test,
         metrics={"accuracy": accuracy},
-        describe=described,
-        attributes={name: _columns(name) for name in SENSITIVE},
+        describe=decode_person,
+        attributes={name: _one_hot_columns(name) for name in SENSITIVE},
     )
 
 
-def _columns(name: str) -> range:
+def _one_hot_columns(name: str) -> range:
     """Return the range of input columns that one-hot encode a categorical attribute."""
     start = len(SCALES) + len(LOGARITHMS)
     for each, values in CATEGORIES.items():
@@ -82,7 +82,7 @@ def _columns(name: str) -> range:
     raise KeyError(name)
 
 
-def described(x: Tensor) -> dict[str, str]:
+def decode_person(x: Tensor) -> dict[str, str]:
     """Convert a person's possibly inexact input vector (104,) back to the census attributes, as text by name."""
     values, start = x.double().tolist(), len(SCALES) + len(LOGARITHMS)
     found = {
@@ -99,7 +99,7 @@ def described(x: Tensor) -> dict[str, str]:
     return found
 
 
-def _prepared(census: Census, institution: Institution) -> Data:
+def _encode_census(census: Census, institution: Institution) -> Data:
     """Normalize and one-hot encode the census rows, with the `institution` attribute as each sample's key."""
     columns = census.columns
     numbers = [(columns[name] - center) / scale for name, (center, scale) in SCALES.items()]
@@ -115,7 +115,7 @@ def _one_hot(category: Tensor, count: int) -> Tensor:
     return functional.one_hot(category + 1, count + 1)[:, 1:].float()
 
 
-def _build(features: int, hidden: int) -> nn.Module:
+def _build_model(features: int, hidden: int) -> nn.Module:
     if not hidden:
         return nn.Sequential(nn.Linear(features, 2))
     return nn.Sequential(nn.Linear(features, hidden), nn.ReLU(), nn.Linear(hidden, 2))

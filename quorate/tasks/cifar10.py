@@ -65,16 +65,16 @@ def cifar10(
         require_labels(path, arrays[f"y_{part}"], len(arrays[f"x_{part}"]), 10)
     mean, deviation = _channel_moments(arrays["x_train"])
 
-    def prepared(part: str) -> Data:
+    def normalize_split(part: str) -> Data:
         """Return the "train" or "test" split as normalized, channels-first images with their labels."""
         x = arrays[f"x_{part}"].permute(0, 3, 1, 2).float().contiguous()
         return Data(x.sub_(mean).div_(deviation), arrays[f"y_{part}"].long())
 
     return Task(
-        model=_cnn if model == "cnn" else lambda: _resnet(width, normalization),
+        model=_build_cnn if model == "cnn" else lambda: _build_resnet(width, normalization),
         loss=functional.cross_entropy,
-        train=prepared("train"),
-        test=prepared("test"),
+        train=normalize_split("train"),
+        test=normalize_split("test"),
         metrics={"accuracy": accuracy},
     )
 
@@ -92,7 +92,7 @@ def _channel_moments(x: Tensor) -> tuple[Tensor, Tensor]:
     return mean.float().reshape(3, 1, 1), deviation.float().reshape(3, 1, 1)
 
 
-def _cnn() -> nn.Module:
+def _build_cnn() -> nn.Module:
     return nn.Sequential(
         nn.Conv2d(3, 32, 3, stride=2, padding=1),
         nn.ReLU(),
@@ -112,7 +112,7 @@ class ResidualBlock(nn.Module):
 
     def __init__(self, before: int, after: int, stride: int, by: Normalization = "group") -> None:
         super().__init__()
-        first, second = _normalised(before, after, stride, by), _normalised(after, after, 1, by)
+        first, second = _conv_and_norm(before, after, stride, by), _conv_and_norm(after, after, 1, by)
         self.residual = nn.Sequential(*first, nn.ReLU(), *second)
         self.shortcut = nn.Identity() if before == after else nn.Conv2d(before, after, 1, stride, bias=False)
 
@@ -120,15 +120,15 @@ class ResidualBlock(nn.Module):
         return functional.relu(self.residual(x) + self.shortcut(x))
 
 
-def _normalised(before: int, after: int, stride: int, by: Normalization) -> tuple[nn.Module, nn.Module]:
+def _conv_and_norm(before: int, after: int, stride: int, by: Normalization) -> tuple[nn.Module, nn.Module]:
     """Return a 3 x 3 convolution from `before` to `after` channels, and its normalization layer."""
     norm = nn.BatchNorm2d(after) if by == "batch" else nn.GroupNorm(after // GROUP_CHANNELS, after)
     return nn.Conv2d(before, after, 3, stride, padding=1, bias=False), norm
 
 
-def _resnet(width: int, by: Normalization) -> nn.Module:
+def _build_resnet(width: int, by: Normalization) -> nn.Module:
     return nn.Sequential(
-        *_normalised(3, width, 2, by),
+        *_conv_and_norm(3, width, 2, by),
         nn.ReLU(),
         ResidualBlock(width, width, 1, by),
         ResidualBlock(width, 2 * width, 2, by),

@@ -18,10 +18,10 @@ def digits_cnn() -> Task:
     """
     flat = digits()
     train, test = (Data(part.x.view(-1, 1, 8, 8), part.y) for part in (flat.train, flat.test))
-    return replace(flat, model=_build, train=train, test=test)
+    return replace(flat, model=_build_model, train=train, test=test)
 
 
-def _build() -> nn.Module:
+def _build_model() -> nn.Module:
     return nn.Sequential(
         nn.Conv2d(1, 16, 3, padding=1),
         nn.ReLU(),

@@ -20,10 +20,10 @@ from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task
 from quorate.tasks.columns import measures
-from quorate.tasks.columns.encoding import Feature, build_classes, classified
+from quorate.tasks.columns.encoding import Feature, build_classes, encode_labels
 from quorate.tasks.data.absent import AbsentData
-from quorate.tasks.data.held_out import divided
-from quorate.tasks.data.labelled_files import LabelledFiles, in_folders, in_table, list_unlabelled
+from quorate.tasks.data.held_out import split_indices
+from quorate.tasks.data.labelled_files import LabelledFiles, list_class_folders, list_files_from_table, list_unlabelled
 from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.data_gate.gate import get_gate
 from quorate.tasks.models import own_model
@@ -97,9 +97,9 @@ def images(
     known = known or (build_classes(target if file else "folder", classes) if classes else None)
     try:
         given = (
-            in_table(data, file, path, target, folder, known.categories if known else ())
+            list_files_from_table(data, file, path, target, folder, known.categories if known else ())
             if file
-            else in_folders(data, folder, SUFFIXES)
+            else list_class_folders(data, folder, SUFFIXES)
         )
     except MissingFile as error:  # a server knows the classes from the recipe, and a trained model from its run
         if known is None:
@@ -112,22 +112,22 @@ def images(
         train: Data = AbsentData(x, y, error)
         held_out = Data(x, y)
     else:
-        answer, train, notes, reader = _read(given, known, reader, chooses_range=True)
+        answer, train, notes, reader = _load_labelled_images(given, known, reader, chooses_range=True)
         if test_folder:
-            _, held_out, more, _ = _read(in_folders(data, test_folder, SUFFIXES), answer, reader, chooses_range=False)
+            _, held_out, more, _ = _load_labelled_images(list_class_folders(data, test_folder, SUFFIXES), answer, reader, chooses_range=False)
             notes += more
         else:
             x, y, origins = train.x, train.y, train.origins
-            train, held_out = (Data(x[part], y[part]).set_origins(origins, part) for part in divided(len(x), test))
+            train, held_out = (Data(x[part], y[part]).set_origins(origins, part) for part in split_indices(len(x), test))
     settled: dict[str, Any] = {"features": [answer.model_dump(mode="json", exclude_defaults=True)]}
     if reader.pixel_range is not None and not pixel_range:
         settled["pixel_range"] = list(reader.pixel_range)
     return Task(
-        model=partial(_build, model, transform.shape[0], size, len(answer.categories), recipe_folder),
+        model=partial(_build_model, model, transform.shape[0], size, len(answer.categories), recipe_folder),
         loss=functional.cross_entropy,
         train=train,
         test=held_out,
-        metrics=measures.of_classes(answer.categories),
+        metrics=measures.classification_metrics(answer.categories),
         settled=settled,
         notes=[*notes, *how],
         read_rows=partial(_read_new_images, reader, answer),
@@ -164,11 +164,11 @@ def _choose_transform(model: str, size: int, channels: int, is_old: bool) -> tup
     return made, [note if made.square is None else f"{note}, from the middle square of each image"]
 
 
-def _read(
+def _load_labelled_images(
     files: LabelledFiles, feature: Feature | None, reader: Reader, *, chooses_range: bool
 ) -> tuple[Feature, Data, list[str], Reader]:
     """Load labelled images; return the class `Feature`, the data, notes, and the reader with its chosen pixel range."""
-    answer, y, places = classified(files.labels, feature)
+    answer, y, places = encode_labels(files.labels, feature)
     paths = [files.paths[place] for place in places.tolist()]
     x, kept, notes, reader = read_images(paths, reader, chooses_range=chooses_range)
     notes = [*files.notes, f"{len(kept):,} images of {len(answer.categories)} classes", *notes]
@@ -192,14 +192,14 @@ def read_image(path: Path, size: int, colours: Colours, pixel_range: Sequence[fl
     return Reader(squares, colours == "grey", check_range(pixel_range), is_old=not pixel_range).read(path)
 
 
-def _build(model: str, channels: int, size: int, classes: int, folder: Path) -> nn.Module:
+def _build_model(model: str, channels: int, size: int, classes: int, folder: Path) -> nn.Module:
     """Return a new model, (n, channels, size, size) -> (n, classes)."""
     if ":" in model:
         return own_model(model, folder, channels, size, classes)
     if model != "cnn":
-        from quorate.tasks.models.pretrained import classifier
+        from quorate.tasks.models.pretrained import load_classifier
 
-        return classifier(model, "AutoModelForImageClassification", classes)
+        return load_classifier(model, "AutoModelForImageClassification", classes)
     return nn.Sequential(
         nn.Conv2d(channels, 32, 3, stride=2, padding=1),
         nn.ReLU(),

@@ -25,7 +25,7 @@ from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task
 from quorate.tasks.data import CompactData
 from quorate.tasks.data.absent import AbsentData, require_wanted
-from quorate.tasks.data.held_out import divided
+from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.language.corpus import Corpus, Encoder, Spans
 from quorate.tasks.language.documents import iterate_documents
 from quorate.tasks.language.formats import Format, Selection
@@ -35,7 +35,7 @@ from quorate.tasks.language.pretrained import Lora, PretrainedModel
 from quorate.tasks.language.quantization import Quantization, require_library
 from quorate.tasks.language.remarks import Remarks
 from quorate.tasks.language.tokens import Bytes, Pretrained, Tokens
-from quorate.tasks.models.pretrained import tokenizer
+from quorate.tasks.models.pretrained import load_tokenizer
 
 _MEAN = (
     "both factors of the adapters are trained, and the mean of the clients' factors is not exactly the mean of their"
@@ -130,7 +130,7 @@ def language_model(
     tokens = load_tokens(model)
     corpus, remarks = Corpus(tokens.size), Remarks()
 
-    def read(names: str | Sequence[str]) -> int:
+    def add_files(names: str | Sequence[str]) -> int:
         """Add the documents of some files to the corpus, and return the total number of documents so far."""
         documents = iterate_documents(data, names, Selection(format, column, prompt), owner, separator, remarks)
         deque(Encoder(tokens, length, remarks).add_all(documents, corpus), maxlen=0)
@@ -138,15 +138,15 @@ def language_model(
 
     try:
         require_wanted()
-        count = read(file)
+        count = add_files(file)
     except MissingFile as error:  # of a federation's server, which needs none
         x, y, notes = torch.zeros(0, length + 1, dtype=torch.int64), torch.zeros(0, length), []
         train: Data = AbsentData(x, y, error)
         held_out = Data(x, y)
     else:
         if test_file:
-            read(test_file)
-        train, held_out = _sequences(corpus, count, test, length, tokens, unit == "document", remarks)
+            add_files(test_file)
+        train, held_out = _split_and_pack(corpus, count, test, length, tokens, unit == "document", remarks)
         notes = remarks.list_notes()
     cautions = {} if unit == "document" else {"examples": _EXAMPLES.format(length)}
     if lora is not None and lora.a == "trained":
@@ -160,17 +160,17 @@ def language_model(
         notes=notes,
         tokens=length,
         cautions=cautions,
-        guess=partial(frequent, train, tokens.size),
+        guess=partial(unigram_baseline, train, tokens.size),
         pretrained=model != "gpt",
     )
 
 
 def load_tokens(model: str) -> Tokens:
     """Return the tokenizer for the setting `model`: bytes for "gpt", otherwise the pretrained model's own."""
-    return Bytes() if model == "gpt" else Pretrained(tokenizer(model))
+    return Bytes() if model == "gpt" else Pretrained(load_tokenizer(model))
 
 
-def frequent(train: Data, tokens: int, x: Tensor) -> Tensor:
+def unigram_baseline(train: Data, tokens: int, x: Tensor) -> Tensor:
     """Return each token's negative log likelihood under a unigram model of the training texts.
 
     Unseen tokens share a total count equal to the number of distinct seen tokens: see Witten and Bell, "The
@@ -232,7 +232,7 @@ def _require_sizes(length: int, layers: int, width: int, heads: int, dropout: fl
         raise RecipeError(f"`dropout` is a number from 0 to below 1; got {dropout}", "dropout = 0.1")
 
 
-def _sequences(
+def _split_and_pack(
     corpus: Corpus, count: int, share: float, length: int, tokens: Tokens, alone: bool, remarks: Remarks
 ) -> tuple[Data, Data]:
     """Split the corpus into training and test documents, and return both packed into sequences.
@@ -246,7 +246,7 @@ def _sequences(
     if count < len(every.starts):
         own, others = every.select(slice(count)), every.select(slice(count, None))
     elif count >= _FEW or not corpus.is_all_learnt:
-        own, others = (every.select(each.numpy()) for each in divided(count, share))
+        own, others = (every.select(each.numpy()) for each in split_indices(count, share))
     else:
         remarks.add(f"the last {100 * share:.3g}% of each text is held out for testing, because there are few texts")
         own, others = _divide_texts(every, share)

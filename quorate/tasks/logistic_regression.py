@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from quorate.tasks import Task
-from quorate.tasks.readers.linear_rows import Precision, of_two_classes
+from quorate.tasks.readers.linear_rows import Precision, binary_linear_task
 
 
 def logistic_regression(
@@ -39,7 +39,7 @@ def logistic_regression(
         RecipeError: if a number is out of range.
         DataError: if a file is missing or invalid.
     """
-    return of_two_classes(logistic_loss, data, file, test_file, features, l2, samples, dtype)
+    return binary_linear_task(logistic_loss, data, file, test_file, features, l2, samples, dtype)
 
 
 def logistic_loss(output: Tensor, y: Tensor) -> Tensor:

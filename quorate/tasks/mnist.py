@@ -41,9 +41,9 @@ def mnist(*, data: Path | None = None, folder: str = "mnist", model: Model = "2n
     first = "train-images-idx3-ubyte"
     folders = (folder, ".") if folder == "mnist" else (folder,)
     home = find(data, *(f"{place}/{first}{end}" for place in folders for end in ("", ".gz"))).parent
-    train, test = _read(home, "train", model), _read(home, "t10k", model)
+    train, test = _read_split(home, "train", model), _read_split(home, "t10k", model)
     return Task(
-        model=lambda: _build(model),
+        model=lambda: _build_model(model),
         loss=functional.cross_entropy,
         train=train,
         test=test,
@@ -51,7 +51,7 @@ def mnist(*, data: Path | None = None, folder: str = "mnist", model: Model = "2n
     )
 
 
-def _read(home: Path, part: str, model: Model) -> Data:
+def _read_split(home: Path, part: str, model: Model) -> Data:
     """Read the "train" or "t10k" split from a folder of IDX files, scaled to [0, 1] and shaped for the model."""
     images, labels = (
         find(home, f"{part}-{name}", f"{part}-{name}.gz") for name in ("images-idx3-ubyte", "labels-idx1-ubyte")
@@ -66,7 +66,7 @@ def _read(home: Path, part: str, model: Model) -> Data:
     return Data((x.unsqueeze(1) if model == "cnn" else x.flatten(1)).float() / 255, y.long())
 
 
-def _build(model: Model) -> nn.Module:
+def _build_model(model: Model) -> nn.Module:
     if model == "cnn":
         return nn.Sequential(
             nn.Conv2d(1, 32, 5, padding=2),

@@ -125,7 +125,7 @@ def split_ratings(data: Path | None, file: str, dimension: int, l2: float, test_
     parameters = (len(users) + len(movies)) * (dimension + 1)
     if parameters * 4 > LIMIT:
         raise RecipeError(f"{parameters} parameters take more than {LIMIT} bytes", "dimension = 8")
-    test = _last_of_each(user, ratings.time, test_ratings)
+    test = _mask_latest_ratings(user, ratings.time, test_ratings)
     if not test.any():
         raise DataError(
             f"`{path}` has no user with two ratings, one for training and one for the test", "use more ratings"
@@ -150,7 +150,7 @@ def root_mean_squared_error(output: Tensor, y: Tensor) -> float:
     return float((output - y).double().square().mean().sqrt())
 
 
-def _last_of_each(user: Tensor, time: Tensor, k: int) -> Tensor:
+def _mask_latest_ratings(user: Tensor, time: Tensor, k: int) -> Tensor:
     """Return a mask (n,) of the last k ratings of each user, or of all but one if there are at most k."""
     order = time.argsort(stable=True)
     order = order[user[order].argsort(stable=True)]

@@ -69,13 +69,13 @@ def movielens_user(
     return Task(
         model=lambda: SingleUserFactorization(ratings.movies, dimension, ratings.mean),
         loss=functional.mse_loss,
-        train=_movies(ratings.train),
-        test=_movies(ratings.test),
+        train=_drop_user_column(ratings.train),
+        test=_drop_user_column(ratings.test),
         metrics={"rmse": root_mean_squared_error},
         l2=l2,
     )
 
 
-def _movies(data: Data) -> Data:
+def _drop_user_column(data: Data) -> Data:
     """Return the ratings with only the movie index as the input."""
     return Data(data.x[:, 1].contiguous(), data.y, data.key)

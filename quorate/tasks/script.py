@@ -75,14 +75,14 @@ def script(
         DataError: if a function needs the data folder, and there is none.
     """
 
-    def part(name: str) -> Any:
+    def find_in_script(name: str) -> Any:
         """Return the script's attribute of this name."""
         return registry.attribute("task", f"{file}:{name}", recipe_folder)
 
-    def own_or(name: str, others: Mapping[str, Any], place: str = "") -> Any:
+    def find_in_script_or(name: str, others: Mapping[str, Any], place: str = "") -> Any:
         """Return the script's function of this name or, if it has none, the built-in one from `others`."""
         try:
-            return part(name)
+            return find_in_script(name)
         except RecipeError as error:
             if name in others:
                 return others[name]
@@ -91,7 +91,7 @@ def script(
                 raise
             raise RecipeError(error.problem, f"did you mean `{near}`{place}?") from None
 
-    def loaded(found: Any) -> Any:
+    def load_data(found: Any) -> Any:
         """Return a data set as it is, or call a data function, passing the data folder if it has a `data` argument."""
         if isinstance(found, Dataset | DataLoader) or not callable(found):
             return found
@@ -102,14 +102,14 @@ def script(
         with after_import(found):
             return found(**given)
 
-    make = part(model)
+    make = find_in_script(model)
     if isinstance(make, nn.Module):
         make = partial(copy.deepcopy, make)
-    of_batch = own_loss if loss == _OWN_LOSS else own_or(loss, _LOSSES, " of torch.nn.functional")
-    measures = {name: own_or(name, _METRICS) for name in metrics}
-    of_training, of_test = part(train), part(test)  # all names are looked up before any data are read
-    of_validation = None if validation_data is None else part(validation_data)
-    task = Task(make, of_batch, loaded(of_training), loaded(of_test), measures, validation=loaded(of_validation))
+    of_batch = own_loss if loss == _OWN_LOSS else find_in_script_or(loss, _LOSSES, " of torch.nn.functional")
+    measures = {name: find_in_script_or(name, _METRICS) for name in metrics}
+    of_training, of_test = find_in_script(train), find_in_script(test)  # all names are looked up before any data are read
+    of_validation = None if validation_data is None else find_in_script(validation_data)
+    task = Task(make, of_batch, load_data(of_training), load_data(of_test), measures, validation=load_data(of_validation))
     function, _ = unwrap_loss(of_batch) or (None, None)
     if measures.get("accuracy") is not accuracy or function not in map(_LOSSES.get, _OF_NUMBERS):
         return task  # see `quorate.training.accuracy_probe`

@@ -75,7 +75,7 @@ def shakespeare(
     for name, value, usual in (("length", length, 64), ("embedding", embedding, 32), ("hidden", hidden, 96)):
         if not 1 <= value <= 2**16:
             raise RecipeError(f"`{name}` is a whole number from 1 to {2**16}; got {value}", f"{name} = {usual}")
-    text = sequences(data, file, length, speakers)
+    text = load_sequences(data, file, length, speakers)
     return Task(
         model=lambda: NextCharacter(len(text.alphabet), embedding, hidden),
         loss=functional.cross_entropy,
@@ -93,10 +93,10 @@ class Sequences(NamedTuple):
     test: Data
 
 
-def sequences(data: Path | None, file: str, length: int, speakers: int | None = None) -> Sequences:
+def load_sequences(data: Path | None, file: str, length: int, speakers: int | None = None) -> Sequences:
     """Read the speakers' texts, and cut them into training and test sequences; see `shakespeare` for the arguments."""
     path = find(data, file)
-    texts = _longest(read_turns(path), speakers)
+    texts = _keep_top_speakers(read_turns(path), speakers)
     alphabet = sorted(set().union(*texts.values()))
     if sum(map(len, texts.values())) * 16 > LIMIT:
         raise DataError(f"`{path}` holds sequences of more than {LIMIT} bytes", "split the file")
@@ -120,7 +120,7 @@ def sequences(data: Path | None, file: str, length: int, speakers: int | None = 
     return Sequences(alphabet, _subset(data_of_all, ~is_test), _subset(data_of_all, is_test))
 
 
-def _longest(texts: dict[str, str], speakers: int | None) -> dict[str, str]:
+def _keep_top_speakers(texts: dict[str, str], speakers: int | None) -> dict[str, str]:
     """Return the texts of the speakers with the most text, in the order of first turns.
 
     Raises:

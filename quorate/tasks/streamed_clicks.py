@@ -116,8 +116,8 @@ def streamed_clicks(
     rate = (float(first.sum()) + 0.5) / (len(first) + 1)
     notes = [
         f"{len(train):,} training rows are streamed in the order of the files; the test data are {tested}",
-        f"label: {schema.label}; binned numbers: {_join(schema.numbers)}; categories: {_join(schema.categories)}",
-        *([f"columns that are not used: {_join(unused)}"] if unused else []),
+        f"label: {schema.label}; binned numbers: {_join_names(schema.numbers)}; categories: {_join_names(schema.categories)}",
+        *([f"columns that are not used: {_join_names(unused)}"] if unused else []),
         *(
             f"{each.layout.path.name}: left out {each.layout.titles} lines above the table"
             for each in parsers
@@ -153,14 +153,14 @@ def compute_log_odds(rows: Tensor, x: Tensor) -> Tensor:
 
 def _find_files(data: Path | None, names: str | Sequence[str]) -> list[Path]:
     """Return the files of names and patterns; among the matches of a pattern, `day_2` comes before `day_10`."""
-    from quorate.tasks.columns.tables import files_of
+    from quorate.tasks.columns.tables import find_files
 
-    def split_numbers(path: Path) -> list[str | int]:
+    def natural_sort_key(path: Path) -> list[str | int]:
         return [int(part) if place % 2 else part for place, part in enumerate(re.split(r"(\d+)", str(path)))]
 
     listed = [names] if isinstance(names, str) else names
-    return [path for name in listed for path in sorted(files_of(data, name), key=split_numbers)]
+    return [path for name in listed for path in sorted(find_files(data, name), key=natural_sort_key)]
 
 
-def _join(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     return ", ".join(names) or "none"

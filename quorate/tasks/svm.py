@@ -11,7 +11,7 @@ from pathlib import Path
 from torch import Tensor
 
 from quorate.tasks import Task
-from quorate.tasks.readers.linear_rows import Precision, of_two_classes
+from quorate.tasks.readers.linear_rows import Precision, binary_linear_task
 
 
 def svm(
@@ -45,7 +45,7 @@ def svm(
         DataError: if a file is missing or invalid.
     """
     loss = squared_hinge_loss if squared else hinge_loss
-    return of_two_classes(loss, data, file, test_file, features, l2, samples, dtype)
+    return binary_linear_task(loss, data, file, test_file, features, l2, samples, dtype)
 
 
 def hinge_loss(output: Tensor, y: Tensor) -> Tensor:

@@ -19,10 +19,10 @@ from torch.nn import functional
 from quorate.core.errors import MissingFile, RecipeError
 from quorate.core.registry import ADDED
 from quorate.tasks import Task
-from quorate.tasks.columns import ByName, measures, normal
+from quorate.tasks.columns import ByName, measures, normalize_name
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.tables import files_of
+from quorate.tasks.columns.tables import find_files
 from quorate.tasks.data.absent import require_wanted
 from quorate.tasks.data.new_rows import Decision
 from quorate.tasks.data.split_options import get_split_options
@@ -136,7 +136,7 @@ def table(
     else:
         with source.reading():
             loaded = load_table(source, selected, roles, given, file, test_file, test, split_seed, is_linear)
-        owners = dict(enumerate(selected.owner_names, 1) if owner else enumerate(map(str, files_of(data, file))))
+        owners = dict(enumerate(selected.owner_names, 1) if owner else enumerate(map(str, find_files(data, file))))
 
     answer = loaded.features[-1]
     if threshold is not None:
@@ -154,9 +154,9 @@ def table(
         train=loaded.train,
         test=loaded.test,
         metrics=(
-            measures.of_classes(answer.categories, 1 if decision is None else decision.event)
+            measures.classification_metrics(answer.categories, 1 if decision is None else decision.event)
             if answer.categories
-            else measures.of_numbers()
+            else measures.regression_metrics()
         ),
         l2=l2,
         settled={"features": stored, "l2": l2},
@@ -230,8 +230,8 @@ def _require_settings(
         raise RecipeError(f"`threshold` is a probability between 0 and 1; got {threshold}", "threshold = 0.2")
     names = [each.name for each in features[:-1]]
     roles.require_predictors(names, "features")
-    listed = set(map(normal, roles.predictors or names))
-    if others := [name for name in names if normal(name) not in listed]:
+    listed = set(map(normalize_name, roles.predictors or names))
+    if others := [name for name in names if normalize_name(name) not in listed]:
         raise RecipeError(f"`features` has `{others[0]}`, which `predictors` lacks", "leave out one of the settings")
     if features and features[-1].categories and class_weights == "balanced":
         raise RecipeError(

@@ -24,13 +24,13 @@ from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task
 from quorate.tasks.columns import ByName, measures
-from quorate.tasks.columns.encoding import Feature, build_classes, classified, list_assumptions
+from quorate.tasks.columns.encoding import Feature, build_classes, encode_labels, list_assumptions
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.tables import read_rows
 from quorate.tasks.data.absent import AbsentData
-from quorate.tasks.data.held_out import divided
-from quorate.tasks.data.labelled_files import in_folders, labelled
-from quorate.tasks.data.new_rows import NewRows, own_keys
+from quorate.tasks.data.held_out import split_indices
+from quorate.tasks.data.labelled_files import list_class_folders, extract_texts_and_labels
+from quorate.tasks.data.new_rows import NewRows, find_key_column
 from quorate.tasks.models import own_model
 from quorate.tasks.readers import LIMIT, open_file
 from quorate.tasks.readers.texts import is_mostly_utf8
@@ -85,11 +85,11 @@ def text(
     """
     if not 1 <= length <= 2**16:
         raise RecipeError(f"`length` is a number of tokens from 1 to {2**16}; got {length}", "length = 256")
-    tokens, padding = (words, 0) if model == "words" or ":" in model else _pretrained_tokens(model, length)
+    tokens, padding = (hash_words, 0) if model == "words" or ":" in model else _pretrained_tokens(model, length)
     known = next(map(Feature.model_validate, features), None)
     known = known or (build_classes(target if file else "folder", classes) if classes else None)
     try:
-        given = _in_table(data, file, column, target, known) if file else _in_files(data, folder)
+        given = _read_table_texts(data, file, column, target, known) if file else _read_folder_texts(data, folder)
     except MissingFile as error:  # a server knows the classes from the recipe, and a trained model from its run
         if known is None:
             hint = 'the server of a federation needs no data with classes = ["...", "..."] in [task]'
@@ -99,26 +99,26 @@ def text(
         train: Data = AbsentData(x, y, error)
         held_out = Data(x, y)
     else:
-        answer, y, places = classified(given.labels, known)
-        x = _encoded(given, places, tokens, padding, length)
+        answer, y, places = encode_labels(given.labels, known)
+        x = _tokenize_and_pad(given, places, tokens, padding, length)
         whole = Data(x, y).set_origins(given.labels.origins, places)
         if test_file:
-            others = _in_table(data, test_file, column, target, answer)
-            _, y_test, places = classified(others.labels, answer)
-            x_test = _encoded(others, places, tokens, padding, x.shape[1], exact=True)
+            others = _read_table_texts(data, test_file, column, target, answer)
+            _, y_test, places = encode_labels(others.labels, answer)
+            x_test = _tokenize_and_pad(others, places, tokens, padding, x.shape[1], exact=True)
             train, held_out = whole, Data(x_test, y_test).set_origins(others.labels.origins, places)
         else:
             train, held_out = (
-                Data(x[part], y[part]).set_origins(whole.origins, part) for part in divided(len(x), test)
+                Data(x[part], y[part]).set_origins(whole.origins, part) for part in split_indices(len(x), test)
             )
         notes = [*given.notes, *list_assumptions(ByName({answer.name: given.labels}), [answer])]
         notes.append(f"{len(x):,} texts of {len(answer.categories)} classes, up to {x.shape[1]} tokens each")
     return Task(
-        model=partial(_build, model, len(answer.categories), width, recipe_folder, padding),
+        model=partial(_build_model, model, len(answer.categories), width, recipe_folder, padding),
         loss=functional.cross_entropy,
         train=train,
         test=held_out,
-        metrics=measures.of_classes(answer.categories),
+        metrics=measures.classification_metrics(answer.categories),
         settled={"features": [answer.model_dump(mode="json", exclude_defaults=True)], "length": x.shape[1]},
         notes=notes,
         read_rows=partial(_read_new_rows, data, file, column, answer, tokens, padding, x.shape[1]),
@@ -140,10 +140,10 @@ def _read_new_rows(
     rows = read_rows(path.parent, path.name, new_for=folder, needed={column: "text"}, trained_on=trained_on)
     texts = rows.columns[column]
     given = _Texts(texts.values.to_list(), texts, ())
-    x = _encoded(given, torch.arange(len(rows)), tokens, padding, length, exact=True)
+    x = _tokenize_and_pad(given, torch.arange(len(rows)), tokens, padding, length, exact=True)
     empty = texts.values.null_count()
     notes = [f"`{column}` is missing in {empty:,} of {len(rows):,} rows, whose classes are guesses"] if empty else []
-    keys = own_keys(rows.columns, [column, answer.name])
+    keys = find_key_column(rows.columns, [column, answer.name])
     return NewRows(x, None, *keys, answer.categories, logits=True, notes=[*rows.notes, *notes])
 
 
@@ -155,17 +155,17 @@ class _Texts(NamedTuple):
     notes: Sequence[str]
 
 
-def _in_table(data: Path | None, file: str | Sequence[str], column: str, target: str, known: Feature | None) -> _Texts:
+def _read_table_texts(data: Path | None, file: str | Sequence[str], column: str, target: str, known: Feature | None) -> _Texts:
     """Read labelled texts from two columns of a table."""
     rows = read_rows(data, file, texts=[column])
     if known is not None:
-        rows.columns[rows.columns.spelt(target)] = rows.columns[target].with_categories(known.categories)
-    return _Texts(*labelled(rows, column, target))
+        rows.columns[rows.columns.resolve_name(target)] = rows.columns[target].with_categories(known.categories)
+    return _Texts(*extract_texts_and_labels(rows, column, target))
 
 
-def _in_files(data: Path | None, folder: str) -> _Texts:
+def _read_folder_texts(data: Path | None, folder: str) -> _Texts:
     """Read labelled texts from `.txt` files in a folder per class, as UTF-8 or else Windows-1252."""
-    files, texts = in_folders(data, folder, (".txt",)), list[str]()
+    files, texts = list_class_folders(data, folder, (".txt",)), list[str]()
     for path in files.paths:
         with open_file(path) as file:
             raw = file.read(_LONGEST)
@@ -176,7 +176,7 @@ def _in_files(data: Path | None, folder: str) -> _Texts:
     return _Texts(texts, files.labels, files.notes)
 
 
-def words(text: str) -> list[int]:
+def hash_words(text: str) -> list[int]:
     """Return hashed token ids, from 1 on, for a text's words and word pairs; ids may collide."""
     found = _WORD.findall(unicodedata.normalize("NFC", text.lower()))  # macOS writes accents as letters of their own
     pairs = (" ".join(pair) for pair in pairwise(found))
@@ -185,9 +185,9 @@ def words(text: str) -> list[int]:
 
 def _pretrained_tokens(model: str, length: int) -> tuple[Callable[[str], list[int]], int]:
     """Return a pretrained model's tokenizing function, which truncates to `length`, and its padding token."""
-    from quorate.tasks.models.pretrained import tokenizer
+    from quorate.tasks.models.pretrained import load_tokenizer
 
-    made = tokenizer(model)
+    made = load_tokenizer(model)
     if made.pad_token_id is None:
         raise RecipeError(
             f"`{model}` has no padding token, so it can't classify texts", "name an encoder, such as BERT"
@@ -195,7 +195,7 @@ def _pretrained_tokens(model: str, length: int) -> tuple[Callable[[str], list[in
     return lambda text: list(made(text, truncation=True, max_length=length)["input_ids"]), int(made.pad_token_id)
 
 
-def _encoded(
+def _tokenize_and_pad(
     given: _Texts,
     places: Tensor,
     tokens: Callable[[str], list[int]],
@@ -234,12 +234,12 @@ class Words(nn.Module):
         return self.classes((self.vectors(x) * counted).sum(dim=1) / counted.sum(dim=1).clamp(min=1))  # type: ignore[no-any-return]
 
 
-def _build(model: str, classes: int, width: int, folder: Path, padding: int) -> nn.Module:
+def _build_model(model: str, classes: int, width: int, folder: Path, padding: int) -> nn.Module:
     """Return a new model, (n, tokens) -> (n, classes)."""
     if ":" in model:
         return own_model(model, folder, _ROWS, classes)
     if model != "words":
-        from quorate.tasks.models.pretrained import classifier
+        from quorate.tasks.models.pretrained import load_classifier
 
-        return classifier(model, "AutoModelForSequenceClassification", classes, padding)
+        return load_classifier(model, "AutoModelForSequenceClassification", classes, padding)
     return Words(_ROWS, width, classes)

@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from quorate.core.errors import RecipeError
 from quorate.tasks import Data, Task, accuracy
-from quorate.tasks.shakespeare import sequences
+from quorate.tasks.shakespeare import load_sequences
 from quorate.tasks.tensor_parallel import Share, keep_inputs, keep_outputs
 from quorate.tasks.tensor_parallel.attention import attention_of_heads
 from quorate.tasks.tensor_parallel.layers import RowsOfEmbedding
@@ -27,7 +27,7 @@ from quorate.tasks.units import Units
 _LARGEST = 2**16
 
 
-def _deviation(width: int) -> float:
+def _init_std(width: int) -> float:
     """Return the standard deviation of initial weights; for GPT-2's width of 768, about its 0.02."""
     return 0.5 / math.sqrt(width)
 
@@ -39,7 +39,7 @@ class Embedding(nn.Module):
         super().__init__()
         vectors = nn.Embedding(characters, width), nn.Embedding(length, width)
         for each in vectors:
-            nn.init.normal_(each.weight, std=_deviation(width))
+            nn.init.normal_(each.weight, std=_init_std(width))
         self.characters: nn.Module = vectors[0]
         self.positions: nn.Embedding | None = vectors[1]
         self.dropout = nn.Dropout(dropout)
@@ -76,7 +76,7 @@ class Attention(nn.Module):
         self.norm = nn.LayerNorm(width)
         self.inputs, self.output = nn.Linear(width, 3 * width), nn.Linear(width, width)
         self.dropout = nn.Dropout(dropout)
-        _initialise(self, _deviation(width), scale)
+        _initialise(self, _init_std(width), scale)
 
     def forward(
         self,
@@ -124,7 +124,7 @@ class FeedForward(nn.Module):
         self.norm, self.adds_x = nn.LayerNorm(width), True
         self.hidden, self.output = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
         self.dropout = nn.Dropout(dropout)
-        _initialise(self, _deviation(width), scale)
+        _initialise(self, _init_std(width), scale)
 
     def forward(self, x: Tensor) -> Tensor:
         change: Tensor = self.dropout(self.output(functional.gelu(self.hidden(self.norm(x)))))
@@ -144,7 +144,7 @@ class Head(nn.Linear):
     def __init__(self, width: int, characters: int) -> None:
         super().__init__(width, characters, bias=False)
         self.others = (0, 0)  # characters before and after those of this worker
-        nn.init.normal_(self.weight, std=_deviation(width))
+        nn.init.normal_(self.weight, std=_init_std(width))
 
     def forward(self, x: Tensor) -> Tensor:
         return functional.pad(super().forward(x), self.others).transpose(-1, -2)
@@ -211,7 +211,7 @@ def tiny_gpt(
         )
     if not 0 <= dropout < 1:
         raise RecipeError(f"`dropout` is a number from 0 to below 1; got {dropout}", "dropout = 0.1")
-    text, scale = sequences(data, file, length), (2 * layers) ** -0.5
+    text, scale = load_sequences(data, file, length), (2 * layers) ** -0.5
     characters = len(text.alphabet)
     builders: dict[str, Callable[[], nn.Module]] = {"embedding": partial(Embedding, characters, length, width, dropout)}
     for layer in range(layers):
@@ -222,12 +222,12 @@ def tiny_gpt(
         model=Units(builders, {"head.weight": "embedding.characters.weight"} if tied else {}),
         loss=functional.cross_entropy,
         train=text.train,
-        test=text.test if test_sequences is None else _spread(text.test, test_sequences),
+        test=text.test if test_sequences is None else _evenly_spaced_subset(text.test, test_sequences),
         metrics={"accuracy": accuracy},
     )
 
 
-def _spread(data: Data, number: int) -> Data:
+def _evenly_spaced_subset(data: Data, number: int) -> Data:
     """Return `number` samples, evenly spaced over the data."""
     if not 1 <= number <= len(data):
         raise RecipeError(

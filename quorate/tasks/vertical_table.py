@@ -18,19 +18,19 @@ from torch.nn import functional
 from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.tasks import Task, accuracy
 from quorate.tasks.columns import ByName, Table
-from quorate.tasks.columns.encoding import as_text, places_of
+from quorate.tasks.columns.encoding import as_text, lookup_indices
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import Kind, to_write
-from quorate.tasks.columns.tables import SITE, files_of, find_mapping, read_columns, read_rows
-from quorate.tasks.data.new_rows import NewRows, own_keys
+from quorate.tasks.columns.settings import Kind, setting_hint
+from quorate.tasks.columns.tables import SITE, find_files, find_mapping, read_columns, read_rows
+from quorate.tasks.data.new_rows import NewRows, find_key_column
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers import LIMIT, find, require_folder
-from quorate.tasks.readers.keys import keys_of
+from quorate.tasks.readers.keys import normalize_keys
 from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
 from quorate.tasks.vertical import PartyData, PartyModel, PartyTable, PartyTables
 from quorate.tasks.vertical.binned import BinnedColumns
-from quorate.tasks.vertical.encoding import Encoding, encoding_of
+from quorate.tasks.vertical.encoding import Encoding, fit_encoding
 
 PARTY = "{party}"
 """The placeholder for a party's name in a file name."""
@@ -79,7 +79,7 @@ def vertical_table(
         RecipeError: if the settings contradict each other, or one is out of range.
         DataError: if a file is missing or invalid.
     """
-    _require_possible(columns, label, key, file, header or (), text or ())
+    _validate_settings(columns, label, key, file, header or (), text or ())
     if not (2 <= classes <= 2**16 and 0 <= test < 1 and 1 <= bins <= 1024 and 1 <= hidden <= 2**16):
         raise RecipeError(
             "`classes` is at least 2, `test` from 0 to below 1, `bins` from 1 to 1024, `hidden` at least 1; got"
@@ -90,9 +90,9 @@ def vertical_table(
     notes = list[str]()  # which reading extends
 
     @use_old_reading(is_old_reading())
-    def read(party: str) -> PartyTable:
+    def read_party_table(party: str) -> PartyTable:
         """Read a party's file, fit the encodings of its columns, and return its `PartyTable`."""
-        (path,) = _files(data, file, party)
+        (path,) = _find_party_file(data, file, party)
         needed: dict[str, Kind | None] = {name: "text" if name in (text or ()) else None for name in columns[party]}
         needed |= ({label: None} if party == first else {}) | ({} if key is None else {key: "key"})
         settings = find_mapping(require_folder(data), path, site).settings
@@ -104,20 +104,20 @@ def vertical_table(
         notes.extend(f"`{each.name}`: {each.note}" for each in assumed if each.note)
         if len(table) > LIMIT // (4 * bins * max(1, len(columns[party]))):
             raise DataError(f"`{path}` has {len(table)} rows, which take too much memory", "a smaller `bins`")
-        encodings[party] = {name: encoding_of(cells[name], bins) for name in columns[party]}
+        encodings[party] = {name: fit_encoding(cells[name], bins) for name in columns[party]}
         y = None
         if party == first:
-            labels[:] = _classes(table, cells[label], classes)
-            y = _places(cells[label], labels)
-        keys = None if key is None else keys_of(path, key, table.place, cells[key].values).to_list()
-        return PartyTable(_inputs(encodings[party], cells, len(table), bins), y, keys, table.origins)
+            labels[:] = _sorted_labels(table, cells[label], classes)
+            y = _class_indices(cells[label], labels)
+        keys = None if key is None else normalize_keys(path, key, table.place, cells[key].values).to_list()
+        return PartyTable(_encode_party_columns(encodings[party], cells, len(table), bins), y, keys, table.origins)
 
-    tables = PartyTables(list(columns), read, _here(columns, data, file), test)
+    tables = PartyTables(list(columns), read_party_table, _local_parties(columns, data, file), test)
     if get_gate() is not None:  # a site refuses and records files when it loads the task, and not later
         _ = [tables[party] for party in tables.here]
 
     @use_old_reading(is_old_reading())
-    def new_rows(path: Path) -> NewRows:
+    def read_prediction_rows(path: Path) -> NewRows:
         """Read the columns of all parties from one table, and encode them as those of the training data."""
         tables.require_all()
         _ = [tables[party] for party in columns]  # which learns the encodings
@@ -132,10 +132,10 @@ def vertical_table(
             needed=needed,
             trained_on=file.replace(PARTY, first),
         )
-        x = torch.cat([_inputs(encodings[party], rows.columns, len(rows), bins)[:] for party in columns], dim=1)
-        y = _places(rows.columns[label], labels) if rows.columns.has(label) else None
+        x = torch.cat([_encode_party_columns(encodings[party], rows.columns, len(rows), bins)[:] for party in columns], dim=1)
+        y = _class_indices(rows.columns[label], labels) if rows.columns.has(label) else None
         y = None if y is None or bool((y < 0).any()) else y
-        keys = ("", []) if key is None else own_keys(rows.columns, [*needed, label], key)
+        keys = ("", []) if key is None else find_key_column(rows.columns, [*needed, label], key)
         return NewRows(x, y, *keys, labels)
 
     def model() -> nn.Module:
@@ -149,16 +149,16 @@ def vertical_table(
 
     train, evaluated = PartyData(tables, "train"), PartyData(tables, "test")
     return Task(
-        model, functional.cross_entropy, train, evaluated, {"accuracy": accuracy}, notes=notes, read_rows=new_rows
+        model, functional.cross_entropy, train, evaluated, {"accuracy": accuracy}, notes=notes, read_rows=read_prediction_rows
     )
 
 
-def _inputs(encodings: Mapping[str, Encoding], columns: ByName[Column], rows: int, bins: int) -> BinnedColumns:
+def _encode_party_columns(encodings: Mapping[str, Encoding], columns: ByName[Column], rows: int, bins: int) -> BinnedColumns:
     """Encode one party's columns as binned inputs (n, bins * columns)."""
-    return BinnedColumns.of([encoding(columns[name]) for name, encoding in encodings.items()], rows, bins)
+    return BinnedColumns.from_columns([encoding(columns[name]) for name, encoding in encodings.items()], rows, bins)
 
 
-def _parties(
+def _describe_parties(
     *,
     columns: Mapping[str, Sequence[str]],
     label: str,
@@ -169,7 +169,7 @@ def _parties(
     **_: Any,
 ) -> dict[str, str]:
     """Return a description of each party's columns and file; see `quorate.runs.recipe.builders.parties_of`."""
-    _require_possible(columns, label, key, file, header or (), text or ())
+    _validate_settings(columns, label, key, file, header or (), text or ())
     found = dict[str, str]()
     for party, own in columns.items():
         names = [*own, *([f"the label {label}"] if not found else []), *([] if key is None else [f"the key {key}"])]
@@ -177,10 +177,10 @@ def _parties(
     return found
 
 
-vertical_table.parties = _parties  # type: ignore[attr-defined]
+vertical_table.parties = _describe_parties  # type: ignore[attr-defined]
 
 
-def _require_possible(
+def _validate_settings(
     columns: Mapping[str, Sequence[str]],
     label: str,
     key: str | None,
@@ -213,20 +213,20 @@ def _require_possible(
         raise RecipeError(f"`header` lacks the column `{min(missing)}`", "the names of all columns, in their order")
 
 
-def _files(data: Path | None, file: str, party: str) -> list[Path]:
+def _find_party_file(data: Path | None, file: str, party: str) -> list[Path]:
     """Return the path of a party's file, as a list of one.
 
     Raises:
         DataError: if there is none, or several.
     """
-    found = files_of(data, file.replace(PARTY, party))
+    found = find_files(data, file.replace(PARTY, party))
     if len(found) > 1:
         names = ", ".join(f"`{path.name}`" for path in found)
         raise DataError(f"`{party}` has several files: {names}", "leave one in the data folder, or name it by `file`")
     return found
 
 
-def _here(columns: Mapping[str, Sequence[str]], data: Path | None, file: str) -> list[str]:
+def _local_parties(columns: Mapping[str, Sequence[str]], data: Path | None, file: str) -> list[str]:
     """Return the parties whose files this machine has.
 
     Raises:
@@ -235,13 +235,13 @@ def _here(columns: Mapping[str, Sequence[str]], data: Path | None, file: str) ->
     here = list[str]()
     for party in columns:
         with suppress(MissingFile):
-            here += [party for _ in _files(data, file, party)]
+            here += [party for _ in _find_party_file(data, file, party)]
     if not here:
         find(data, *(file.replace(PARTY, party) for party in columns))
     return here
 
 
-def _classes(table: Table, column: Column, classes: int) -> list[str]:
+def _sorted_labels(table: Table, column: Column, classes: int) -> list[str]:
     """Return the distinct labels, sorted, so that each one's index is its class.
 
     Raises:
@@ -251,7 +251,7 @@ def _classes(table: Table, column: Column, classes: int) -> list[str]:
     if texts.null_count():
         row = table.place(int(texts.is_null().arg_true()[0]))
         marker = None if column.markers is None else column.markers.filter(texts.is_null())[0]
-        setting = to_write(f'not_missing = ["{marker}"]', column.name, SITE)
+        setting = setting_hint(f'not_missing = ["{marker}"]', column.name, SITE)
         more = f"; if `{marker}` is a class, {setting}" if marker else ""
         raise DataError(
             f"`{table.path}`: row {row} has no label in `{column.name}`", f"fill it in, or leave out the row{more}"
@@ -267,9 +267,9 @@ def _classes(table: Table, column: Column, classes: int) -> list[str]:
     return sorted(different)
 
 
-def _places(column: Column, labels: Sequence[str]) -> Tensor:
+def _class_indices(column: Column, labels: Sequence[str]) -> Tensor:
     """Return the classes (n,) of the rows; -1 for a missing or unknown label."""
-    places = places_of(
+    places = lookup_indices(
         as_text(column.with_categories(labels)), {label: place for place, label in enumerate(labels)}, -1
     )
     return torch.from_numpy(places.fill_null(-1).to_numpy().copy())

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.layout import Layout
-from quorate.tasks.tensor_parallel import Divisible, Entries, Share, entries_of, keep_inputs, keep_outputs
+from quorate.tasks.tensor_parallel import Divisible, Entries, Share, shard_entries, keep_inputs, keep_outputs
 from quorate.tasks.tensor_parallel.layers import DropoutOfShare, OutputsOfLinear, RowsOfEmbedding
-from quorate.tasks.units import Chain, Units, named, tie
+from quorate.tasks.units import Chain, Units, build_chain, tie
 from quorate.training.divided_training import DividedTraining
 from quorate.training.gradient import Gradient, describe_exception
 
@@ -109,7 +109,7 @@ class DividedLayers:
             for name, rule in rules.items()
         }
         held = [each for modules in pieces.values() for module in modules for each in module.parameters()]
-        if not any(map(entries_of, held)) or not all(each.numel() for each in held):
+        if not any(map(shard_entries, held)) or not all(each.numel() for each in held):
             return False
         self._pieces |= pieces
         return True
@@ -138,7 +138,7 @@ class DividedLayers:
         """Return the slice of a parameter that a worker holds; None if it holds all of it or nothing."""
         unit = self.training.unit_of[parameter]
         held = self._shard_parameters(unit, share) if unit in self.rules else {}
-        return entries_of(held[parameter]) if parameter in held else None
+        return shard_entries(held[parameter]) if parameter in held else None
 
     def work(self, segment: Segment, share: Share) -> float:
         """Return the number of multiplications per sample that a worker computes in a segment."""
@@ -192,7 +192,7 @@ class ShareOfModel:
             for name in group:
                 unit, rule = whole.get_submodule(name), self._layers.rules.get(name)
                 held[name] = unit if rule is None else rule(unit, self._share).train(unit.training)
-        return self._tie_within_parts(named(held)).to(self._whole.device)
+        return self._tie_within_parts(build_chain(held)).to(self._whole.device)
 
     def unit(self, part: Chain, name: str) -> nn.Module:
         """Return the named unit from a chain that `build` has returned."""

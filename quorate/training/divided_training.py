@@ -21,7 +21,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.global_generators import seed_temporarily
 from quorate.core.layout import Layout
 from quorate.tasks.data import to_device
-from quorate.tasks.units import Chain, FoundUnits, Units, named
+from quorate.tasks.units import Chain, FoundUnits, Units, build_chain
 from quorate.training.activations import Activations, map_activations
 from quorate.training.call_mode import find_tensors
 from quorate.training.frozen_state import UndoneWrites, frozen_parameters
@@ -196,12 +196,12 @@ class DividedTraining(Training):
         """Build the named units with their initial parameters, which don't depend on which other units are built."""
         with seed_temporarily(self.rand.fold("model").seed, self.device):
             if isinstance(self.task.model, Units):
-                chain = named(self.task.model.build(names))
+                chain = build_chain(self.task.model.build(names))
             elif self._graph is not None:
                 chain = self._graph.part(build_model(self.task.model), names)
             else:
                 whole = dict(_flatten_sequential(build_model(self.task.model)))
-                chain = named({name: whole[name] for name in names})
+                chain = build_chain({name: whole[name] for name in names})
                 del whole
         if self.task.weights is not None:
             load_weights(chain, self.task.weights, part=True)
@@ -220,7 +220,7 @@ class DividedTraining(Training):
         whole = self.build([name for part in parts for name in part])
         for part in parts:
             if self._graph is None:
-                yield named({name: whole.get_submodule(name) for name in part})
+                yield build_chain({name: whole.get_submodule(name) for name in part})
             else:
                 yield self._graph.part(whole, part)
 

@@ -20,7 +20,7 @@ from torch import Tensor, fx, nn
 from torch.utils import _pytree
 
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.tasks.units import Chain, named
+from quorate.tasks.units import Chain, build_chain
 from quorate.training.gradient import describe_exception
 
 _VALUE = "value"  # of a node, on the device "meta"
@@ -57,7 +57,7 @@ class ModelGraph:
     def part(self, model: nn.Module, names: Collection[str]) -> Chain:
         """Return a module with just the layers and parameters that the named units use, under their original names."""
         nodes = [node for name in names for node in self.graphs[name].nodes]
-        chain = named({str(node.target): model.get_submodule(str(node.target)) for node in nodes if _is_layer(node)})
+        chain = build_chain({str(node.target): model.get_submodule(str(node.target)) for node in nodes if _is_layer(node)})
         for node in nodes:
             if node.op == "get_attr":
                 *path, last = str(node.target).split(".")

@@ -165,7 +165,7 @@ class Training:
         names = [name.removeprefix("model.") for name in trained_later]
         found = (self.task.base_model or BaseIdentity()).with_frozen(objective.model, names)
         if self.task.weights is not None:
-            found.require_base_of(self.task.weights, objective.model)
+            found.require_same_base(self.task.weights, objective.model)
         return found
 
     def _changing_buffers(self, objective: Objective) -> Collection[str]:

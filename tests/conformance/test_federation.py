@@ -123,11 +123,11 @@ def agree(inputs, targets, noise=0.0):
         owners.append(ByName({name: Column(name, "number", each) for name, each in values.items()}))
 
     def count(columns):
-        exact = sum(shared.counts(each, columns) for each in owners)
+        exact = sum(shared.count_rows(each, columns) for each in owners)
         return exact + draw.normal(0, noise, len(exact))
 
-    columns, _ = shared.merged([shared.shared(each, "y") for each in owners], noise > 0)
-    columns = shared.refined(columns, count(columns), noise)
+    columns, _ = shared.merge_schemas([shared.disclose_columns(each, "y") for each in owners], noise > 0)
+    columns = shared.refine_bins(columns, count(columns), noise)
     for _ in range(0 if noise else shared.RECOUNTS):
         columns = shared.sharpen(columns, count(columns)) or columns
     total = count(columns)
@@ -169,8 +169,8 @@ def test_sites_agree_on_the_classes_of_the_pooled_rows(name):
         Column("y", "category", each) if each.dtype == pl.String else Column("y", "number", each.cast(pl.Float64))
         for each in columns
     ]
-    agreed, _ = shared.merged([shared.shared(ByName(y=each), "y") for each in columns])
-    total = sum(shared.counts(ByName(y=each), agreed) for each in columns)
+    agreed, _ = shared.merge_schemas([shared.disclose_columns(ByName(y=each), "y") for each in columns])
+    total = sum(shared.count_rows(ByName(y=each), agreed) for each in columns)
     assert list(shared.features(agreed, total)[0].categories) == expected
 
 

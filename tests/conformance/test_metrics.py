@@ -314,7 +314,7 @@ def test_an_ignored_label_is_no_class_of_a_client():
 def test_metrics_of_classes_equal_those_of_scikit_learn(count):
     output, y = FOUR[:, :count].round().double(), CLASSES % count  # with ties
     scores = output.diff()[:, 0] if count == 2 else output.softmax(1)
-    found = {name: metric(output, y) for name, metric in measures.of_classes("abcd"[:count]).items()}
+    found = {name: metric(output, y) for name, metric in measures.classification_metrics("abcd"[:count]).items()}
     expected = {
         "accuracy": sklearn.accuracy_score(y, output.argmax(1)),
         "auc": sklearn.roc_auc_score(y, scores, multi_class="ovr"),
@@ -335,7 +335,7 @@ def test_a_class_that_neither_occurs_nor_is_predicted_does_not_lower_f1():
 def test_metrics_of_numbers_equal_those_of_scikit_learn():
     output, y = ONE, ONE + randn(N, seed=1)
     assert measures.r2(output, y) == pytest.approx(sklearn.r2_score(y, output))
-    assert measures.of_numbers()["mean_absolute_error"](output, y) == pytest.approx(
+    assert measures.regression_metrics()["mean_absolute_error"](output, y) == pytest.approx(
         sklearn.mean_absolute_error(y, output)
     )
     assert root_mean_squared_error(output, y) == pytest.approx(math.sqrt(sklearn.mean_squared_error(y, output)))

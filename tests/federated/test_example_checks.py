@@ -24,7 +24,7 @@ from quorate.federated.example_checks import check_examples
 from quorate.federated.local import LocalSettings
 from quorate.privacy import Privacy
 from quorate.tasks import Data, Task
-from quorate.tasks.data.samples import data_of, subset
+from quorate.tasks.data.samples import convert_to_data, subset
 from quorate.tasks.partitions.iid import iid
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
@@ -46,7 +46,7 @@ REPEATING = {
     "indices": lambda: DataLoader(ROWS, sampler=TWICE),
     "negative indices": lambda: DataLoader(ROWS, sampler=[0, 1, 11, -1]),
     "batch sampler": lambda: DataLoader(ROWS, batch_sampler=BatchSampler(TWICE, 4, False)),
-    "part of a loader": lambda: subset(data_of(DataLoader(ROWS, sampler=TWICE), "train"), torch.arange(2, 13)),
+    "part of a loader": lambda: subset(convert_to_data(DataLoader(ROWS, sampler=TWICE), "train"), torch.arange(2, 13)),
     "subset": lambda: Subset(ROWS, TWICE),
     "concatenation": lambda: ConcatDataset([ROWS, Subset(ROWS, [3])]),
     "views": lambda: ConcatDataset([ROWS, TensorDataset(X[5:], Y[5:])]),

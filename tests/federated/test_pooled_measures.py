@@ -48,7 +48,7 @@ def test_measures_of_classes_are_those_of_the_pooled_rows(classes, shift, spread
     assert found["brier"] == pytest.approx(metrics.brier_score_loss(y, scores))
     assert found["loss"] == pytest.approx(metrics.log_loss(y, risks, sample_weight=weights[y]), rel=1e-5)
     for name in found.keys() - {"loss", "auc"}:
-        assert measures.of_classes(names)[name](output, y) == pytest.approx(found[name])
+        assert measures.classification_metrics(names)[name](output, y) == pytest.approx(found[name])
 
 
 def test_measures_of_numbers_are_those_of_the_pooled_rows():
@@ -60,7 +60,7 @@ def test_measures_of_numbers_are_those_of_the_pooled_rows():
         "mean_absolute_error": float(errors.abs().mean()),
     }
     assert pool(Variable("y", (), 9990.0, 70.0), y + errors, y) == pytest.approx(expected, rel=1e-5)
-    assert {name: each(y + errors, y) for name, each in measures.of_numbers().items()} == pytest.approx(expected, 1e-5)
+    assert {name: each(y + errors, y) for name, each in measures.regression_metrics().items()} == pytest.approx(expected, 1e-5)
 
 
 def test_a_measure_is_undefined_if_the_model_has_diverged_or_all_rows_are_alike():

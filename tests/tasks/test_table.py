@@ -97,7 +97,7 @@ def test_rows_of_a_new_file_are_predicted_without_the_training_data(folder, monk
     assert [row[:2] for row in rows[1:]] == [["'=1+1", "yes"], ["k2", "yes"], ["k3", "no"]]
     assert call(monkeypatch, "predict", run, folder / "new" / "rows.csv", "--out", folder / "p.xlsx") == 0
     written = read(folder / "p.xlsx").columns
-    assert written["key"].written().to_list() == ["=1+1", "k2", "k3"]
+    assert written["key"].as_text().to_list() == ["=1+1", "k2", "k3"]
 
 
 def test_new_rows_are_read_as_what_the_model_takes(folder):

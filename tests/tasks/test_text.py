@@ -7,7 +7,7 @@ import pytest
 import quorate
 from examples.files.letters import write
 from quorate.core.errors import RecipeError
-from quorate.tasks.text import text, words
+from quorate.tasks.text import text, hash_words
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 GOOD = ("a good day", "ein guter Tag", "une bonne journ\u00e9e")
@@ -38,8 +38,8 @@ def test_letters_in_three_languages_are_learnt(tmp_path):
 
 
 def test_words_are_the_same_however_accents_are_written():
-    assert words("Caf\u00e9") == words("cafe\u0301")
-    assert len(words("\u0928\u092e\u0938\u094d\u0924\u0947")) == 1  # of letters, vowels and a mark
+    assert hash_words("Caf\u00e9") == hash_words("cafe\u0301")
+    assert len(hash_words("\u0928\u092e\u0938\u094d\u0924\u0947")) == 1  # of letters, vowels and a mark
 
 
 def test_texts_can_be_files(folder):
@@ -59,9 +59,9 @@ def test_new_rows_without_a_text_are_noted(folder):
 
 
 def test_a_file_whose_last_character_is_cut_off_is_still_read_as_utf_8(tmp_path):
-    from quorate.tasks.text import _in_files
+    from quorate.tasks.text import _read_folder_texts
 
     for name, content in {"cut": "привет мир".encode()[:-1], "western": "café".encode("cp1252")}.items():
         (tmp_path / "texts" / name).mkdir(parents=True)
         (tmp_path / "texts" / name / "a.txt").write_bytes(content)
-    assert _in_files(tmp_path, "texts").texts == ["привет ми\ufffd", "café"]
+    assert _read_folder_texts(tmp_path, "texts").texts == ["привет ми\ufffd", "café"]

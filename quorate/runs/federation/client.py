@@ -62,7 +62,7 @@ from quorate.runs.privacy_ledger import with_own_budget
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check import run_self_check
 from quorate.tasks.data import readable
-from quorate.tasks.data.damaged import facts_of, lines_of
+from quorate.tasks.data.damaged import skipped_facts, format_skipped
 from quorate.tasks.data.finite import first_not_finite
 from quorate.training.gradient import Batch, TaskError
 from quorate.training.training import Training
@@ -301,7 +301,7 @@ async def run_with_task(
 
     for note in training.task.notes if recipe.tables["task"]["name"] in ("images", "table") else ():
         log(note)  # such as files or rows that were left out, the class that is the event, or ids that repeat
-    for each in lines_of(facts_of(training.task).get("skipped", {})):
+    for each in format_skipped(skipped_facts(training.task).get("skipped", {})):
         log(f"left out: {each}")
     samples = clients.samples(identity.number, shard)
     known, compare = comparison_of(training.task, shard, recipe) if compares else NOT_COMPARED

@@ -151,10 +151,10 @@ async def agree(
     Raises:
         QuorateError: if the data of the clients don't fit together.
     """
-    from quorate.tasks.columns.counting import settled
+    from quorate.tasks.columns.counting import derive_task_settings
     from quorate.tasks.columns.deviations import LEAST_SITES
     from quorate.tasks.columns.omissions import list_omissions, require_named_columns
-    from quorate.tasks.columns.shared import RECOUNTS, find_hidden_scales, refined, sharpen
+    from quorate.tasks.columns.shared import RECOUNTS, find_hidden_scales, refine_bins, sharpen
     from quorate.tasks.tabular.agreement import complete_settings
 
     wanted, sites = _count_sites(recipe), _Sites(recipe, identity, log)
@@ -194,7 +194,7 @@ async def agree(
     for note in notes:
         log(Problem(note))
     try:
-        columns, first = refined(columns, counts, noise(columns)), columns
+        columns, first = refine_bins(columns, counts, noise(columns)), columns
         require_named_columns(first, columns, None if noise(first) else counts, recipe.tables["task"])
     except QuorateError as error:
         async with sites.listening(address):
@@ -207,7 +207,7 @@ async def agree(
         if (sharper := sharpen(columns, counts)) is None:
             break
         columns, counts = sharper, await total(sharper)
-    found = settled(columns, counts, noise(columns))
+    found = derive_task_settings(columns, counts, noise(columns))
     found = complete_settings(found, recipe.tables["task"], columns, counts, noise(columns) > 0)
     if (l2 := recipe.tables["task"].get("l2")) is not None:
         found["l2"] = l2
@@ -299,17 +299,17 @@ class _Sites:
         Raises:
             QuorateError: if their data don't fit together; the clients are informed.
         """
-        from quorate.tasks.columns import normal
+        from quorate.tasks.columns import normalize_name
         from quorate.tasks.columns.encoding import format_value
-        from quorate.tasks.columns.shared import merged
+        from quorate.tasks.columns.shared import merge_schemas
 
         self._answer = Answer(state="wait")
         await self._until(self._columns, wanted)
         try:
             task, owners = self._recipe.tables["task"], [self._columns[number] for number in sorted(self._columns)]
-            has_classes = normal(task.get("target", "")) in map(normal, task.get("categories") or ())
+            has_classes = normalize_name(task.get("target", "")) in map(normalize_name, task.get("categories") or ())
             event = None if task.get("event") is None else format_value(task["event"])
-            return merged(owners, deviation(self._recipe, 1) > 0, has_classes, task.get("predictors") or (), event)
+            return merge_schemas(owners, deviation(self._recipe, 1) > 0, has_classes, task.get("predictors") or (), event)
         except QuorateError as error:
             await self.refuse(error)
             raise
@@ -321,12 +321,12 @@ class _Sites:
 
     async def fit(self, columns: Sequence[SharedColumn], total: np.ndarray, wanted: int) -> bool:
         """Let each client compare its data with the summed counts, and return whether all clients still take part."""
-        from quorate.tasks.columns.deviations import mixed, summed
+        from quorate.tasks.columns.deviations import find_mixed_kind_columns, suppress_small_counts
 
         self.comparison += 1
         self._compared.clear()
         self._asked.clear()
-        task = {"comparison": self.comparison, "mixed": mixed(self._columns.values()), **summed(columns, total)}
+        task = {"comparison": self.comparison, "mixed": find_mixed_kind_columns(self._columns.values()), **suppress_small_counts(columns, total)}
         self._answer = Answer(state="wait", task=task)
         await self._until(self._compared, wanted)
         ended = [number for number, each in self._compared.items() if each is not None and each.ends]

@@ -67,17 +67,17 @@ def told(recipe: Recipe, columns: ByName[Column], target: str, rows_per_person: 
         rows_per_person: the largest number of rows of one person. With noise, a category that only one person has must
             almost never be named.
     """
-    from quorate.tasks.columns.shared import shared
+    from quorate.tasks.columns.shared import disclose_columns
 
     known = recipe.tables["task"].get("categories")
     if not deviation(recipe, 1):
-        return shared(columns, target, known)
+        return disclose_columns(columns, target, known)
 
     def least(count: int) -> float:
         """Return the smallest noisy count at which a category may be named, given the number of columns."""
         return rows_per_person - NormalDist().inv_cdf(_UNLIKELY) * deviation(recipe, count)
 
-    return shared(columns, target, known, least, lambda counts, count: noisy(counts, deviation(recipe, count)))
+    return disclose_columns(columns, target, known, least, lambda counts, count: noisy(counts, deviation(recipe, count)))
 
 
 def noisy(counts: np.ndarray, deviation: float) -> np.ndarray:

@@ -18,7 +18,7 @@ from quorate.statistics.regression.labels import list_names
 from quorate.statistics.regression.summary import summarize_fit
 from quorate.statistics.regression.weights import is_relative_to_medians
 from quorate.statistics.results import Study, write_study
-from quorate.tasks.columns import normal
+from quorate.tasks.columns import normalize_name
 from quorate.tasks.records import Schema
 
 if TYPE_CHECKING:
@@ -80,8 +80,8 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
 
 def _list_unused(recipe: Recipe, schema: Schema) -> list[str]:
     """Return a warning if the task has left out predictors that the recipe lists."""
-    used = {normal(each.name) for each in schema.predictors}
-    unused = [name for name in recipe.tables["task"].get("predictors") or () if normal(name) not in used]
+    used = {normalize_name(each.name) for each in schema.predictors}
+    unused = [name for name in recipe.tables["task"].get("predictors") or () if normalize_name(name) not in used]
     why = "they have one value in all rows, or not all sites have them with the same kind of values"
     return [f"These `predictors` have no term, because {why}: {list_names(unused)}."] if unused else []
 

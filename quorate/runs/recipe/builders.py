@@ -97,11 +97,11 @@ def load_task(
     if isinstance(made, Task) and (skips or not (made.train.in_memory and made.test.in_memory)):
         from quorate.tasks.data import damaged
 
-        made = damaged.settled(made, task[SKIP] if skips else False)
+        made = damaged.apply_skip_setting(made, task[SKIP] if skips else False)
     if VALIDATION in task and VALIDATION not in make.keywords:
-        from quorate.tasks.data.validation import on_training_data
+        from quorate.tasks.data.validation import evaluate_on_held_out
 
-        made = on_training_data(made, task[VALIDATION])
+        made = evaluate_on_held_out(made, task[VALIDATION])
     return made
 
 

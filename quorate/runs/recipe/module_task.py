@@ -15,9 +15,9 @@ from quorate.core.errors import DataError, RecipeError
 from quorate.runs.recipe.guessed_loss import guess_loss
 from quorate.tasks import Data, Task, accuracy
 from quorate.tasks.data import as_tensor
-from quorate.tasks.data.held_out import divided
+from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.rows import is_splits
-from quorate.tasks.data.samples import data_of, subset
+from quorate.tasks.data.samples import convert_to_data, subset
 from quorate.tasks.models.module_copies import ModuleCopies, detach_model
 from quorate.training.gradient import build_model
 
@@ -46,11 +46,11 @@ def make_task(
     build = ModuleCopies(model) if isinstance(model, nn.Module) else detach_model(model)
     if test_data is None and is_splits(train_data) and len(train_data) > 1:
         test_data = train_data
-    train = data_of(_pair(train_data, "train_data"), "train", notes, uses_batch_size=uses_batch_size)
+    train = convert_to_data(_pair(train_data, "train_data"), "train", notes, uses_batch_size=uses_batch_size)
     if test_data is None:
         train, test = _hold_out(train, notes)
     else:
-        test = data_of(_pair(test_data, "test_data"), "test", notes)
+        test = convert_to_data(_pair(test_data, "test_data"), "test", notes)
     found: Mapping[str, Callable[[Tensor, Tensor], float]] = {"accuracy": accuracy}  # left out if the loss has none
     if loss is None:
         before = global_generators.states()
@@ -112,7 +112,7 @@ def _pair(given: Any, name: str) -> Any:
 
 def _hold_out(data: Data, notes: list[str]) -> tuple[Data, Data]:
     """Split off 20% of the data as test data, in the same way for all seeds, and add a note about it."""
-    kept, held = divided(len(data), _TEST_SHARE)
+    kept, held = split_indices(len(data), _TEST_SHARE)
     copies = "; the DataLoader's sampler repeats samples, so copies of these may be trained on" * data.has_copies
     notes.append(
         f"{len(held):,} of {len(data):,} samples are held out at random as test data, and are not trained on;"

@@ -13,8 +13,8 @@ from quorate.core.errors import DataError
 from quorate.serving.generation.batches import TokenStream
 from quorate.serving.language.request import ChatRequest, TextRequest, invalid
 from quorate.tasks.language.formats import Chat
-from quorate.tasks.language.generation import Decoder, Written, text_after
-from quorate.tasks.language.messages import messages_of
+from quorate.tasks.language.generation import Decoder, Written, generate_text
+from quorate.tasks.language.messages import parse_messages
 from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.sampling import Sampling, Score
 from quorate.tasks.language.tool_calls import ToolCallParser
@@ -101,7 +101,7 @@ class TextChoices:
         given = tokens.spell(prompt.tokens) if prompt.text is None else prompt.text
         decoder, offset, done = Decoder(tokens.decode, prompt.tokens), len(given), 0
         echoes = self.request.echo
-        for piece in _merge_pieces(text_after(self._model, prompt.tokens, sampling, stream), not self.request.stream):
+        for piece in _merge_pieces(generate_text(self._model, prompt.tokens, sampling, stream), not self.request.stream):
             logprobs: Json | None = None
             if sampling.logprobs is not None:
                 logprobs = {"tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": []}
@@ -149,7 +149,7 @@ class ChatChoices:
             problem = f"`tools` is not supported: {error.problem}; leave it out, or {error.hint}"
             raise invalid(problem, "tools", "unsupported_parameter") from error
         try:
-            messages = messages_of(request.messages, "the request")
+            messages = parse_messages(request.messages, "the request")
             prompt = Prompt(model.tokens.encode_question(Chat(messages, self._tools)))
         except DataError as error:
             raise invalid("; ".join(filter(None, [error.problem, error.hint])), "messages") from error
@@ -174,7 +174,7 @@ class ChatChoices:
             yield {"delta": {"role": "assistant", "content": ""}, "logprobs": None, "finish_reason": None}
         # Only a complete answer shows whether it is a valid call, or text.
         for piece in _merge_pieces(
-            text_after(self._model, prompt.tokens, sampling, stream), not is_stream or bool(self._tools)
+            generate_text(self._model, prompt.tokens, sampling, stream), not is_stream or bool(self._tools)
         ):
             message: Json = {"content": piece.text} | self._parse_tool_calls(stream.read, sampling.stop)
             scores = [

@@ -16,7 +16,7 @@ from torch import Tensor
 from quorate.core import limits
 from quorate.core.errors import DataError, RunError
 from quorate.tasks import Task
-from quorate.tasks.columns import normal
+from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.settings import ColumnSettings, Kind
 from quorate.tasks.columns.site_files import read_site_file
@@ -66,11 +66,11 @@ def describe_table(task: Task) -> bytes:
     reader = task.read_rows
     if not isinstance(reader, TableReader) or not reader.features[-1].categories:
         raise RunError(f"{SHARE_FLAG} is for runs of the task `table` that predict classes", "leave it out")
-    used, source = {normal(each.name) for each in reader.features}, reader.source
+    used, source = {normalize_name(each.name) for each in reader.features}, reader.source
     written = {} if source.data is None else find_trained_mapping(source.data, reader.file, source.site).settings
     schema = TableSchema(
         features=tuple(reader.features),
-        settings={name: each for name, each in written.items() if normal(name) in used},
+        settings={name: each for name, each in written.items() if normalize_name(name) in used},
         sheet=source.sheet,
         encoding=source.encoding,
         old_reading=source.old_reading,

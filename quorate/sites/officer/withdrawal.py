@@ -77,11 +77,11 @@ def _places(path: Path, person: str, column: str) -> list[str]:
         table = read(path)
     except QuorateError:
         return []
-    names = [table.columns.spelt(column)] if column and table.columns.has(column) else list(table.columns)
+    names = [table.columns.resolve_name(column)] if column and table.columns.has(column) else list(table.columns)
     return [
         f"row {table.place(row)}, column {name}"
         for name in names
-        for row in (table.columns[name].written().str.strip_chars() == person.strip()).fill_null(False).arg_true()
+        for row in (table.columns[name].as_text().str.strip_chars() == person.strip()).fill_null(False).arg_true()
     ]
 
 

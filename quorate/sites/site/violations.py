@@ -20,7 +20,7 @@ from quorate.runs.recipe.untrusted_recipe import files_outside, own_code
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.site import Spent
-from quorate.tasks.columns import normal
+from quorate.tasks.columns import normalize_name
 from quorate.tasks.data_gate import DataRules, list_pretrained_models
 
 _FILES = ("file", "folder", "test_file", "test_folder")
@@ -218,7 +218,7 @@ def _strings(task: Mapping[str, Any], keys: Sequence[str]) -> list[str]:
 
 def _is_in(name: str, names: Sequence[str]) -> bool:
     """Return whether a column name is among `names`, after normalising their spelling."""
-    return normal(name) in map(normal, names)
+    return normalize_name(name) in map(normalize_name, names)
 
 
 UNABLE = "this site can't take part: "

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError, suggestion
 from quorate.tasks.data_gate import get_gate
-from quorate.tasks.readers.tables import normal as normal
+from quorate.tasks.readers.tables import normalize_name as normalize_name
 
 MISSING = (
     r"(?i)^(?:|\?|\.|-{1,2}|\u2013|\u2014|nan|nat|null|none|nil|<na>|n/?a|n\. ?a\.|k\. ?a\."
@@ -34,14 +34,14 @@ T = TypeVar("T")
 class ByName(dict[str, T]):
     """A dict of columns whose lookup ignores case, spaces and punctuation: `Age (years)` matches `age_years`."""
 
-    def spelt(self, name: str) -> str:
+    def resolve_name(self, name: str) -> str:
         """Return the column name that matches `name`, spelled as it is in the table.
 
         Raises:
             DataError: if there is no such column, or several are as similar.
             DataRefused: if a site's rules have withheld it.
         """
-        found = self._find(name)
+        found = self._matching_names(name)
         if not found and (gate := get_gate()) is not None:
             gate.require_column(name)
         if not found and self and all(re.fullmatch(r"column \d+", each) for each in self):
@@ -56,15 +56,15 @@ class ByName(dict[str, T]):
 
     def has(self, name: str) -> bool:
         """Return whether exactly one column matches the name."""
-        found = self._find(name)
+        found = self._matching_names(name)
         return len(found) == 1 and bool(found[0])
 
-    def _find(self, name: str) -> list[str]:
+    def _matching_names(self, name: str) -> list[str]:
         """Return the name itself if it is a key, otherwise all keys that match it after normalization."""
-        return [name] if super().__contains__(name) else [each for each in self if normal(each) == normal(name)]
+        return [name] if super().__contains__(name) else [each for each in self if normalize_name(each) == normalize_name(name)]
 
     def __missing__(self, name: str) -> T:
-        return self[self.spelt(name)]
+        return self[self.resolve_name(name)]
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ class Cells:
         texts = self.markers.set(~self.markers.is_in(list(markers)).fill_null(False), None)
         return replace(self, text=self.text.cast(pl.String).fill_null(texts))
 
-    def written(self) -> pl.Series:
+    def as_text(self) -> pl.Series:
         """Return all cells as text, (n,), whole numbers without a decimal point."""
         text = self.text.cast(pl.String)
         if self.numbers is not None:

@@ -21,7 +21,7 @@ from quorate.core.errors import MissingFile
 from quorate.tasks import Data, Task
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.shared import SharedColumn, counts, features
+from quorate.tasks.columns.shared import SharedColumn, count_rows, features
 
 SHARES = "shares"
 """The name of the function in a task's module that returns the columns on which sites must agree, and the target."""
@@ -63,7 +63,7 @@ def row_counts(
     try:
         own, _ = own_columns(task, recipe_folder, data)
         origins = next((each.origins for each in own.values()), None)
-        exact = counts(own, agreed)
+        exact = count_rows(own, agreed)
         row = torch.from_numpy(exact if protect is None else protect(exact)).float().clamp(max=LARGEST)
     except MissingFile:  # on a server without data of its own
         row = torch.zeros(size)
@@ -72,7 +72,7 @@ def row_counts(
     return Task(lambda: Sum(size), lambda output, y: -output.mean(), both, Data(torch.zeros(0, size), torch.zeros(0)))
 
 
-def settled(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float = 0.0) -> dict[str, Any]:
+def derive_task_settings(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float = 0.0) -> dict[str, Any]:
     """Derive the task settings `features` and `l2` from the row counts of all sites.
 
     Args:

@@ -24,7 +24,7 @@ from quorate.tasks.columns import ByName, Cells, Table
 from quorate.tasks.columns.layout import SAMPLE, find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_content, open_file
 from quorate.tasks.readers.expansion import require_gzip_expansion
-from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
+from quorate.tasks.readers.lines import detect_encoding, refuse_other_formats
 from quorate.tasks.readers.tables import SEPARATORS as SEPARATORS
 
 _START = limits.HEADER_CHARACTERS  # characters in which header and separator are found
@@ -45,28 +45,28 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
             header.
     """
     lines = count_lines(path)
-    found, notes = _encoding(path, encoding)
+    found, notes = _detect_encoding(path, encoding)
     try:
-        start = _text(path, found, _START)
+        start = _read_text(path, found, _START)
         if len(start) == _START and "\n" not in start:
-            raise _long_header(path)
+            raise _header_too_long_error(path)
         limits.require_columns(path, _count_columns(start))
         named = re.match(r'"?sep=([^"\n])', start)
-        separator = named[1] if named else _separator(start)
-        numbered = list(islice(_rows(path, start, separator), int(bool(named)), SAMPLE))
+        separator = named[1] if named else _detect_separator(start)
+        numbered = list(islice(_parse_rows(path, start, separator), int(bool(named)), SAMPLE))
         first = [[cell.strip() for cell in row] for _, row in numbered]
         header = find_header(first, names)
         if not header.names:
             raise DataError(f"`{path}` holds no table", DAMAGED)
         if len(start) == _START and header.first >= len(numbered) < SAMPLE - 1:
-            raise _long_header(path)
+            raise _header_too_long_error(path)
         require_rows(path, lines, len(header.names), separator, found)
         begin = header.first + int(bool(named))
         skipped = numbered[header.first][0] - 1 if header.first < len(numbered) else start.count("\n") + 1
-        frame = _cells(path, found, separator, len(header.names), skipped)
+        frame = _read_with_polars(path, found, separator, len(header.names), skipped)
         if frame is None:
-            rows = islice(_rows(path, _text(path, found), separator), begin, None)
-            frame = _one_by_one(path, rows, len(header.names))
+            rows = islice(_parse_rows(path, _read_text(path, found), separator), begin, None)
+            frame = _frame_from_csv_rows(path, rows, len(header.names))
     except (LookupError, UnicodeDecodeError) as error:
         raise DataError(f"`{path}` is not {found}: {error}", "name its encoding, such as cp1250") from error
     if header.row < 0 and not names:
@@ -74,16 +74,16 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
     elif header.row > 0 and any(any(row) for row in first[: header.row]):
         notes.append(f"left out the {header.row} lines above the header")
 
-    def place(row: int) -> int:
+    def line_number(row: int) -> int:
         """Return the 1-based line in the file at which the table's row `row` begins; 0 if there is no such row."""
-        rows = _rows(path, _text(path, found), separator)
+        rows = _parse_rows(path, _read_text(path, found), separator)
         return next((line for line, _ in islice(rows, begin + row, None)), 0)
 
     columns = ByName({name: Cells(frame[str(number)]) for number, name in enumerate(header.names)})
-    return Table(path, columns, place, "." if separator == "," else "", notes)
+    return Table(path, columns, line_number, "." if separator == "," else "", notes)
 
 
-def _long_header(path: Path) -> DataError:
+def _header_too_long_error(path: Path) -> DataError:
     return DataError(
         f"`{path}` has no header that ends within its first {_START:,} characters",
         "save the table with fewer columns or shorter names, or as Parquet",
@@ -147,7 +147,7 @@ def _has_quotes(path: Path) -> bool:
         return any(b'"' in block for block in iter(lambda: file.read(_BLOCK), b""))
 
 
-def _text(path: Path, encoding: str, most: int = -1) -> str:
+def _read_text(path: Path, encoding: str, most: int = -1) -> str:
     """Return the first `most` characters of a file (all if -1), with line endings converted to Unix style."""
     with open_content(path) as file:
         text = io.TextIOWrapper(file, encoding, newline=None)
@@ -156,7 +156,7 @@ def _text(path: Path, encoding: str, most: int = -1) -> str:
         return found
 
 
-def _rows(path: Path, text: str, separator: str) -> Iterator[tuple[int, list[str]]]:
+def _parse_rows(path: Path, text: str, separator: str) -> Iterator[tuple[int, list[str]]]:
     """Parse delimited text, and yield (number of the first line, cells) for each row."""
     begin, reader = 1, csv.reader(io.StringIO(text), delimiter=separator, skipinitialspace=True)
     try:
@@ -167,11 +167,11 @@ def _rows(path: Path, text: str, separator: str) -> Iterator[tuple[int, list[str
         raise DataError(f"`{path}`: line {begin} can't be read: {error}", DAMAGED) from error
 
 
-def _encoding(path: Path, given: str) -> tuple[str, list[str]]:
+def _detect_encoding(path: Path, given: str) -> tuple[str, list[str]]:
     """Return the encoding of a file, and a note if it was guessed."""
     with open_content(path) as file:
         start = file.read(_BLOCK)
-        found = given or encoding_of(start[:4])
+        found = given or detect_encoding(start[:4])
         decoder = codecs.getincrementaldecoder("utf-8")()
         with_letters = b""
         try:
@@ -188,7 +188,7 @@ def _encoding(path: Path, given: str) -> tuple[str, list[str]]:
     return found, []
 
 
-def _separator(start: str) -> str:
+def _detect_separator(start: str) -> str:
     """Detect the cell separator from the start of a file; a single-column table gets the default one."""
     sample = "".join(start.splitlines(keepends=True)[:SAMPLE]).replace("\0", "")
     if not any(each in sample for each in SEPARATORS[1:]):
@@ -197,14 +197,14 @@ def _separator(start: str) -> str:
     return dialect.delimiter or "," if dialect else ","
 
 
-def _cells(path: Path, encoding: str, separator: str, width: int, skipped: int) -> pl.DataFrame | None:
+def _read_with_polars(path: Path, encoding: str, separator: str, width: int, skipped: int) -> pl.DataFrame | None:
     """Read all cells as text with polars; None if polars rejects the file, or a row has too many cells."""
     names = [str(place) for place in range(width + 1)]
     plain = encoding == "utf-8-sig"
     if plain:
         with open_file(path) as file:
             plain = file.read(2) != b"\x1f\x8b" and b"\r" not in file.read(_BLOCK).replace(b"\r\n", b"")
-    source = path if plain else _text(path, encoding).encode()
+    source = path if plain else _read_text(path, encoding).encode()
     try:
         frame = pl.read_csv(
             source,
@@ -221,7 +221,7 @@ def _cells(path: Path, encoding: str, separator: str, width: int, skipped: int) 
     return frame if frame[names[-1]].null_count() == len(frame) else None
 
 
-def _one_by_one(path: Path, rows: Iterable[tuple[int, list[str]]], width: int) -> pl.DataFrame:
+def _frame_from_csv_rows(path: Path, rows: Iterable[tuple[int, list[str]]], width: int) -> pl.DataFrame:
     """Build a data frame from rows parsed by Python's `csv`, padding short rows to `width` cells.
 
     Raises:

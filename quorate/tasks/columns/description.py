@@ -30,13 +30,13 @@ class Described(NamedTuple):
     note: str
 
 
-def described(column: Column) -> Described:
+def describe_column(column: Column) -> Described:
     """Summarize a column's kind, typical values and number of missing values."""
     present = column.values.drop_nulls()
     missing, text = present.len(), ""
     if column.kind in ("number", "date") and len(present):
         least, middle, most = np.quantile(present.to_numpy(), [0.0, 0.5, 1.0], method="nearest").tolist()
-        shown = [day(each) if column.kind == "date" else f"{each:.6g}" for each in (least, most, middle)]
+        shown = [format_day(each) if column.kind == "date" else f"{each:.6g}" for each in (least, most, middle)]
         text = f"{shown[0]} to {shown[1]}{f' {column.unit}' if column.unit else ''}, median {shown[2]}"
     elif column.kind == "category":
         counts = present.value_counts(sort=True)
@@ -62,6 +62,6 @@ def site_file(columns: Iterable[Column], known: Mapping[str, ColumnSettings]) ->
     return {"columns": found}
 
 
-def day(days: float) -> str:
+def format_day(days: float) -> str:
     """Format a number of days since 1970 as an ISO date."""
     return (date(1970, 1, 1) + timedelta(days=int(days))).isoformat()

@@ -14,13 +14,13 @@ from typing import Any
 
 import numpy as np
 
-from quorate.tasks.columns import ByName, normal
-from quorate.tasks.columns.description import day
+from quorate.tasks.columns import ByName, normalize_name
+from quorate.tasks.columns.description import format_day
 from quorate.tasks.columns.encoding import HOLDS, Feature, as_text
 from quorate.tasks.columns.kinds import FEW, Column
-from quorate.tasks.columns.settings import meanings, to_write, toml_key
-from quorate.tasks.columns.shared import LEAST, SharedColumn, counts, parts, quantiles
-from quorate.tasks.data.description import OTHER_UNIT, Difference, other_unit
+from quorate.tasks.columns.settings import suggest_values_setting, setting_hint, toml_key
+from quorate.tasks.columns.shared import LEAST, SharedColumn, count_rows, split_counts_by_column, quantiles
+from quorate.tasks.data.description import OTHER_UNIT, Difference, estimate_unit_factor
 
 LEAST_SITES = 3
 """The minimum number of sites for a comparison; with two, each could derive the other's counts."""
@@ -33,32 +33,32 @@ _LARGE_HEAP = 0.3  # the same for any number, above the others' share
 _SHOWN = 5  # categories in a message
 
 
-def summed(agreed: Sequence[SharedColumn], total: np.ndarray) -> dict[str, Any]:
+def suppress_small_counts(agreed: Sequence[SharedColumn], total: np.ndarray) -> dict[str, Any]:
     """Return the total counts as they are sent to each site, with bins of fewer than 5 rows merged or set to 0.
 
     Args:
         total: the counts summed over all sites.
     """
     columns, found = list[SharedColumn](), list[float]()
-    for each, own in parts(agreed, np.round(total)):
+    for each, own in split_counts_by_column(agreed, np.round(total)):
         if each.edges:
-            edges, own = _joined(each.edges, own)
+            edges, own = _merge_small_bins(each.edges, own)
             each = each.model_copy(update={"edges": edges})
         columns.append(each)
         found += np.where(own < LEAST, 0, own).tolist()
     return {"columns": [each.model_dump(mode="json", exclude_defaults=True) for each in columns], "total": found}
 
 
-def mixed(sites: Iterable[Sequence[SharedColumn]]) -> dict[str, dict[str, int]]:
+def find_mixed_kind_columns(sites: Iterable[Sequence[SharedColumn]]) -> dict[str, dict[str, int]]:
     """For each column whose kind differs between sites, return the number of sites that have each kind."""
     found, names = dict[str, Counter[str]](), dict[str, str]()
     for each in chain.from_iterable(sites):
         if not each.edges:  # else the site's column is empty, and so of every kind
-            found.setdefault(names.setdefault(normal(each.name), each.name), Counter())[each.kind] += 1
+            found.setdefault(names.setdefault(normalize_name(each.name), each.name), Counter())[each.kind] += 1
     return {name: dict(kinds) for name, kinds in found.items() if len(kinds) > 1}
 
 
-def _joined(edges: Sequence[float], own: np.ndarray) -> tuple[tuple[float, ...], np.ndarray]:
+def _merge_small_bins(edges: Sequence[float], own: np.ndarray) -> tuple[tuple[float, ...], np.ndarray]:
     """Merge neighbouring histogram bins until each has enough rows or none; return the new edges and counts."""
     kept, found, rows = list[float](), list[float](), 0.0
     for place, count in enumerate(own[:-1].tolist()):
@@ -88,15 +88,15 @@ def deviations(
     agreed = [SharedColumn.model_validate(each) for each in summed["columns"]]
     found = list[Difference]()
     for (each, mine), (_, all_sites) in zip(
-        parts(agreed, counts(columns, agreed)), parts(agreed, np.asarray(summed["total"], float)), strict=True
+        split_counts_by_column(agreed, count_rows(columns, agreed)), split_counts_by_column(agreed, np.asarray(summed["total"], float)), strict=True
     ):
         others = np.maximum(all_sites - mine, 0)
         if min(mine.sum(), others.sum()) >= _LEAST_ROWS:
-            compare = _categories if each.kind == "category" else _numbers
+            compare = _compare_categories if each.kind == "category" else _compare_numbers
             found += next(([one] for one in compare(columns[each.name], each, mine, others, where)), [])
-            found += _missing(each, mine, others, where)
+            found += _compare_missing_rate(each, mine, others, where)
     for name, kinds in (mixed or {}).items():
-        found += _other_kind(columns[name], kinds, where) if columns.has(name) else []
+        found += _compare_kind(columns[name], kinds, where) if columns.has(name) else []
     return found
 
 
@@ -111,13 +111,13 @@ def list_suspect_columns(columns: ByName[Column], features: Sequence[Feature], w
         column = columns[each.name]
         if column.kind in ("number", "date") and len(numbers := column.values.drop_nulls().to_numpy()) >= _LEAST_ROWS:
             if numbers.min() < numbers.max():
-                found += _find_code(column, numbers, where)[:1]
+                found += _find_sentinel_value(column, numbers, where)[:1]
             elif not each.missing or numbers[0] != each.center:
-                found.append(_describe_heap(column, numbers, numbers[0], "", where))
+                found.append(_describe_repeated_value(column, numbers, numbers[0], "", where))
     return found
 
 
-def _find_code(column: Column, numbers: np.ndarray, where: str) -> list[Difference]:
+def _find_sentinel_value(column: Column, numbers: np.ndarray, where: str) -> list[Difference]:
     """Find a frequent smallest or largest number that is far from all others, such as 0 or 999 for "not measured"."""
     found = list[Difference]()
     for value in (numbers.min(), numbers.max()):
@@ -129,24 +129,24 @@ def _find_code(column: Column, numbers: np.ndarray, where: str) -> list[Differen
             is_far = gap > np.ptp(np.quantile(rest, [0.25, 0.75]))
         else:
             is_far = gap > np.ptp(rest) > 0 and re.fullmatch(r"-?9+", f"{value:g}") is not None
-        found += [_describe_heap(column, numbers, value, ", far from all other values", where)] if is_far else []
+        found += [_describe_repeated_value(column, numbers, value, ", far from all other values", where)] if is_far else []
     return found
 
 
-def _describe_heap(column: Column, numbers: np.ndarray, value: float, more: str, where: str) -> Difference:
+def _describe_repeated_value(column: Column, numbers: np.ndarray, value: float, more: str, where: str) -> Difference:
     """Return a `Difference` reporting that one value fills all or suspiciously many rows of a column."""
-    rows, text = int((numbers == value).sum()), day(value) if column.kind == "date" else f"{value:g}"
+    rows, text = int((numbers == value).sum()), format_day(value) if column.kind == "date" else f"{value:g}"
     is_constant = rows == len(numbers)
     return Difference(
         f"`{column.name}` has {'a single value' if is_constant else 'one value very often'}",
         f"your `{column.name}` is {text} in {'all' if is_constant else f'{rows:,} of'} {len(numbers):,} rows with a"
         f" value{more}",
-        "if that stands for a missing value, " + to_write(f'missing = ["{text}"]', column.name, where),
+        "if that stands for a missing value, " + setting_hint(f'missing = ["{text}"]', column.name, where),
         "odd",
     )
 
 
-def _other_kind(column: Column, kinds: Mapping[str, int], where: str) -> list[Difference]:
+def _compare_kind(column: Column, kinds: Mapping[str, int], where: str) -> list[Difference]:
     """Report a column whose kind no other site shares, e.g. `Ja` and `Nein` where the others have 1 and 0."""
     if kinds.get(column.kind, 0) != 1:  # another site has the same
         return []
@@ -155,14 +155,14 @@ def _other_kind(column: Column, kinds: Mapping[str, int], where: str) -> list[Di
     return [
         Difference(
             f"`{column.name}` holds {HOLDS[column.kind]}",
-            f"your `{column.name}` holds {_listed(own)}; the others' holds {others}",
-            to_write(meanings(own, ("0", "1") if "number" in kinds else ()), column.name, where),
+            f"your `{column.name}` holds {_format_names(own)}; the others' holds {others}",
+            setting_hint(suggest_values_setting(own, ("0", "1") if "number" in kinds else ()), column.name, where),
             "unlikely" if len(own) == 2 else "odd",
         )
     ]
 
 
-def _numbers(
+def _compare_numbers(
     column: Column, agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str
 ) -> Iterator[Difference]:
     """Yield how a number or date column differs from other sites': unit, repeated values, unknown values, median."""
@@ -171,16 +171,16 @@ def _numbers(
     name, numbers = agreed.name, column.values.drop_nulls().to_numpy()
     low, middle, high = np.quantile(numbers, [0.25, 0.5, 0.75]).tolist()
     least, their_low, their_middle, their_high, most = quantiles(agreed, others, [0.01, 0.25, 0.5, 0.75, 0.99])
-    shown = [day(each) if agreed.kind == "date" else _rounded(each) for each in (middle, their_middle)]
+    shown = [format_day(each) if agreed.kind == "date" else _format_two_digits(each) for each in (middle, their_middle)]
     problem = f"your `{name}` has a median of {shown[0]}; the others' is {shown[1]}"
     public = f"`{name}` has a different scale"
     if agreed.kind == "number" and high > low and their_high > their_low:
-        factor = other_unit((low, middle, high), (their_low, their_middle, their_high))
+        factor = estimate_unit_factor((low, middle, high), (their_low, their_middle, their_high))
         if factor is not None:
             is_unit = max(factor, 1 / factor) >= OTHER_UNIT
-            hint = to_write(f"factor = {_conversion(1 / factor)}", name, where)
+            hint = setting_hint(f"factor = {_format_conversion_factor(1 / factor)}", name, where)
             yield Difference(public, problem, hint, "unlikely" if is_unit else "odd")
-    yield from _find_code(column, numbers, where)
+    yield from _find_sentinel_value(column, numbers, where)
     values, rows = np.unique(numbers, return_counts=True)
     mode = values[rows.argmax()]
     their_share = others[np.searchsorted(agreed.edges, mode, side="right")] / others[:-1].sum()
@@ -189,23 +189,23 @@ def _numbers(
     else:
         is_heap = len(values) > FEW and rows.max() / len(numbers) - their_share >= _LARGE_HEAP
     if is_heap:
-        yield _describe_heap(column, numbers, mode, f"; at the other sites, in at most {their_share:.0%}", where)
+        yield _describe_repeated_value(column, numbers, mode, f"; at the other sites, in at most {their_share:.0%}", where)
     strange = np.where(others[:-1] == 0, mine[:-1], 0)
     has_codes = column.values.n_unique() <= FEW and (others[:-1] > 0).sum() <= FEW
     if has_codes and strange.sum() >= _STRANGE * mine[:-1].sum():
         place = np.searchsorted(agreed.edges, numbers, side="right")
         example = numbers[place == strange.argmax()][0]
-        text = day(example) if agreed.kind == "date" else f"{example:g}"
+        text = format_day(example) if agreed.kind == "date" else f"{example:g}"
         share = strange.sum() / mine[:-1].sum()
         problem = f"{share:.0%} of your `{name}` are values that the others don't have, such as {text}"
-        hint = to_write(f'values = {{{toml_key(text)} = "..."}}', name, where)
+        hint = setting_hint(f'values = {{{toml_key(text)} = "..."}}', name, where)
         yield Difference(f"`{name}` has other values", problem, hint, "odd")
     if not least <= middle <= most:
         how = 'date = "day first" or date = "month first"' if agreed.kind == "date" else "factor = ..."
-        yield Difference(public, problem, to_write(how, name, where), "odd")
+        yield Difference(public, problem, setting_hint(how, name, where), "odd")
 
 
-def _categories(
+def _compare_categories(
     column: Column, agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str
 ) -> Iterator[Difference]:
     """Yield how a categorical column differs from other sites': categories only this site has, or a single value."""
@@ -226,36 +226,36 @@ def _categories(
                 "odd",
             )
         return
-    problem = f"only your `{agreed.name}` has {_listed(unknown)}"
-    problem += f"; the others have {_listed(lacking)}, which yours lacks" if len(lacking) else ""
+    problem = f"only your `{agreed.name}` has {_format_names(unknown)}"
+    problem += f"; the others have {_format_names(lacking)}, which yours lacks" if len(lacking) else ""
     is_code = len(lacking) > 0 and own.sum() == usual.sum() > 1 and (own.sum() == 2 or len(unknown) == own.sum())
-    hint = to_write(meanings(unknown, lacking), agreed.name, where)
+    hint = setting_hint(suggest_values_setting(unknown, lacking), agreed.name, where)
     yield Difference(f"`{agreed.name}` has other values", problem, hint, "unlikely" if is_code else "odd")
 
 
-def _missing(agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str) -> Iterator[Difference]:
+def _compare_missing_rate(agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str) -> Iterator[Difference]:
     """Yield a `Difference` if the column's fraction of missing values is far from that of the other sites."""
     share, theirs = (float(each[-1] / each.sum()) for each in (mine, others))
     if abs(share - theirs) >= _MISSING:
         yield Difference(
             f"`{agreed.name}` has a different fraction of missing values",
             f"{share:.0%} of your `{agreed.name}` are missing; {theirs:.0%} of the others'",
-            to_write('missing = ["..."], with the cells that mean a missing value,', agreed.name, where),
+            setting_hint('missing = ["..."], with the cells that mean a missing value,', agreed.name, where),
             "odd",
         )
 
 
-def _conversion(factor: float) -> str:
+def _format_conversion_factor(factor: float) -> str:
     """Format a unit conversion factor, snapped to a power of ten if it is close to one."""
     power = 10.0 ** round(float(np.log10(factor)))
-    return _rounded(power if 0.6 < factor / power < 1.6 else factor)
+    return _format_two_digits(power if 0.6 < factor / power < 1.6 else factor)
 
 
-def _rounded(number: float) -> str:
+def _format_two_digits(number: float) -> str:
     """Format a number with two significant digits."""
     return f"{float(f'{number:.2g}'):g}"
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     """Format the first few names as a comma-separated list in backticks."""
     return ", ".join(f"`{each}`" for each in names[:_SHOWN]) + ", ..." * (len(names) > _SHOWN)

@@ -22,7 +22,7 @@ from quorate.core import limits
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import meanings, to_write, toml_key
+from quorate.tasks.columns.settings import suggest_values_setting, setting_hint, toml_key
 from quorate.tasks.columns.spellings import find_similar, fold_spelling
 from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading
@@ -75,11 +75,11 @@ class Feature(BaseModel):
         return len(self.categories) + 1 if self.kind == "category" else 1 + self.missing
 
 
-def input_of(column: Column) -> Feature | None:
+def fit_input_feature(column: Column) -> Feature | None:
     """Derive a column's input encoding from its values; None if it is constant, or of a kind that models can't use."""
     present = column.values.drop_nulls()
     if column.kind == "category":
-        names = _names(present)
+        names = _distinct_by_frequency(present)
         chosen = tuple(sorted(names[:MOST_CATEGORIES]))
         differs = len(names) > 1 or 0 < len(present) < len(column.values)  # such as a tick, or none
         return Feature(name=column.name, kind="category", categories=chosen) if differs else None
@@ -93,7 +93,7 @@ def input_of(column: Column) -> Feature | None:
     return Feature(name=column.name, kind=column.kind, center=center, scale=scale, missing=missing)
 
 
-def target_of(column: Column) -> Feature:
+def fit_target_feature(column: Column) -> Feature:
     """Derive a column's target encoding from its values: classes, or numbers for regression.
 
     Raises:
@@ -104,12 +104,12 @@ def target_of(column: Column) -> Feature:
         center, scale = float(np.mean(present.to_numpy())), float(np.std(present.to_numpy()))
         return Feature(name=column.name, kind="number", center=center, scale=scale)
     require_clear_markers(column)
-    classes = _names(as_text(column).drop_nulls())
+    classes = _distinct_by_frequency(as_text(column).drop_nulls())
     if not 1 < len(classes) <= MOST_CLASSES or column.kind not in ("number", "category"):
         found = f"{len(classes)} different values" if len(classes) != 1 else "the same value in all rows"
         hint = "name another `target`"
         if len(classes) == 1 and column.kind == "category" and column.note and not column.exact:
-            setting = to_write('kind = "category"', column.name, "site.toml")
+            setting = setting_hint('kind = "category"', column.name, "site.toml")
             found, hint = f"{found} ({column.note})", f"if capitals count, {setting}; or {hint}"
         raise DataError(f"column `{column.name}` can't be predicted: it holds {found}", hint)
     return Feature(name=column.name, kind="category", categories=sort_classes(classes))
@@ -127,7 +127,7 @@ def holds_quantities(column: Column) -> bool:
 
 def sort_classes(names: Iterable[str]) -> tuple[str, ...]:
     """Return classes in the order of a model's outputs: numbers by size, and then texts."""
-    return tuple(sorted(names, key=_order))
+    return tuple(sorted(names, key=_class_sort_key))
 
 
 def _count_markers(column: Column) -> list[tuple[str, int]]:
@@ -151,7 +151,7 @@ def require_clear_markers(target: Column) -> None:
             raise DataError(
                 f"{rows:,} of {len(target.values):,} rows have `{marker}` as `{target.name}`, which can be a class or a"
                 " missing value",
-                to_write(
+                setting_hint(
                     f"not_missing = {listed} for a class, or missing = {listed} to leave out these rows,",
                     target.name,
                     "site.toml",
@@ -170,14 +170,14 @@ def list_assumptions(columns: ByName[Column], features: Sequence[Feature]) -> li
     names = {each.name for each in used}
     for each in columns.values():  # such as the genotypes `AA`, `Aa` and `aa`
         if each.name not in names and each.kind == "category" and each.note and each.values.n_unique() == 1:
-            setting = to_write('kind = "category"', each.name, "site.toml")
+            setting = setting_hint('kind = "category"', each.name, "site.toml")
             notes.append(f"`{each.name}`: {each.note}, which leaves a single value; if capitals count, {setting}")
     name, classes = features[-1].name, features[-1].categories
     if classes and (markers := [marker for marker, _ in _count_markers(used[-1].with_categories(classes))]):
-        setting = to_write(f"not_missing = {json.dumps(markers[:1], ensure_ascii=False)}", name, "site.toml")
+        setting = setting_hint(f"not_missing = {json.dumps(markers[:1], ensure_ascii=False)}", name, "site.toml")
         notes.append(f"`{name}`: read `{markers[0]}` as a missing value; if it is a class, {setting}")
     if similar := find_similar(classes):
-        setting = to_write(
+        setting = setting_hint(
             f"values = {{{toml_key(similar[1])} = {json.dumps(similar[0], ensure_ascii=False)}, ...}}",
             name,
             "site.toml",
@@ -190,7 +190,7 @@ def list_surprises(columns: ByName[Column], features: Sequence[Feature]) -> list
     """Return notes on new rows: unknown categories, unexpected missing values, and guessed centuries."""
     notes = list[str]()
     for feature in features:
-        column = _fitting(columns, feature)
+        column = _column_for_feature(columns, feature)
         of_all = f"of {len(column.values):,} rows"
         if feature.kind != "category":
             if not feature.missing and (empty := column.values.null_count()):
@@ -200,8 +200,8 @@ def list_surprises(columns: ByName[Column], features: Sequence[Feature]) -> list
         elif column.values.null_count() == len(column.values) > 1:
             notes.append(f"`{feature.name}` is missing in all rows")
         elif len(feature.categories) != MOST_CATEGORIES:  # else the model was trained on others, too
-            others = as_text(column).filter(_places(column, feature) == len(feature.categories))
-            if names := _names(others.rename("name")):
+            others = as_text(column).filter(_category_indices(column, feature) == len(feature.categories))
+            if names := _distinct_by_frequency(others.rename("name")):
                 shown = ", ".join(map(excerpt, names[:3])) + ", ..." * (len(names) > 3)
                 notes.append(f"`{feature.name}`: unknown categories in {len(others):,} {of_all}: {shown}")
     return notes
@@ -233,8 +233,8 @@ def inputs(columns: ByName[Column], features: Sequence[Feature], rows: Tensor | 
     places = np.arange(len(next(iter(columns.values())).values)) if rows is None else rows.numpy()
     values = list[np.ndarray]()
     for feature in features:
-        column = _fitting(columns, feature)
-        values.append((_places(column, feature) if feature.kind == "category" else column.values).to_numpy())
+        column = _column_for_feature(columns, feature)
+        values.append((_category_indices(column, feature) if feature.kind == "category" else column.values).to_numpy())
     widths = [each.width for each in features]
     what = f"{len(places):,} rows of {sum(widths):,} inputs"
     limits.require_memory(what, 4 * len(places) * sum(widths), "leave out columns with many categories")
@@ -263,10 +263,10 @@ def _encode(values: Tensor, feature: Feature, out: Tensor) -> None:
 
 def original_values(column: Column, feature: Feature) -> np.ndarray:
     """Return a column (n,) unscaled, as float64: numbers, or category indices; NaN where a value is missing."""
-    column = _fitting(ByName({feature.name: column}), feature)
+    column = _column_for_feature(ByName({feature.name: column}), feature)
     if feature.kind != "category":
         return column.values.to_numpy()
-    places = _places(column, feature).to_numpy()
+    places = _category_indices(column, feature).to_numpy()
     return np.where(places < 0, np.nan, places)
 
 
@@ -283,36 +283,36 @@ def targets(columns: ByName[Column], feature: Feature) -> tuple[Tensor, Tensor]:
     Raises:
         DataError: if the column is missing, of another kind, or has a class that is not the model's.
     """
-    column = _fitting(columns, feature)
+    column = _column_for_feature(columns, feature)
     if feature.kind != "category":
-        rows = _tensor(column.values.is_not_null()).nonzero()[:, 0]
-        return _tensor(column.values.fill_null(0.0)).float()[rows], rows
-    y = _tensor(_places(column, feature))
+        rows = _series_to_tensor(column.values.is_not_null()).nonzero()[:, 0]
+        return _series_to_tensor(column.values.fill_null(0.0)).float()[rows], rows
+    y = _series_to_tensor(_category_indices(column, feature))
     if bool((y == len(feature.categories)).any()):
         unknown = set(as_text(column).filter(pl.Series((y == len(feature.categories)).numpy())))
         raise DataError(
             f"column `{feature.name}` has `{min(unknown)}`, which is not one of the classes"
             f" {', '.join(f'`{each}`' for each in feature.categories[:10])}",
-            to_write(meanings(sorted(unknown), feature.categories), feature.name, "site.toml")
+            setting_hint(suggest_values_setting(sorted(unknown), feature.categories), feature.name, "site.toml")
             + "; or list all classes in the recipe",
         )
     rows = (y >= 0).nonzero()[:, 0]
     return y[rows], rows
 
 
-def classified(labels: Column, feature: Feature | None = None) -> tuple[Feature, Tensor, Tensor]:
+def encode_labels(labels: Column, feature: Feature | None = None) -> tuple[Feature, Tensor, Tensor]:
     """Encode a label column; return its `Feature`, the class indices (k,), and the indices (k,) of the labelled rows.
 
     Args:
         feature: the classes, if they are known; see `targets`.
     """
-    feature = feature or target_of(replace(labels, exact=False) if labels.kind == "number" else labels)
+    feature = feature or fit_target_feature(replace(labels, exact=False) if labels.kind == "number" else labels)
     if feature.kind != "category":
         raise DataError(f"column `{labels.name}` holds numbers, not classes", "name another column")
     return feature, *targets(ByName({feature.name: labels}), feature)
 
 
-def _fitting(columns: ByName[Column], feature: Feature) -> Column:
+def _column_for_feature(columns: ByName[Column], feature: Feature) -> Column:
     """Return the column that a feature describes; raise `DataError` if its kind does not match the feature's."""
     column = columns[feature.name]
     if feature.kind == "category":
@@ -328,13 +328,13 @@ def _fitting(columns: ByName[Column], feature: Feature) -> Column:
     return column
 
 
-def _places(column: Column, feature: Feature) -> pl.Series:
+def _category_indices(column: Column, feature: Feature) -> pl.Series:
     """Return each row's category index: `len(categories)` for unknown categories, and -1 for a missing value."""
     places = {name: place for place, name in enumerate(feature.categories)}
-    return places_of(as_text(column), places, len(places)).fill_null(-1)
+    return lookup_indices(as_text(column), places, len(places)).fill_null(-1)
 
 
-def places_of(texts: pl.Series, places: Mapping[str, int], others: int | None) -> pl.Series:
+def lookup_indices(texts: pl.Series, places: Mapping[str, int], others: int | None) -> pl.Series:
     """Map each text to its index in `places`, as (n,) Int64; null stays null.
 
     Alternative spellings of the known texts match, too; see `normalize_spellings`.
@@ -345,14 +345,14 @@ def places_of(texts: pl.Series, places: Mapping[str, int], others: int | None) -
     found = texts.replace_strict(places, default=None, return_dtype=pl.Int64)
     if found.null_count() == texts.null_count():
         return found
-    known = dict(zip(alike(pl.Series(list(places), dtype=pl.String)), places.values(), strict=True))
+    known = dict(zip(normalize_spellings(pl.Series(list(places), dtype=pl.String)), places.values(), strict=True))
     unknown = texts.filter(found.is_null()).drop_nulls().unique()
-    meant = alike(unknown).replace_strict(known, default=others, return_dtype=pl.Int64)
+    meant = normalize_spellings(unknown).replace_strict(known, default=others, return_dtype=pl.Int64)
     every = {**places, **dict(zip(unknown, meant, strict=True))}
     return texts.replace_strict(every, default=None, return_dtype=pl.Int64)
 
 
-def alike(texts: pl.Series) -> pl.Series:
+def normalize_spellings(texts: pl.Series) -> pl.Series:
     """Normalize texts so that equivalent spellings, such as `Yes` and `yes` or `1.0` and `1`, become equal."""
     if not is_old_reading():
         plain = pl.Series([None if each is None else fold_spelling(each) for each in texts], dtype=pl.String)
@@ -369,13 +369,13 @@ def as_text(column: Column) -> pl.Series:
     return column.values.cast(pl.Int64 if is_whole else pl.Float64).cast(pl.String)
 
 
-def _names(texts: pl.Series) -> list[str]:
+def _distinct_by_frequency(texts: pl.Series) -> list[str]:
     """Return the distinct texts, the most frequent first."""
     counts = texts.value_counts().sort("count", texts.name, descending=[True, False])
     return counts[texts.name].to_list()
 
 
-def _order(name: str) -> tuple[float, str]:
+def _class_sort_key(name: str) -> tuple[float, str]:
     """Return a key that sorts numeric names by value, followed by the other names."""
     try:
         return float(name), ""
@@ -383,5 +383,5 @@ def _order(name: str) -> tuple[float, str]:
         return float("inf"), name
 
 
-def _tensor(values: pl.Series) -> Tensor:
+def _series_to_tensor(values: pl.Series) -> Tensor:
     return torch.from_numpy(values.to_numpy().copy())

@@ -90,7 +90,7 @@ def is_delimited(path: Path) -> bool:
 
 def keep_table_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
     """Drop blank rows, repeated headers, totals and notes from a table; raise `DataError` if no row is left."""
-    table = _without_other_rows(table, is_code)
+    table = _drop_non_data_rows(table, is_code)
     if not len(table):
         raise DataError(f"`{table.path}` has a header, but no rows", "save the table again, with its rows")
     return table
@@ -103,7 +103,7 @@ def _read_parquet(path: Path, is_code: Callable[[str], bool]) -> Table:
     except (pl.exceptions.PolarsError, pl.exceptions.PanicException) as error:
         raise DataError(f"`{path}` is not a valid Parquet file: {str(error)[:200]}", DAMAGED) from error
     columns = {
-        name: Cells(each.cast(pl.String)) if each.dtype.is_integer() and is_code(name) else _typed(each)
+        name: Cells(each.cast(pl.String)) if each.dtype.is_integer() and is_code(name) else _parquet_column_to_cells(each)
         for name, each in found.items()
     }
     return Table(path, ByName(columns), lambda row: row + 1, ".")
@@ -174,7 +174,7 @@ def _count_text_bytes(column: pl.Series) -> int:
     return int((texts.cast(pl.String).str.len_bytes().cast(pl.Int64) * counts).sum())
 
 
-def _typed(column: pl.Series) -> Cells:
+def _parquet_column_to_cells(column: pl.Series) -> Cells:
     """Convert a typed Parquet column to `Cells`: numbers, dates or text."""
     empty = pl.Series(dtype=pl.String).clear(len(column))
     if column.dtype.is_numeric():
@@ -187,10 +187,10 @@ def _typed(column: pl.Series) -> Cells:
     return Cells(column.cast(pl.String))
 
 
-def _without_other_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
+def _drop_non_data_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
     """Clean the cells; drop blank rows, repeated headers, trailing totals and notes, and empty unnamed columns."""
     cleaned = {
-        name: _clean(table.columns.pop(name), is_code(name)) for name in list(table.columns)
+        name: _clean_cells(table.columns.pop(name), is_code(name)) for name in list(table.columns)
     }  # popped, because numbers stored as text take much memory
     present = {name: cells.present() for name, cells in cleaned.items()}
     columns = ByName[Cells](
@@ -209,7 +209,7 @@ def _without_other_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
     notes, below = [*table.notes], 0
     last = [each.take(kept.tail(_LAST)) for each in columns.values()]
     last = [each if is_old_reading() else each.with_categories(("None", "none", "NONE")) for each in last]
-    for row in reversed(list(zip(*(each.written().to_list() for each in last), strict=True))):
+    for row in reversed(list(zip(*(each.as_text().to_list() for each in last), strict=True))):
         if below + 1 >= len(kept) or not is_total([cell or "" for cell in row]):
             break
         below += 1
@@ -228,14 +228,14 @@ def clean_codes(cells: Cells) -> Cells:
 
     If all codes are integers, and the file mixes notations such as `1` and `1.0`, all codes lose their decimals.
     """
-    text = cleaned(cells.text)
+    text = clean_texts(cells.text)
     markers, names = cells.text.set(text.is_not_null(), None), text.drop_nulls().unique()
     if names.str.contains(r"^-?\d+(\.0)?$").all() and names.str.strip_suffix(".0").n_unique() < len(names):
         text = text.str.strip_suffix(".0")
     return Cells(text, cells.numbers, cells.dates, markers if markers.null_count() < len(markers) else None)
 
 
-def _clean(cells: Cells, is_code: bool) -> Cells:
+def _clean_cells(cells: Cells, is_code: bool) -> Cells:
     """Apply `_parse_cells`, and keep the original missing-value markers, which may turn out to be categories."""
     found = _parse_cells(cells, is_code)
     lost = cells.text.is_not_null() & ~found.present()
@@ -255,20 +255,20 @@ def _parse_cells(cells: Cells, is_code: bool) -> Cells:
         return Cells(text.set((text == "").fill_null(False), None), cells.numbers, cells.dates)
     if cells.numbers is None and cells.dates is None and (numbers := unambiguous_numbers(cells.text)) is not None:
         return Cells(cells.text.clear(len(numbers)), numbers)
-    if not _has_few(text := cells.text):
-        return Cells(cleaned(text), cells.numbers, cells.dates)
+    if not _has_low_cardinality(text := cells.text):
+        return Cells(clean_texts(text), cells.numbers, cells.dates)
     different = text.drop_nulls().unique(maintain_order=True)
-    found = cleaned(different)
+    found = clean_texts(different)
     names = pl.Enum(found.drop_nulls().unique(maintain_order=True))
     return Cells(found.cast(names).gather(text.cast(pl.Enum(different)).to_physical()), cells.numbers, cells.dates)
 
 
-def _has_few(text: pl.Series) -> bool:
+def _has_low_cardinality(text: pl.Series) -> bool:
     """Return whether most texts of a long column occur many times."""
     return len(text) > _MANY and 4 * text.head(_MANY).n_unique() < _MANY
 
 
-def cleaned(text: pl.Series) -> pl.Series:
+def clean_texts(text: pl.Series) -> pl.Series:
     """Strip whitespace from the texts, and replace missing-value markers such as `NA` by null."""
     text = text.str.strip_chars()
     missing = text.str.contains(MISSING).fill_null(False)

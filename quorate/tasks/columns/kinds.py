@@ -17,7 +17,7 @@ from torch import Tensor
 from quorate.core.errors import DataError
 from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
 from quorate.tasks.columns.codes import has_codes, has_labelled_codes, is_singular_and_plural
-from quorate.tasks.columns.settings import ColumnSettings, Kind, meanings
+from quorate.tasks.columns.settings import ColumnSettings, Kind, suggest_values_setting
 from quorate.tasks.columns.spellings import is_category, merge_spellings
 from quorate.tasks.columns.written import FIRST_YEAR, mostly_numbers, read_dates, read_numbers
 from quorate.tasks.data.split_options import get_split_options
@@ -76,7 +76,7 @@ class Column:
         if self.values.dtype != pl.String and not is_named.any():
             return self
         text = (
-            Cells(self.markers.clear(len(is_named)), self.values).written()
+            Cells(self.markers.clear(len(is_named)), self.values).as_text()
             if self.values.dtype != pl.String
             else self.values
         )
@@ -91,7 +91,7 @@ class Column:
         return replace(self, values=self.values.gather(rows), origins=origins, markers=markers)
 
 
-def decided(table: Table, settings: Mapping[str, ColumnSettings], where: str) -> ByName[Column]:
+def parse_columns(table: Table, settings: Mapping[str, ColumnSettings], where: str) -> ByName[Column]:
     """Infer each column's kind and parse its cells; return the columns by their shared names.
 
     Args:
@@ -103,7 +103,7 @@ def decided(table: Table, settings: Mapping[str, ColumnSettings], where: str) ->
     """
     named = dict[str, str]()
     for name, each in settings.items():
-        named[table.columns.spelt(each.source or name)] = name
+        named[table.columns.resolve_name(each.source or name)] = name
     usual = _decimal_mark(table)
     found = ByName[Column]()
     for source, cells in table.columns.items():
@@ -153,10 +153,10 @@ class _Reader:
             self._require_computed(cells)
         if self.settings.missing:
             given = pl.Series(self.settings.missing, dtype=pl.String)
-            missing = cells.written().is_in(given.to_list())
+            missing = cells.as_text().is_in(given.to_list())
             is_old = is_old_reading() or get_split_options().is_old
             if self.settings.kind not in ("key", "text") and not is_old:
-                missing |= _without_zeros(cells.written()).is_in(_without_zeros(given).to_list())
+                missing |= _strip_zero_decimals(cells.as_text()).is_in(_strip_zero_decimals(given).to_list())
             if cells.numbers is not None:  # whose last zeros are not known
                 missing |= cells.numbers.is_in(read_numbers(given, ".").values.drop_nulls().to_list())
             missing = missing.fill_null(False)
@@ -167,7 +167,7 @@ class _Reader:
             listed = [*self.settings.not_missing, *(() if is_old_reading() else self.settings.values)]
             markers = cells.markers.set(cells.markers.is_in(listed).fill_null(False), None)
             cells = replace(cells.with_categories(listed), markers=markers)
-        return replace(self._decide(cells), markers=cells.markers)
+        return replace(self._parse_by_kind(cells), markers=cells.markers)
 
     def _require_computed(self, cells: Cells) -> None:
         """Refuse a column of a workbook in which a formula has no stored value."""
@@ -178,32 +178,32 @@ class _Reader:
                     f"`{self.table.path}`: row {self.table.place(int(rows[0]))} has a formula without a stored value as"
                     f" `{self.source}`: the program that wrote the file computes no formulas",
                     "open the workbook in a spreadsheet program, recalculate and save it; or "
-                    + self._hint('kind = "ignore"'),
+                    + self._setting_hint('kind = "ignore"'),
                 )
 
-    def _decide(self, cells: Cells) -> Column:
+    def _parse_by_kind(self, cells: Cells) -> Column:
         """Parse the cells as the declared kind or, without one, as the first that fits: numbers, dates, texts."""
         asked = self.settings.kind
         if self.settings.values:
-            cells = Cells(self._renamed(cells.written()))
+            cells = Cells(self._map_values(cells.as_text()))
         text = cells.text
         if asked == "ignore" or not cells.present().any():
-            return self._column("ignore", text.cast(pl.String), "" if asked else _EMPTY)
+            return self._make_column("ignore", text.cast(pl.String), "" if asked else _EMPTY)
         if asked == "category" and not is_old_reading():
-            return self._categories(cells, exact=True)
+            return self._parse_categories(cells, exact=True)
         if asked in ("category", "text", "key"):
-            return self._column(asked, cells.written())
-        if asked != "date" and (numbers := self._numbers(cells, asked == "number")) is not None:
+            return self._make_column(asked, cells.as_text())
+        if asked != "date" and (numbers := self._parse_numbers(cells, asked == "number")) is not None:
             return numbers
-        if asked != "number" and (dates := self._dates(cells, asked == "date")) is not None:
+        if asked != "number" and (dates := self._parse_dates(cells, asked == "date")) is not None:
             return dates
-        return self._texts(cells)
+        return self._parse_texts(cells)
 
-    def _column(self, kind: Kind, values: pl.Series, note: str = "", unit: str = "") -> Column:
+    def _make_column(self, kind: Kind, values: pl.Series, note: str = "", unit: str = "") -> Column:
         # Not under the column's name: polars would take one like `^a$` for a pattern.
         return Column(self.name, kind, values.alias("values"), self.settings.unit or unit, note)
 
-    def _renamed(self, text: pl.Series) -> pl.Series:
+    def _map_values(self, text: pl.Series) -> pl.Series:
         """Translate this file's spellings to the shared values, using the column's `values` setting.
 
         Raises:
@@ -212,26 +212,26 @@ class _Reader:
         meant = {key: str(value) for key, value in self.settings.values.items()}
         listed = pl.Series([*meant.values(), *meant], dtype=pl.String)
         if len(others := text.filter(~text.is_in(listed.to_list())).unique()):  # such as `1.0` for `1`
-            plain = dict(zip(_without_zeros(listed), listed.replace(meant), strict=True))
-            pairs = zip(others, _without_zeros(others), strict=True)
+            plain = dict(zip(_strip_zero_decimals(listed), listed.replace(meant), strict=True))
+            pairs = zip(others, _strip_zero_decimals(others), strict=True)
             meant |= {other: plain[number] for other, number in pairs if number in plain}
         unknown = ~text.is_in([*meant, *meant.values()])
         if unknown.any():
             row = int(unknown.fill_null(False).arg_true()[0])
-            raise self._error(row, text[row], "is not listed", f'values = {{{excerpt(text[row])[1:-1]} = "..."}}')
+            raise self._cell_error(row, text[row], "is not listed", f'values = {{{excerpt(text[row])[1:-1]} = "..."}}')
         return text.replace(meant)
 
-    def _numbers(self, cells: Cells, asked: bool) -> Column | None:
+    def _parse_numbers(self, cells: Cells, asked: bool) -> Column | None:
         """Parse the cells as numbers; None if they aren't numeric. `asked` means that the settings declare this
         kind.
         """
         text, stored = cells.text, cells.numbers
         if text.null_count() == len(text):
             without = stored is None or not stored.is_not_null().any()
-            return None if without or stored is None else self._quantities(stored, cells, "", "", asked)
+            return None if without or stored is None else self._make_number_or_key_column(stored, cells, "", "", asked)
         if not asked and stored is None and not mostly_numbers(text):
             return None
-        if not asked and not is_old_reading() and has_labelled_codes(text if stored is None else cells.written()):
+        if not asked and not is_old_reading() and has_labelled_codes(text if stored is None else cells.as_text()):
             return None
         found = read_numbers(text, self.settings.decimal or "")
         note = ""
@@ -239,7 +239,7 @@ class _Reader:
             if not self.usual:
                 raise DataError(
                     f"`{self.table.path}`: {excerpt(found.unclear)} in column `{self.source}` can be two numbers",
-                    self._hint('decimal = "," or decimal = "."'),
+                    self._setting_hint('decimal = "," or decimal = "."'),
                 )
             found, note = read_numbers(text, self.usual), f"decimal mark `{self.usual}`, as in the rest of the file"
         values = found.values if stored is None else found.values.fill_null(stored)
@@ -251,10 +251,10 @@ class _Reader:
             if not asked and text.n_unique() <= FEW < present // 5:  # codes such as 1, 2 and 2a
                 return None
             row = int(strays[0])
-            cell = cells.take(strays.head(1)).written()[0]
+            cell = cells.take(strays.head(1)).as_text()[0]
             few = text.drop_nulls().unique().sort().head(3).to_list()
-            meant = meanings(few, ("0", "1"))  # Ja and Nein where others have 1 and 0
-            raise self._error(
+            meant = suggest_values_setting(few, ("0", "1"))  # Ja and Nein where others have 1 and 0
+            raise self._cell_error(
                 row, cell, "is not a number", f'missing = [{cell!r}], or kind = "category"' if "..." in meant else meant
             )
         if len(found.units) > 1:
@@ -266,36 +266,36 @@ class _Reader:
             if not is_singular_and_plural(found.units):
                 raise DataError(
                     f"`{self.table.path}`: column `{self.source}` has numbers with several units: {units}",
-                    "convert them to one unit in the file, or " + self._hint('kind = "category"'),
+                    "convert them to one unit in the file, or " + self._setting_hint('kind = "category"'),
                 )
-        return self._quantities(values, cells, max(found.units, key=len, default=""), note, asked)
+        return self._make_number_or_key_column(values, cells, max(found.units, key=len, default=""), note, asked)
 
-    def _quantities(self, values: pl.Series, cells: Cells, unit: str, note: str, asked: bool) -> Column:
+    def _make_number_or_key_column(self, values: pl.Series, cells: Cells, unit: str, note: str, asked: bool) -> Column:
         """Return a numeric column scaled by the `factor` setting, or a key column if the values are row identifiers."""
-        if not asked and not unit and len(values) > FEW and _counts(values, self.name):
-            return self._column("key", cells.written(), "all are different")
-        return replace(self._column("number", values * self.settings.factor, note, unit), exact=asked)
+        if not asked and not unit and len(values) > FEW and _is_row_identifier(values, self.name):
+            return self._make_column("key", cells.as_text(), "all are different")
+        return replace(self._make_column("number", values * self.settings.factor, note, unit), exact=asked)
 
-    def _dates(self, cells: Cells, asked: bool) -> Column | None:
+    def _parse_dates(self, cells: Cells, asked: bool) -> Column | None:
         """Parse the cells as dates; None if they aren't dates. `asked` means that the settings declare this kind."""
         found = read_dates(cells.text, self.settings.date or "", self.settings.first_year or FIRST_YEAR)
         if found.may_begin_with_year is not None and not is_old_reading():
             raise DataError(
                 f"`{self.table.path}`: {excerpt(found.may_begin_with_year)} in column `{self.source}` may begin"
                 " with its year",
-                self._hint('date = "year first", or date = "day first", or kind = "category"'),
+                self._setting_hint('date = "year first", or date = "day first", or kind = "category"'),
             )
         values = found.values if cells.dates is None else found.values.fill_null(cells.dates)
         strays = (cells.present() & values.is_null()).arg_true()
         if not asked and len(strays) > MOST_STRAYS * int(cells.present().sum()):
             return None
         if len(strays):
-            cell = cells.take(strays.head(1)).written()[0]
-            raise self._error(int(strays[0]), cell, "is not a date", f"missing = [{cell!r}]")
+            cell = cells.take(strays.head(1)).as_text()[0]
+            raise self._cell_error(int(strays[0]), cell, "is not a date", f"missing = [{cell!r}]")
         if found.unclear is not None:
             raise DataError(
                 f"`{self.table.path}`: {excerpt(found.unclear)} in column `{self.source}` can be two dates",
-                self._hint('date = "day first" or date = "month first"'),
+                self._setting_hint('date = "day first" or date = "month first"'),
             )
         note = found.order if found.values.null_count() < len(values) else ""
         if years := found.short_years:
@@ -304,54 +304,54 @@ class _Reader:
                 raise DataError(
                     f"`{self.table.path}`: column `{self.source}` has years of two digits that would be"
                     f" {years[0]} and {years[-1]}",
-                    self._hint("first_year = 1920, or the earliest year that is meant,"),
+                    self._setting_hint("first_year = 1920, or the earliest year that is meant,"),
                 )
             note += f"; years of two digits are {years[0]} to {years[-1]}"
-        return self._column("date", values, note)
+        return self._make_column("date", values, note)
 
-    def _texts(self, cells: Cells) -> Column:
+    def _parse_texts(self, cells: Cells) -> Column:
         """Parse text cells as categories, or as free text or keys if most of them are distinct."""
-        text = cells.text if cells.numbers is None and cells.dates is None else cells.written()
+        text = cells.text if cells.numbers is None and cells.dates is None else cells.as_text()
         names = text.drop_nulls().unique().cast(pl.String)
         if len(names) > max(FEW, (len(text) - text.null_count()) // 2):
             long = names.str.contains(r"\s\S+\s").mean()
             kind: Kind = "text" if float(long or 0) > 0.5 else "key"  # type: ignore[arg-type]
-            return self._column(kind, text.cast(pl.String), "nearly all are different")
-        return self._categories(cells, exact=False)
+            return self._make_column(kind, text.cast(pl.String), "nearly all are different")
+        return self._parse_categories(cells, exact=False)
 
-    def _categories(self, cells: Cells, exact: bool) -> Column:
+    def _parse_categories(self, cells: Cells, exact: bool) -> Column:
         """Parse the cells as categories, merging equivalent spellings and keeping markers like `None` that are
         categories.
         """
         notes = list[str]()
         if cells.markers is not None and not self.settings.values and not is_old_reading():
-            others = cells.written().drop_nulls().unique().to_list()
+            others = cells.as_text().drop_nulls().unique().to_list()
             if words := sorted(each for each in cells.markers.drop_nulls().unique() if is_category(each, others)):
                 cells, shown = cells.with_categories(words), ", ".join(f"`{each}`" for each in words)
                 notes.append(f"read {shown} as a category, unless {self.where} has missing = {json.dumps(words)}")
-        text, merged = merge_spellings(cells.written(), exact)
-        return replace(self._column("category", text, "; ".join(filter(None, [*notes, merged]))), exact=exact)
+        text, merged = merge_spellings(cells.as_text(), exact)
+        return replace(self._make_column("category", text, "; ".join(filter(None, [*notes, merged]))), exact=exact)
 
-    def _hint(self, setting: str) -> str:
+    def _setting_hint(self, setting: str) -> str:
         """Return a hint that tells the user to write `setting` in this column's section of the settings file."""
         name = self.name if re.fullmatch(r"[\w-]+", self.name, re.ASCII) else f'"{self.name}"'
         return f"write {setting} below [columns.{name}] in {self.where}"
 
-    def _error(self, row: int, cell: str, wrong: str, setting: str) -> DataError:
+    def _cell_error(self, row: int, cell: str, wrong: str, setting: str) -> DataError:
         """Return a `DataError` that names an invalid cell and its row, with the setting that would fix it."""
         place = self.table.place(row)
         return DataError(
             f"`{self.table.path}`: row {place} has {excerpt(cell)} as `{self.source}`, which {wrong}",
-            self._hint(setting),
+            self._setting_hint(setting),
         )
 
 
-def _without_zeros(text: pl.Series) -> pl.Series:
+def _strip_zero_decimals(text: pl.Series) -> pl.Series:
     """Strip zero decimals from integers such as `63.0`; `1.000` is kept, because it may mean a thousand."""
     return text.str.replace(r"^(-?\d+)[.,](?:00?|0000+)$", "$1")
 
 
-def _counts(values: pl.Series, name: str) -> bool:
+def _is_row_identifier(values: pl.Series, name: str) -> bool:
     """Return whether the values are distinct integers that either count up by one or have a key-like column name."""
     known = values.drop_nulls()
     if len(known) < len(values) or bool((known != known.floor()).any()) or known.n_unique() < len(known):

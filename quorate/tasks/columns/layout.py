@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from quorate.tasks.columns import normal
+from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.written import looks_like_number
 
 _YEAR = re.compile(r"(19|20)\d\d")
@@ -55,15 +55,15 @@ def find_header(rows: Sequence[Sequence[str]], names: Sequence[str] = ()) -> Hea
     filled = [sum(map(bool, row)) for row in rows]
     usual = Counter(count for count in filled[len(rows) // 2 :] if count)
     width = max(usual, key=lambda count: (usual[count], count), default=0)
-    first = next((place for place, count in enumerate(filled) if count and _begins(rows[place:], count, width)), 0)
+    first = next((place for place, count in enumerate(filled) if count and _is_table_start(rows[place:], count, width)), 0)
     body = [row for row in rows[first + 1 :] if any(row)]
     if not width or not _is_header(rows[first], body):
         longest = max(map(len, rows[first:]), default=0)
         return Header(-1, first, [f"column {place + 1}" for place in range(longest if width else 0)])
-    given = _one_line(rows[first])
+    given = _collapse_whitespace(rows[first])
     if body and all(len(row) == len(given) + 1 for row in body):  # as R writes tables with names of rows
         given.insert(0, "row")
-    return Header(first, first + 1, _different(given))
+    return Header(first, first + 1, _make_names_unique(given))
 
 
 def is_total(row: Sequence[str]) -> bool:
@@ -80,25 +80,25 @@ def is_header_row(row: Sequence[str]) -> bool:
 
 def name_columns(row: Sequence[str]) -> list[str]:
     """Return unique column names from a header row."""
-    return _different(_one_line(row))
+    return _make_names_unique(_collapse_whitespace(row))
 
 
 def _named_header(rows: Sequence[Sequence[str]], names: Sequence[str]) -> Header:
     """Find the row that contains all `names`; if there is none, treat the table as headerless with these names."""
-    wanted = set(map(normal, names))
+    wanted = set(map(normalize_name, names))
     for place, row in enumerate(rows):
-        if wanted <= set(map(normal, row)):
+        if wanted <= set(map(normalize_name, row)):
             return Header(place, place + 1, name_columns(row))
     filled = [sum(map(bool, row)) for row in rows]
     first = next((place for place, count in enumerate(filled) if count > 1 or count == len(names)), 0)  # below titles
     return Header(-1, first, [*names])
 
 
-def _one_line(row: Sequence[str]) -> list[str]:
+def _collapse_whitespace(row: Sequence[str]) -> list[str]:
     return [" ".join(cell.split()) for cell in row]
 
 
-def _different(given: Sequence[str]) -> list[str]:
+def _make_names_unique(given: Sequence[str]) -> list[str]:
     """Return the header's names with duplicates numbered, and blanks replaced by `column N`."""
     names, seen = list[str](), Counter[str]()
     for place, name in enumerate(given):
@@ -108,7 +108,7 @@ def _different(given: Sequence[str]) -> list[str]:
     return names
 
 
-def _begins(rows: Sequence[Sequence[str]], filled: int, width: int) -> bool:
+def _is_table_start(rows: Sequence[Sequence[str]], filled: int, width: int) -> bool:
     """Return whether the table starts at `rows[0]`: that row has the usual width, or is a partial header above
     numbers.
     """

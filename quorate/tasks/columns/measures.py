@@ -15,7 +15,7 @@ _BINS = 10
 _MOST_CLASSES = 10  # that have a measure each
 
 
-def of_classes(names: Sequence[str], event: int = 1) -> dict[str, Measure]:
+def classification_metrics(names: Sequence[str], event: int = 1) -> dict[str, Measure]:
     """Return the classification metrics by name: accuracy, AUC, F1, calibration error, Brier score and per-class F1.
 
     Args:
@@ -30,7 +30,7 @@ def of_classes(names: Sequence[str], event: int = 1) -> dict[str, Measure]:
     return found | (each if 2 < len(names) <= _MOST_CLASSES else {})
 
 
-def of_numbers() -> dict[str, Measure]:
+def regression_metrics() -> dict[str, Measure]:
     """Return the regression metrics by name: R², mean absolute error and root mean squared error."""
     return {
         "r2": r2,
@@ -45,11 +45,11 @@ def auc(output: Tensor, y: Tensor) -> float:
     for place, score in enumerate(scores.unbind(dim=1), start=int(output.shape[1] == 2)):
         positive = y == place
         if 0 < int(positive.sum()) < len(y):
-            found.append(_area(score, positive))
+            found.append(_binary_auc(score, positive))
     return sum(found) / len(found) if found else float("nan")
 
 
-def _area(score: Tensor, positive: Tensor) -> float:
+def _binary_auc(score: Tensor, positive: Tensor) -> float:
     """Return the fraction of (positive, negative) pairs in which the positive scores higher; ties count half."""
     _, place, count = score.unique(return_inverse=True, return_counts=True)
     last = count.cumsum(0).double()

@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 
 from quorate.core.errors import DataError
-from quorate.tasks.columns import ByName, normal
-from quorate.tasks.columns.encoding import MOST_CATEGORIES, Feature, as_text, places_of
+from quorate.tasks.columns import ByName, normalize_name
+from quorate.tasks.columns.encoding import MOST_CATEGORIES, Feature, as_text, lookup_indices
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import to_write, toml_key
-from quorate.tasks.columns.shared import LEAST, SharedColumn, features, parts
+from quorate.tasks.columns.settings import setting_hint, toml_key
+from quorate.tasks.columns.shared import LEAST, SharedColumn, features, split_counts_by_column
 from quorate.tasks.readers.lines import excerpt
 
 _SHOWN = 5  # categories in a message
@@ -34,8 +34,8 @@ def require_named_columns(
     Raises:
         DataError: If something would be lost; the hint gives the setting to write.
     """
-    listed, names = set(map(normal, task.get("predictors") or ())), {each.name for each in kept}
-    for each in (column for column in counted if normal(column.name) in listed):
+    listed, names = set(map(normalize_name, task.get("predictors") or ())), {each.name for each in kept}
+    for each in (column for column in counted if normalize_name(column.name) in listed):
         if each.name not in names:
             raise DataError(
                 f"`predictors` lists `{each.name}`, but noise hides its range, as the sites have too few rows",
@@ -44,7 +44,7 @@ def require_named_columns(
         if each.kind == "category" and not each.categories:
             raise DataError(
                 f"`predictors` lists `{each.name}`, but no site has enough rows of any of its categories to name it",
-                _ask_for_list(each.name),
+                _list_categories_hint(each.name),
             )
     target = counted[-1]
     is_numbered = len(target.categories) > 2 and all(re.fullmatch(r"-?\d+", each) for each in target.categories)
@@ -57,8 +57,8 @@ def require_named_columns(
         raise DataError(
             f"column `{target.name}` is read as classes, but no site has {LEAST} rows of some of its numbers",
             "if it is a count or a score, "
-            + to_write('kind = "number"', target.name, "a site's site.toml")
-            + f"; else {_ask_for_list(target.name)}",
+            + setting_hint('kind = "number"', target.name, "a site's site.toml")
+            + f"; else {_list_categories_hint(target.name)}",
         )
 
 
@@ -70,7 +70,7 @@ def list_omissions(agreed: Sequence[SharedColumn], total: np.ndarray, deviation:
         deviation: The standard deviation of their noise.
     """
     used = {each.name for each in features(agreed, total, deviation)}
-    for each, own in parts(agreed, total):
+    for each, own in split_counts_by_column(agreed, total):
         has_unnamed = each.kind == "category" and own[-2] > max(0.5, _CERTAIN * deviation)
         if each.name not in used:
             why = "no site has enough rows to name a category" if has_unnamed else "it has a single value, or none"
@@ -78,14 +78,14 @@ def list_omissions(agreed: Sequence[SharedColumn], total: np.ndarray, deviation:
         elif has_unnamed and each is agreed[-1]:
             yield (
                 f"`{each.name}` has classes that are too rare for any site to disclose, and sites that have them can't"
-                f" take part; {_ask_for_list(each.name)}"
+                f" take part; {_list_categories_hint(each.name)}"
             )
         elif each is not agreed[-1] and len(each.categories) > MOST_CATEGORIES:
             yield f"`{each.name}`: all but the {MOST_CATEGORIES} most frequent categories count as one"
         elif has_unnamed:
             yield (
                 f"`{each.name}`: categories that are too rare for any site to disclose count as one; to tell them"
-                f" apart, {_ask_for_list(each.name)}"
+                f" apart, {_list_categories_hint(each.name)}"
             )
 
 
@@ -96,15 +96,15 @@ def list_merged_categories(columns: ByName[Column], inputs: Sequence[Feature]) -
     for each in inputs:
         if 0 < len(each.categories) < MOST_CATEGORIES:
             values = as_text(columns[each.name].with_categories(each.categories)).drop_nulls()
-            others = values.filter(places_of(values, dict.fromkeys(each.categories, 0), -1) < 0)
+            others = values.filter(lookup_indices(values, dict.fromkeys(each.categories, 0), -1) < 0)
             if names := others.unique().sort().to_list():
                 shown = ", ".join(map(excerpt, names[:_SHOWN])) + ", ..." * (len(names) > _SHOWN)
                 yield (
                     f"`{each.name}`: {shown} ({len(others):,} of {len(values):,} rows) and other rare categories"
-                    f" count as one; to tell them apart, {_ask_for_list(each.name)}"
+                    f" count as one; to tell them apart, {_list_categories_hint(each.name)}"
                 )
 
 
-def _ask_for_list(name: str) -> str:
+def _list_categories_hint(name: str) -> str:
     """Return a hint that tells the user to list a column's categories in the recipe."""
     return f'list all as {toml_key(name)} = ["...", "..."] below [task.categories] in the recipe'

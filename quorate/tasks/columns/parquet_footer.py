@@ -60,22 +60,22 @@ class _Footer:
     def read(self) -> DeclaredSizes:
         """Parse the footer, check its schema, and return the declared row count and decompressed size."""
         stated = rows = decompressed = 0
-        for field in self._fields({2: _LIST, 3: _I64, 4: _LIST}):
+        for field in self._iter_fields({2: _LIST, 3: _I64, 4: _LIST}):
             if field == 2:
                 self._check_schema()
             elif field == 3:
-                stated = self._size()
+                stated = self._read_size()
             else:
-                for _ in range(self._list()[0]):
-                    group = self._row_group()
+                for _ in range(self._read_list_header()[0]):
+                    group = self._read_row_group()
                     rows, decompressed = rows + group.rows, decompressed + group.decompressed
         return DeclaredSizes(max(stated, rows), decompressed)
 
     def _check_schema(self) -> None:
         """Check the tree of columns, which is stored depth first; polars would overflow its stack in a deep one."""
         unread = list[int]()  # children, on each level
-        for _ in range(self._list()[0]):
-            children = sum(self._size() for _ in self._fields({5: _I32}))
+        for _ in range(self._read_list_header()[0]):
+            children = sum(self._read_size() for _ in self._iter_fields({5: _I32}))
             limits.require_columns(self._path, children)
             if unread:
                 unread[-1] -= 1
@@ -87,71 +87,71 @@ class _Footer:
             while unread and not unread[-1]:
                 unread.pop()
 
-    def _row_group(self) -> DeclaredSizes:
+    def _read_row_group(self) -> DeclaredSizes:
         """Parse one `RowGroup` structure, and return its row count and decompressed size."""
         rows = decompressed = 0
-        for field in self._fields({1: _LIST, 3: _I64}):
+        for field in self._iter_fields({1: _LIST, 3: _I64}):
             if field == 3:
-                rows = self._size()
+                rows = self._read_size()
                 continue
-            for _ in range(self._list()[0]):
-                decompressed += sum(self._size() for _ in self._fields({3: _STRUCT}) for _ in self._fields({6: _I64}))
+            for _ in range(self._read_list_header()[0]):
+                decompressed += sum(self._read_size() for _ in self._iter_fields({3: _STRUCT}) for _ in self._iter_fields({6: _I64}))
         return DeclaredSizes(rows, decompressed)
 
-    def _fields(self, wanted: dict[int, int]) -> Iterator[int]:
+    def _iter_fields(self, wanted: dict[int, int]) -> Iterator[int]:
         """Yield the IDs of a struct's `wanted` fields (ID -> type), and skip the others; the caller reads each
         value.
         """
         field = 0
-        while head := self._byte():
-            field, kind = field + (head >> 4) if head >> 4 else self._size(), head & 15
+        while head := self._read_byte():
+            field, kind = field + (head >> 4) if head >> 4 else self._read_size(), head & 15
             if wanted.get(field) == kind:
                 yield field
             elif kind not in (_TRUE, _FALSE):
-                self._skip(kind)
+                self._skip_value(kind)
 
-    def _skip(self, kind: int) -> None:
+    def _skip_value(self, kind: int) -> None:
         """Skip one value of the Thrift type `kind`."""
         if kind in (_I16, _I32, _I64):
-            self._varint()
+            self._read_varint()
         elif kind in (_TRUE, _FALSE, _BYTE):
-            self._byte()
+            self._read_byte()
         elif kind in (_DOUBLE, _BINARY):
-            length = 8 if kind == _DOUBLE else self._varint()
+            length = 8 if kind == _DOUBLE else self._read_varint()
             self._place += length
         elif kind in (_LIST, _SET):
-            count, element = self._list()
+            count, element = self._read_list_header()
             for _ in range(count):
-                self._skip(element)
+                self._skip_value(element)
         elif kind == _STRUCT:
-            list(self._fields({}))
+            list(self._iter_fields({}))
         else:
             raise ValueError(f"Parquet has no field of type {kind}")
 
-    def _list(self) -> tuple[int, int]:
+    def _read_list_header(self) -> tuple[int, int]:
         """Read a list header, and return the number and the type of its elements."""
-        head = self._byte()
-        count = self._varint() if head >> 4 == 15 else head >> 4
+        head = self._read_byte()
+        count = self._read_varint() if head >> 4 == 15 else head >> 4
         if count > len(self._content) - self._place:
             raise ValueError("a list is longer than the footer")
         return count, head & 15
 
-    def _size(self) -> int:
+    def _read_size(self) -> int:
         """Read a zigzag-encoded integer; raise `ValueError` if it is negative."""
-        value, negative = divmod(self._varint(), 2)
+        value, negative = divmod(self._read_varint(), 2)
         if negative:
             raise ValueError("a size is negative")
         return value
 
-    def _varint(self) -> int:
+    def _read_varint(self) -> int:
         value = 0
         for shift in range(0, 70, 7):
-            byte = self._byte()
+            byte = self._read_byte()
             value |= (byte & 127) << shift
             if byte < 128:
                 return value
         raise ValueError("an integer has more than 64 bits")
 
-    def _byte(self) -> int:
+    def _read_byte(self) -> int:
         self._place += 1
         return self._content[self._place - 1]

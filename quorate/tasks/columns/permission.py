@@ -16,7 +16,7 @@ _restriction: DataGate | None = None  # of all threads
 
 
 @contextmanager
-def restricted(columns: Collection[str], never: Collection[str]) -> Iterator[Callable[[], list[str]]]:
+def restrict_columns(columns: Collection[str], never: Collection[str]) -> Iterator[Callable[[], list[str]]]:
     """Within the context, allow only certain table columns, in all threads. Under `guard_data`, its rules apply
     instead.
 
@@ -51,11 +51,11 @@ def is_permitted(name: str, heading: str = "") -> bool:
     return gate is None or gate.rules.find_forbidding_rule([name, heading]) is None
 
 
-def permitted(table: Table, settings: Mapping[str, ColumnSettings]) -> tuple[Table, Mapping[str, ColumnSettings]]:
+def drop_forbidden_columns(table: Table, settings: Mapping[str, ColumnSettings]) -> tuple[Table, Mapping[str, ColumnSettings]]:
     """Return the table and the column settings, both without the columns that must not be used."""
     if get_table_gate() is None:
         return table, settings
-    common = {table.columns.spelt(each.source or name): name for name, each in settings.items()}
+    common = {table.columns.resolve_name(each.source or name): name for name, each in settings.items()}
     kept = ByName({name: each for name, each in table.columns.items() if is_permitted(common.get(name, name), name)})
     described = {name: each for name, each in settings.items() if is_permitted(name, each.source or name)}
     return replace(table, columns=kept), described

@@ -65,7 +65,7 @@ def toml_key(name: str) -> str:
     return name if re.fullmatch(r"[\w-]+", name, re.ASCII) else json.dumps(name, ensure_ascii=False)
 
 
-def to_write(setting: str, name: str, where: str) -> str:
+def setting_hint(setting: str, name: str, where: str) -> str:
     """Return a hint that tells the user to write `setting` in the settings section of the column `name`.
 
     Args:
@@ -74,7 +74,7 @@ def to_write(setting: str, name: str, where: str) -> str:
     return f"write {setting} below [columns.{toml_key(name)}] in {where}"
 
 
-def meanings(own: Sequence[str], others: Sequence[str]) -> str:
+def suggest_values_setting(own: Sequence[str], others: Sequence[str]) -> str:
     """Return a `values = {...}` setting from this site's spellings to the others'; only yes/no words are filled in."""
     yes, no = (next((each for each in others if each.lower() in words), "...") for words in (_YES, _NO))
     meant = {each: yes if each.lower() in _YES else no if each.lower() in _NO else "..." for each in own[:_SHOWN]}

@@ -17,19 +17,19 @@ import polars as pl
 from pydantic import BaseModel, ConfigDict, Field
 
 from quorate.core.errors import DataError
-from quorate.tasks.columns import ByName, histograms, normal
+from quorate.tasks.columns import ByName, histograms, normalize_name
 from quorate.tasks.columns.encoding import (
     FEW,
     HOLDS,
     MOST_CATEGORIES,
     Feature,
-    alike,
+    normalize_spellings,
     as_text,
     holds_quantities,
-    places_of,
+    lookup_indices,
     require_clear_markers,
     sort_classes,
-    target_of,
+    fit_target_feature,
 )
 from quorate.tasks.columns.kinds import Column
 
@@ -44,15 +44,15 @@ _CERTAIN = 4  # standard deviations of noise that a count exceeds if there are r
 Name = Annotated[str, Field(max_length=200)]
 
 
-def _logarithmic(each: int = 20) -> tuple[float, ...]:
+def _logarithmic_edges(each: int = 20) -> tuple[float, ...]:
     """Return log-spaced bin edges, `each` per decade from 1e-6 to 1e12, for both signs."""
     positive = np.logspace(-6, 12, 18 * each + 1)
     return tuple(float(f"{edge:.3g}") for edge in (*-positive[::-1], *positive))
 
 
-def _wide(kind: str) -> tuple[float, ...]:
+def _wide_edges(kind: str) -> tuple[float, ...]:
     """Return coarse bin edges: five years per bin for dates, four bins per decade for numbers."""
-    return tuple(range(-36_525, 36_525, 1826)) if kind == "date" else _logarithmic(4)
+    return tuple(range(-36_525, 36_525, 1826)) if kind == "date" else _logarithmic_edges(4)
 
 
 class SharedColumn(BaseModel):
@@ -76,7 +76,7 @@ class SharedColumn(BaseModel):
         return len(self.categories or self.edges) + 2
 
 
-def shared(
+def disclose_columns(
     columns: ByName[Column],
     target: str,
     known: Mapping[str, Sequence[str]] | None = None,
@@ -97,7 +97,7 @@ def shared(
     columns = ByName(
         {name: each.with_categories(given[name]) if given.has(name) else each for name, each in columns.items()}
     )
-    kinds = {name: each.kind for name, each in columns.items() if name != columns.spelt(target)}
+    kinds = {name: each.kind for name, each in columns.items() if name != columns.resolve_name(target)}
     kinds[target] = _find_target_kind(columns[target], given.has(target))
     unknown = sum(kind == "category" and not given.has(name) for name, kind in kinds.items())
     for name, kind in kinds.items():
@@ -118,7 +118,7 @@ def shared(
 def _find_target_kind(column: Column, is_listed: bool) -> Literal["number", "date", "category"]:
     """Return the kind of an owner's target column; a single class is accepted, since other owners may have more."""
     if column.kind not in ("number", "category") or holds_quantities(column):
-        return target_of(column).kind
+        return fit_target_feature(column).kind
     if not is_listed:
         require_clear_markers(column)
     return "category"
@@ -132,7 +132,7 @@ def _has_quantities(targets: Sequence[SharedColumn]) -> bool:
     return len(names) > FEW or any(each.kind == "number" for each in targets)
 
 
-def merged(
+def merge_schemas(
     owners: Sequence[Sequence[SharedColumn]],
     noisy: bool = False,
     has_classes: bool = False,
@@ -155,25 +155,25 @@ def merged(
     found, notes = list[SharedColumn](), list[str]()
     names = dict[str, str]()
     for name in chain((each.name for each in chain.from_iterable(owners)), predictors):
-        names.setdefault(normal(name), name)
+        names.setdefault(normalize_name(name), name)
     for name in names.values():
-        own = [each for owner in owners for each in owner if normal(each.name) == normal(name)]
+        own = [each for owner in owners for each in owner if normalize_name(each.name) == normalize_name(name)]
         kinds = {each.kind for each in own if each.edges != _NO_VALUES}
-        if normal(name) == normal(owners[0][-1].name) and not has_classes and _has_quantities(own):
+        if normalize_name(name) == normalize_name(owners[0][-1].name) and not has_classes and _has_quantities(own):
             kinds = {"number"}
-        is_required = normal(name) in map(normal, predictors)
+        is_required = normalize_name(name) in map(normalize_name, predictors)
         if not kinds and (len(own) == len(owners) or not is_required):
             notes += [f"left out column `{name}`: it is empty at all sites"] * is_required
             continue
         if len(own) == len(owners) and len(kinds) == 1:
             (kind,) = kinds
-            categories = _united([each.categories for each in own]) if kind == "category" else ()
-            edges = () if kind == "category" else _wide(kind) if noisy else _logarithmic()
+            categories = _unite_categories([each.categories for each in own]) if kind == "category" else ()
+            edges = () if kind == "category" else _wide_edges(kind) if noisy else _logarithmic_edges()
             found.append(SharedColumn(name=name, kind=kind, categories=categories, edges=edges))
             continue
         held = " or ".join(sorted(HOLDS[kind] for kind in kinds))
         where = f"{len(own)} of {len(owners)} sites have it" if len(own) < len(owners) else f"it holds {held}"
-        if normal(name) == normal(owners[0][-1].name):
+        if normalize_name(name) == normalize_name(owners[0][-1].name):
             raise DataError(f"column `{name}` can't be predicted: {where}", "agree on its name, and on what it holds")
         if is_required:
             raise DataError(
@@ -181,10 +181,10 @@ def merged(
                 "remove it, or let the sites write its `from`, `kind` or `values` in site.toml",
             )
         notes.append(f"left out column `{name}`: {where}")
-    target = next(each for each in found if normal(each.name) == normal(owners[0][-1].name))
+    target = next(each for each in found if normalize_name(each.name) == normalize_name(owners[0][-1].name))
     found = [each for each in found if each is not target]
     if event is not None and len(target.categories) == 1:
-        target = target.model_copy(update={"categories": _united([target.categories, target.categories, [event]])})
+        target = target.model_copy(update={"categories": _unite_categories([target.categories, target.categories, [event]])})
     if target.kind == "category" and len(target.categories) < 2:
         raise DataError(
             f"column `{target.name}` can't be predicted: fewer than two of its classes have enough rows at any site to"
@@ -194,13 +194,13 @@ def merged(
     return [*found, target], notes
 
 
-def _united(owners: Sequence[Sequence[str]]) -> tuple[str, ...]:
+def _unite_categories(owners: Sequence[Sequence[str]]) -> tuple[str, ...]:
     """Return the sorted union of all owners' categories; of spellings such as `yes` and `Yes`, the most common is kept.
 
     Two spellings remain separate categories only if a single owner has both.
     """
     spellings = Counter(chain.from_iterable(owners))
-    plain = dict(zip(spellings, alike(pl.Series(list(spellings), dtype=pl.String)), strict=True))
+    plain = dict(zip(spellings, normalize_spellings(pl.Series(list(spellings), dtype=pl.String)), strict=True))
     different = {each for own in owners for each, count in Counter(map(plain.__getitem__, own)).items() if count > 1}
     usual = dict[str, str]()
     for name in sorted(spellings, key=lambda each: (-spellings[each], each)):
@@ -208,7 +208,7 @@ def _united(owners: Sequence[Sequence[str]]) -> tuple[str, ...]:
     return tuple(sorted(usual.values()))
 
 
-def counts(columns: ByName[Column], agreed: Sequence[SharedColumn]) -> np.ndarray:
+def count_rows(columns: ByName[Column], agreed: Sequence[SharedColumn]) -> np.ndarray:
     """Count this owner's rows per category or bin, concatenated over all columns; see `SharedColumn.size`.
 
     Raises:
@@ -220,7 +220,7 @@ def counts(columns: ByName[Column], agreed: Sequence[SharedColumn]) -> np.ndarra
         if each.kind == "category":
             places = {name: place for place, name in enumerate(each.categories)}
             values = as_text(column.with_categories(each.categories))
-            place = places_of(values.drop_nulls(), places, len(places)).to_numpy()
+            place = lookup_indices(values.drop_nulls(), places, len(places)).to_numpy()
         elif column.kind in ("number", "date") or column.is_empty:
             values = column.values.cast(pl.Float64)
             place = np.searchsorted(each.edges, values.drop_nulls().to_numpy(), side="right")
@@ -233,7 +233,7 @@ def counts(columns: ByName[Column], agreed: Sequence[SharedColumn]) -> np.ndarra
     return np.concatenate(found)
 
 
-def refined(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float = 0.0) -> list[SharedColumn]:
+def refine_bins(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float = 0.0) -> list[SharedColumn]:
     """Return the columns with finer histogram bins between the 1st and 99th percentiles of all rows.
 
     Args:
@@ -244,7 +244,7 @@ def refined(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float 
         DataError: if the noise hides the target.
     """
     found = []
-    for each, own in parts(agreed, total):
+    for each, own in split_counts_by_column(agreed, total):
         if each.kind != "category":
             own = np.where(own > _CERTAIN * deviation, own, 0) if deviation else own.round()
             if own[:-1].sum() > 0:
@@ -282,7 +282,7 @@ def sharpen(agreed: Sequence[SharedColumn], total: np.ndarray) -> list[SharedCol
         total: the counts of all owners, without noise.
     """
     found = list[SharedColumn]()
-    for each, own in parts(agreed, total.round()):
+    for each, own in split_counts_by_column(agreed, total.round()):
         if each.kind != "category" and own[:-1].sum() > 0:
             low, high = quantiles(each, own, [0.25, 0.75])
             each = each.model_copy(
@@ -300,7 +300,7 @@ def features(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float
         deviation: standard deviation of their noise.
     """
     found = list[Feature | None]()
-    for each, own in parts(agreed, total if deviation else total.round()):
+    for each, own in split_counts_by_column(agreed, total if deviation else total.round()):
         build = _build_categories if each.kind == "category" else _build_numbers
         found.append(build(each, own, deviation, each is agreed[-1]))
     return [each for each in found if each is not None]
@@ -348,14 +348,14 @@ def find_hidden_scales(agreed: Sequence[SharedColumn], total: np.ndarray, deviat
         total: the second counts of all owners.
     """
     found = list[str]()
-    for each, own in parts(agreed, total):
+    for each, own in split_counts_by_column(agreed, total):
         if deviation and each.kind != "category":
             certain = own[:-1] > _CERTAIN * deviation
             found += [each.name] if certain[1:-1].sum() == 1 and (certain[0] or certain[-1]) else []
     return found
 
 
-def parts(agreed: Sequence[SharedColumn], total: np.ndarray) -> list[tuple[SharedColumn, np.ndarray]]:
+def split_counts_by_column(agreed: Sequence[SharedColumn], total: np.ndarray) -> list[tuple[SharedColumn, np.ndarray]]:
     """Split the concatenated counts, and return (column, counts) pairs."""
     ends = np.cumsum([each.size for each in agreed])
     return list(zip(agreed, np.split(total, ends[:-1]), strict=True))

@@ -31,12 +31,12 @@ def inspect_sheet(content: bytes, sheet: str) -> dict[str, Any]:
         with zipfile.ZipFile(io.BytesIO(content)) as archive:
             if "xl/workbook.xml" in archive.namelist():
                 _inspect_xlsx(archive, sheet, found)
-            elif "content.xml" in archive.namelist() and _is_of_interest(archive, "content.xml"):
+            elif "content.xml" in archive.namelist() and _may_have_hidden_or_formulas(archive, "content.xml"):
                 _inspect_ods(archive, sheet, found)
     return found
 
 
-def _is_of_interest(archive: zipfile.ZipFile, name: str) -> bool:
+def _may_have_hidden_or_formulas(archive: zipfile.ZipFile, name: str) -> bool:
     """Return whether an archive member may have hidden cells or formulas, by a search much faster than parsing."""
     with archive.open(name) as file:
         last = b""
@@ -47,7 +47,7 @@ def _is_of_interest(archive: zipfile.ZipFile, name: str) -> bool:
     return False
 
 
-def _parse(
+def _parse_xml_member(
     archive: zipfile.ZipFile,
     name: str,
     start: Callable[[str, dict[str, str]], None],
@@ -68,7 +68,7 @@ def _find_member(archive: zipfile.ZipFile, sheet: str) -> tuple[str, bool]:
     """Return the archive member with a sheet's cells, and whether the workbook requests recalculation on load."""
     elements = list[tuple[str, dict[str, str]]]()
     for name in ("xl/workbook.xml", "xl/_rels/workbook.xml.rels"):
-        _parse(archive, name, lambda tag, attributes: elements.append((tag, attributes)))
+        _parse_xml_member(archive, name, lambda tag, attributes: elements.append((tag, attributes)))
     own = next((each for tag, each in elements if tag == "sheet" and each.get("name") == sheet), {})
     ids = [value for key, value in own.items() if key.endswith(":id")]
     target = next((each["Target"] for tag, each in elements if tag == "Relationship" and each.get("Id") in ids), "")
@@ -79,15 +79,15 @@ def _find_member(archive: zipfile.ZipFile, sheet: str) -> tuple[str, bool]:
 def _inspect_xlsx(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) -> None:
     """Add an .xlsx sheet's hidden rows, hidden columns and uncomputed formulas to `found`."""
     member, is_stale = _find_member(archive, sheet)
-    if member not in archive.namelist() or not _is_of_interest(archive, member):
+    if member not in archive.namelist() or not _may_have_hidden_or_formulas(archive, member):
         return
     row, column, kind, value, is_formula, in_value = -1, -1, "", "", False, False
     zeros, has_results = list[tuple[int, int]](), False
 
-    def start(tag: str, attributes: dict[str, str]) -> None:
+    def on_start_tag(tag: str, attributes: dict[str, str]) -> None:
         nonlocal row, column, kind, value, is_formula, in_value
         if tag == "c":
-            column = _number_column(attributes["r"]) if "r" in attributes else column + 1
+            column = _column_index(attributes["r"]) if "r" in attributes else column + 1
             kind, value, is_formula = attributes.get("t", ""), "", False
         elif tag == "v":
             in_value = True
@@ -100,7 +100,7 @@ def _inspect_xlsx(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) -
         elif tag == "col" and attributes.get("hidden") in _TRUE:
             found["hidden_columns"].append((int(attributes["min"]) - 1, int(attributes["max"])))
 
-    def end(tag: str) -> None:
+    def on_end_tag(tag: str) -> None:
         nonlocal in_value, has_results
         in_value = False
         if tag == "c" and is_formula:
@@ -111,16 +111,16 @@ def _inspect_xlsx(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) -
             else:
                 has_results = True
 
-    def text(data: str) -> None:
+    def on_text(data: str) -> None:
         nonlocal value
         value += data if in_value else ""
 
-    _parse(archive, member, start, end, text)
+    _parse_xml_member(archive, member, on_start_tag, on_end_tag, on_text)
     if is_stale and not has_results:  # XlsxWriter stores 0 as the result of every formula
         found["uncomputed"] += zeros
 
 
-def _number_column(reference: str) -> int:
+def _column_index(reference: str) -> int:
     """Return the 0-based column index of a cell reference such as `AB12`."""
     number = 0
     for letter in reference.rstrip("0123456789").upper():
@@ -133,7 +133,7 @@ def _inspect_ods(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) ->
     is_inside, row, next_row, column, next_column = False, 0, 0, 0, 0
     formula: tuple[int, int] | None = None  # without a value so far
 
-    def start(tag: str, attributes: dict[str, str]) -> None:
+    def on_start_tag(tag: str, attributes: dict[str, str]) -> None:
         nonlocal is_inside, row, next_row, column, next_column, formula
         if tag == "table":
             is_inside = attributes.get("table:name") == sheet
@@ -153,8 +153,8 @@ def _inspect_ods(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) ->
         elif tag == "p":  # the result is an empty text
             formula = None
 
-    def end(tag: str) -> None:
+    def on_end_tag(tag: str) -> None:
         if is_inside and tag == "table-cell" and formula is not None:
             found["uncomputed"].append(formula)
 
-    _parse(archive, "content.xml", start, end)
+    _parse_xml_member(archive, "content.xml", on_start_tag, on_end_tag)

@@ -15,7 +15,7 @@ from pathlib import Path
 from quorate.core.errors import DataError
 from quorate.core.files import parse_toml, read_text
 from quorate.core.settings import validate_settings
-from quorate.tasks.columns import normal
+from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.settings import ColumnSettings
 from quorate.tasks.data_gate.column_rules import SITE
 
@@ -45,11 +45,11 @@ def _name_columns(path: Path, header: object, described: dict[str, ColumnSetting
     """Return the column settings, with each name in `header` mapped to its position (`column 1` and so on)."""
     if not isinstance(header, list) or not all(isinstance(each, str) and each for each in header):
         raise DataError(f"`{path}`: `header` must be a list of names", 'header = ["age", "sex"]')
-    if len(set(map(normal, header))) < len(header):
+    if len(set(map(normalize_name, header))) < len(header):
         raise DataError(f"`{path}`: `header` has a name twice", "give each column a name of its own")
-    found, spelt = dict(described), {normal(name): name for name in described}
+    found, spelt = dict(described), {normalize_name(name): name for name in described}
     for place, name in enumerate(header, 1):
-        own = found.pop(spelt.get(normal(name), name), ColumnSettings())
+        own = found.pop(spelt.get(normalize_name(name), name), ColumnSettings())
         if own.source is not None:
             raise DataError(f"`{path}`: `{name}` is in `header`, and has `from`", "leave out one of them")
         found[name] = own.model_copy(update={"source": f"column {place}"})
@@ -82,9 +82,9 @@ class SiteMapping:
         """How to read columns, by their common names. A nearer file replaces entries of the same name or heading."""
         found = dict[str, ColumnSettings]()
         for inner in self.files.values():
-            names, headings = set(map(normal, inner)), {normal(each.source or name) for name, each in inner.items()}
-            outer = [(name, each) for name, each in found.items() if normal(name) not in names]
-            found = {name: each for name, each in outer if normal(each.source or name) not in headings} | dict(inner)
+            names, headings = set(map(normalize_name, inner)), {normalize_name(each.source or name) for name, each in inner.items()}
+            outer = [(name, each) for name, each in found.items() if normalize_name(name) not in names]
+            found = {name: each for name, each in outer if normalize_name(each.source or name) not in headings} | dict(inner)
         return {name: each for name, each in found.items() if self.is_allowed(each.source or name)}
 
     def holds_for_other_tables(self, table: Path, name: str) -> bool:

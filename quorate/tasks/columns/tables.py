@@ -15,9 +15,9 @@ import polars as pl
 from torch import Tensor
 
 from quorate.core.errors import DataError
-from quorate.tasks.columns import MISSING, ByName, Table, normal
+from quorate.tasks.columns import MISSING, ByName, Table, normalize_name
 from quorate.tasks.columns.files import clean_codes, read, report_failures
-from quorate.tasks.columns.kinds import Column, decided
+from quorate.tasks.columns.kinds import Column, parse_columns
 from quorate.tasks.columns.permission import get_table_gate
 from quorate.tasks.columns.settings import ColumnSettings, Kind
 from quorate.tasks.columns.site_files import SiteMapping, list_site_files, read_site_file
@@ -67,7 +67,7 @@ def find_mapping(data: Path, path: Path, site: str = SITE) -> SiteMapping:
     return SiteMapping({each: read_site_file(each) for each in files})
 
 
-def files_of(data: Path | None, names: str | Sequence[str]) -> list[Path]:
+def find_files(data: Path | None, names: str | Sequence[str]) -> list[Path]:
     """Resolve file names or patterns such as `*.csv` to paths below the data folder, in the given order.
 
     Raises:
@@ -140,7 +140,7 @@ def read_rows(
     Raises:
         DataError: if a file can't be read, or has other columns than the first.
     """
-    paths, folder = [find(data, str(names))] if literal else files_of(data, names), require_folder(data)
+    paths, folder = [find(data, str(names))] if literal else find_files(data, names), require_folder(data)
     if new_for is None:
         mappings = [find_mapping(folder, path, site) for path in paths]
     else:
@@ -161,11 +161,11 @@ def read_rows(
             is_optional=partial(mapping.holds_for_other_tables, path),
         )
         notes += [f"{path.name}: {note}" for note in table.notes]
-        parts.append(ByName({columns.spelt(name): columns[name] for name in needed or ()}) if only_needed else columns)
+        parts.append(ByName({columns.resolve_name(name): columns[name] for name in needed or ()}) if only_needed else columns)
     lengths = [len(next(iter(part.values())).values) for part in parts]
     files = pl.Series(np.repeat(np.arange(len(parts)), lengths))
     first = parts[0]
-    whole = first if len(parts) == 1 else ByName({name: _joined(name, parts, paths) for name in first})
+    whole = first if len(parts) == 1 else ByName({name: _concatenate_column(name, parts, paths) for name in first})
     return Rows(whole, files, notes)
 
 
@@ -223,17 +223,17 @@ def read_columns(
     known = ByName(as_texts | dict(settings))
     own = {name: known[name] if known.has(name) else ColumnSettings() for name in needed or ()}
     own = {name: each.model_copy(update={"kind": (needed or {})[name] or each.kind}) for name, each in own.items()}
-    written = {normal(each.source or name): each.kind in ("key", "text") for name, each in own.items()}
+    written = {normalize_name(each.source or name): each.kind in ("key", "text") for name, each in own.items()}
     is_other_written = needed is not None and others == "key"
-    codes = {normal(each.source or name) for name, each in settings.items() if keeps_codes and _holds_codes(each)}
+    codes = {normalize_name(each.source or name) for name, each in settings.items() if keeps_codes and _holds_codes(each)}
     codes |= {
-        normal(name) for name, each in settings.items() if _is_place(each.source) and normal(each.source or "") in codes
+        normalize_name(name) for name, each in settings.items() if _is_positional_name(each.source) and normalize_name(each.source or "") in codes
     }
     written |= dict.fromkeys(codes, True)
     read_table = read if gate is None else partial(read_guarded, gate)
     with use_old_reading(is_old_reading() and not partly):  # new rows come from a visible sheet, for every model
-        table = read_table(path, encoding, sheet, header, lambda name: written.get(normal(name), is_other_written))
-    table.columns.update({name: clean_codes(cells) for name, cells in table.columns.items() if normal(name) in codes})
+        table = read_table(path, encoding, sheet, header, lambda name: written.get(normalize_name(name), is_other_written))
+    table.columns.update({name: clean_codes(cells) for name, cells in table.columns.items() if normalize_name(name) in codes})
     if gate is not None:
         _require_common_names(own, settings)
     own, settings = _prefer_headings(own, table), _prefer_headings(settings, table)
@@ -249,7 +249,7 @@ def read_columns(
     if partly:
         own = {name: each for name, each in own.items() if table.columns.has(each.source or name)}
     if needed is not None:
-        sources = {table.columns.spelt(each.source or name): each.kind for name, each in own.items()}
+        sources = {table.columns.resolve_name(each.source or name): each.kind for name, each in own.items()}
         for source in (source for source, kind in sources.items() if kind == "text"):
             cells = table.columns[source]
             table.columns[source] = cells.without(cells.text.str.contains(MISSING).fill_null(False))
@@ -257,8 +257,8 @@ def read_columns(
     elif partly:
         settings = {name: each for name, each in settings.items() if table.columns.has(each.source or name)}
     with report_failures(path):
-        columns = decided(table, settings, site)
-    columns.update({name: chosen(columns[name]) for name, each in own.items() if each.kind is None})
+        columns = parse_columns(table, settings, site)
+    columns.update({name: keys_as_numbers(columns[name]) for name, each in own.items() if each.kind is None})
     if table.origins is not None:
         columns.update({name: replace(each, origins=table.origins) for name, each in columns.items()})
     return table, columns
@@ -269,7 +269,7 @@ def _holds_codes(settings: ColumnSettings) -> bool:
     return settings.kind == "category" and not settings.values
 
 
-def _is_place(source: str | None) -> bool:
+def _is_positional_name(source: str | None) -> bool:
     """Return whether a column name refers to a position, such as `column 3`."""
     return source is not None and re.fullmatch(r"column \d+", source) is not None
 
@@ -279,7 +279,7 @@ def _prefer_headings(settings: Mapping[str, ColumnSettings], table: Table) -> di
 
     def has_heading(name: str, source: str | None) -> bool:
         """Return whether a column given by position appears in the table under its name instead."""
-        return _is_place(source) and not table.columns.has(source or "") and table.columns.has(name)
+        return _is_positional_name(source) and not table.columns.has(source or "") and table.columns.has(name)
 
     return {
         name: each.model_copy(update={"source": None}) if has_heading(name, each.source) else each
@@ -291,19 +291,19 @@ def _require_common_names(own: Mapping[str, ColumnSettings], settings: Mapping[s
     """Raise if a column is requested by its file heading, which would bypass the site's settings under its shared
     name.
     """
-    renamed = {normal(each.source) for each in settings.values() if each.source} - set(map(normal, settings))
+    renamed = {normalize_name(each.source) for each in settings.values() if each.source} - set(map(normalize_name, settings))
     for name in own:
-        if normal(name) in renamed:
+        if normalize_name(name) in renamed:
             raise DataRefused(f"`{SITE}` gives the column `{name}` another name", "use that name in the recipe")
 
 
-def chosen(column: Column) -> Column:
+def keys_as_numbers(column: Column) -> Column:
     """Convert an explicitly selected column that was inferred as a key back to numbers, if it is numeric."""
     numbers = unambiguous_numbers(column.values) if column.kind == "key" else None
     return column if numbers is None else Column(column.name, "number", numbers, markers=column.markers)
 
 
-def _joined(name: str, parts: Sequence[ByName[Column]], paths: Sequence[Path]) -> Column:
+def _concatenate_column(name: str, parts: Sequence[ByName[Column]], paths: Sequence[Path]) -> Column:
     """Concatenate one column across several files, reconciling their kinds and spellings.
 
     Raises:

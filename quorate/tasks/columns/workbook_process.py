@@ -35,27 +35,27 @@ def main(sheet: str, memory: int, seconds: int, also_hidden: bool = False) -> No
         content = sys.stdin.buffer.read()
         with load_workbook(io.BytesIO(content)) as workbook:
             if not workbook.sheet_names or (sheet and sheet not in workbook.sheet_names):
-                _write({"problem": "sheet", "sheets": workbook.sheet_names})
+                _write_json_line({"problem": "sheet", "sheets": workbook.sheet_names})
                 return
             hidden = [each.name for each in workbook.sheets_metadata if each.visible != SheetVisibleEnum.Visible]
             hidden = [] if sheet or also_hidden else hidden
             names = [sheet] if sheet else [each for each in workbook.sheet_names if each not in hidden]
             if not names:
-                _write({"problem": "hidden", "sheets": hidden})
+                _write_json_line({"problem": "hidden", "sheets": hidden})
                 return
             name, others = _find_largest(workbook, names)
             rows = workbook.get_sheet_by_name(name).to_python(skip_empty_area=False)
         markup = runpy.run_path(str(Path(__file__).with_name("sheet_markup.py")))["inspect_sheet"](content, name)
     except PasswordError:
-        _write({"problem": "password"})
+        _write_json_line({"problem": "password"})
     except (CalamineError, ExpatError, BadZipFile, KeyError, ValueError) as error:
-        _write({"problem": "invalid", "reason": str(error)[:200]})
+        _write_json_line({"problem": "invalid", "reason": str(error)[:200]})
     else:
         size = {"height": len(rows), "width": len(rows[0]) if rows else 0}
-        _write({"sheet": name, "others": others, "hidden": hidden, **size, **markup})
+        _write_json_line({"sheet": name, "others": others, "hidden": hidden, **size, **markup})
         for number, row in enumerate(rows):
             if row.count("") < len(row):
-                _write([number, row])
+                _write_json_line([number, row])
 
 
 def _find_largest(workbook: CalamineWorkbook, names: list[str]) -> tuple[str, list[str]]:
@@ -71,7 +71,7 @@ def _find_largest(workbook: CalamineWorkbook, names: list[str]) -> tuple[str, li
     return largest, [name for name, size in sizes.items() if size and name != largest]
 
 
-def _convert(cell: Any) -> Any:
+def _temporal_to_json(cell: Any) -> Any:
     """Convert a date to `[days since 1970, text]`, and a time or duration to text."""
     if isinstance(cell, datetime.datetime):
         return [(cell - datetime.datetime(1970, 1, 1)).total_seconds() / 86400, str(cell)]
@@ -80,10 +80,10 @@ def _convert(cell: Any) -> Any:
     return str(cell)
 
 
-_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=_convert)
+_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=_temporal_to_json)
 
 
-def _write(value: Any) -> None:
+def _write_json_line(value: Any) -> None:
     sys.stdout.buffer.write(_ENCODER.encode(value).encode() + b"\n")
 
 

@@ -50,7 +50,7 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
     notes += [f"left out the hidden sheet{'s' * (len(facts['hidden']) > 1)} {hidden}"] if hidden else []
     empty = [""] * facts["width"]
     top = range(min(SAMPLE, facts["height"]))
-    first = [[_written(cell) for cell in rows[number]] if number in rows else empty for number in top]
+    first = [[_cell_to_text(cell) for cell in rows[number]] if number in rows else empty for number in top]
     header = locate(first, names)
     if not header.names:  # a short table, and a cell far below it
         header = locate(first[: max((number + 1 for number in top if number in rows), default=0)], names)
@@ -82,7 +82,7 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
     for place, each in enumerate(header.names):
         column = [row[place] for row in body]
         if column.count("") < len(column) or not each.startswith("column "):
-            columns[each] = _cells(column)
+            columns[each] = _column_to_cells(column)
     return Table(path, columns, lambda row: numbers[row] + 1, ".", notes)
 
 
@@ -134,12 +134,12 @@ def _run_script(path: Path, given: bytes, seconds: int) -> subprocess.CompletedP
     ended, hangs, pipe = threading.Event(), threading.Event(), subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment) as process:
 
-        def watch() -> None:
+        def kill_if_hanging() -> None:
             if wait_for_hang(process.pid, limits.WORKBOOK_IDLE_SECONDS, _SLOWEST * seconds, ended):
                 hangs.set()
                 process.kill()
 
-        watcher = threading.Thread(target=watch, daemon=True)
+        watcher = threading.Thread(target=kill_if_hanging, daemon=True)
         try:
             watcher.start()
             output, errors = process.communicate(given)
@@ -169,14 +169,14 @@ def _read_content(path: Path) -> bytes:
         return file.read()
 
 
-def _written(cell: Any) -> str:
+def _cell_to_text(cell: Any) -> str:
     """Return a cell as text; a whole number has no decimal point."""
     if isinstance(cell, list):
         return str(cell[1])
     return str(int(cell)) if isinstance(cell, float) and cell.is_integer() else str(cell).strip()
 
 
-def _cells(column: list[Any]) -> Cells:
+def _column_to_cells(column: list[Any]) -> Cells:
     """Convert a sheet's column to `Cells`, separating texts, numbers and dates."""
     text, numbers, dates = list[str | None](), list[float | None](), list[float | None]()
     for cell in column:

@@ -105,7 +105,7 @@ def unambiguous_numbers(text: pl.Series) -> pl.Series | None:
     Return None if a cell is not such a number, if the dots could be thousands separators, or if some cells are codes
     such as `0012`.
     """
-    sample = _sample(text)
+    sample = _sample_cells(text)
     numbers = sample.filter(sample.cast(pl.Float64, strict=False).is_not_null())
     if len(numbers) < _LEAST * len(sample):
         return None
@@ -122,7 +122,7 @@ def unambiguous_numbers(text: pl.Series) -> pl.Series | None:
     return None if bool(is_code.any()) else values.rechunk()
 
 
-def _sample(text: pl.Series) -> pl.Series:
+def _sample_cells(text: pl.Series) -> pl.Series:
     """Return an evenly spaced sample of a column's non-null cells."""
     present = text.drop_nulls()
     return present.gather_every(max(1, len(present) // _SAMPLE))
@@ -130,7 +130,7 @@ def _sample(text: pl.Series) -> pl.Series:
 
 def mostly_numbers(text: pl.Series) -> bool:
     """Return whether at least half of a column's texts look like numbers."""
-    alike = _sample(text).cast(pl.String).str.replace_many(_SIGNS).str.contains(_CELL)
+    alike = _sample_cells(text).cast(pl.String).str.replace_many(_SIGNS).str.contains(_CELL)
     return float(alike.mean() or 0.0) >= _LEAST  # type: ignore[arg-type]
 
 
@@ -145,7 +145,7 @@ def read_numbers(text: pl.Series, point: str = "") -> Numbers:
         numbers = read_numbers(text.dtype.categories, point)
         return numbers._replace(values=numbers.values.gather(text.to_physical()))
     present = text.len() - text.null_count()
-    sample = _sample(text)
+    sample = _sample_cells(text)
     if point != "," and bool(sample.str.contains(_PLAIN).all()) and int(text.str.contains(_PLAIN).sum()) == present:
         pointed = text.filter(text.str.contains(".", literal=True))
         every = len(pointed) > 0 and bool(pointed.str.contains(_THREE).all())
@@ -166,8 +166,8 @@ def read_numbers(text: pl.Series, point: str = "") -> Numbers:
     elif len(fits) == 2 and len(marked := text.filter(number.str.contains("[.,]"))):
         mark, unclear = ".", marked[0]
     else:
-        mark = fits[0] if fits else _usual(found)
-    number = _where(number, number.str.contains(_WITH_POINT if mark == "." else _WITH_COMMA))
+        mark = fits[0] if fits else _majority_decimal_mark(found)
+    number = _null_unless(number, number.str.contains(_WITH_POINT if mark == "." else _WITH_COMMA))
     plain = number.str.replace_all(r"[' ,]" if mark == "." else r"[' .]", "").str.replace(",", ".", literal=True)
     signs = (parts["open"].is_not_null() & parts["close"].is_not_null()) | pl.Series(
         (parts["minus"] + parts["second"] + parts["last"]).str.contains("-", literal=True)
@@ -190,7 +190,7 @@ def read_dates(text: pl.Series, order: str = "", first_year: int = FIRST_YEAR) -
     if isinstance(text.dtype, pl.Enum):
         dates = read_dates(text.dtype.categories, order, first_year)
         return dates._replace(values=dates.values.gather(text.to_physical()))
-    sample = _sample(text)
+    sample = _sample_cells(text)
     if sample.str.contains(_DATE).any():
         return _read_numeric_dates(text, order, first_year)
     if is_old_reading():
@@ -259,11 +259,11 @@ def _read_old_named_dates(text: pl.Series) -> Dates:
     return Dates(best, "day first", None)
 
 
-def _usual(found: pl.Series) -> str:
+def _majority_decimal_mark(found: pl.Series) -> str:
     """Return the decimal mark that fits most numbers of a column in which none fits all."""
     return "," if int(found.str.contains(_WITH_COMMA).sum()) > int(found.str.contains(_WITH_POINT).sum()) else "."
 
 
-def _where(series: pl.Series, condition: pl.Series) -> pl.Series:
+def _null_unless(series: pl.Series, condition: pl.Series) -> pl.Series:
     """Return a series with null where a condition does not hold."""
     return series.set(~condition.fill_null(False), None)

@@ -148,7 +148,7 @@ class Data:
 
         Above 256 MB, it covers the targets and an evenly spaced subset of the inputs.
         """
-        return digest_of(self.x[:: digest_stride(self.x.numel() * self.x.element_size())], self.y)
+        return hash_tensors(self.x[:: digest_stride(self.x.numel() * self.x.element_size())], self.y)
 
     def expect(self, indices: Tensor, rand: Rand, stream: Sequence[str | int]) -> None:
         """Prefetch a batch for a later `take` with the same arguments; does nothing for samples in memory."""
@@ -203,7 +203,7 @@ def digest_stride(size: int) -> int:
     return max(1, -(-size // _HASHED))
 
 
-def digest_of(*tensors: Tensor) -> str:
+def hash_tensors(*tensors: Tensor) -> str:
     """Return a hex digest of the tensors' raw bytes."""
     hashed = blake2b(digest_size=16)
     for part in tensors:
@@ -227,7 +227,7 @@ def to_device(value: Any, device: torch.device | str) -> Any:
     return value.to(device) if hasattr(value, "to") else value
 
 
-def _numbers_of_frame(given: Any) -> Any:
+def _mixed_frame_to_array(given: Any) -> Any:
     """Convert a pandas frame with mixed numeric dtypes to a float64 array; return anything else unchanged."""
     kinds = (
         {getattr(each, "kind", "O") for each in getattr(given, "dtypes", ())} if hasattr(given, "columns") else set()
@@ -246,7 +246,7 @@ def as_tensor(given: Any, name: str) -> Tensor:
         DataError: if it does not hold numbers.
     """
     try:
-        array = np.ascontiguousarray(_numbers_of_frame(given))
+        array = np.ascontiguousarray(_mixed_frame_to_array(given))
         found = torch.from_numpy(array if array.flags.writeable else array.copy())  # pandas lends its own memory
     except (TypeError, ValueError) as error:
         raise DataError(

@@ -62,15 +62,15 @@ class BackgroundLoader:
         """Start reading a batch in the background, unless it is already pending."""
         key = (seed, stream, tuple(indices.tolist()))
         if key not in self._pending:
-            with _reported():
-                self._pending[key] = self._pool.submit(_read_here, indices.clone(), seed, stream)
+            with _report_broken_pool():
+                self._pending[key] = self._pool.submit(_read_in_worker, indices.clone(), seed, stream)
 
     def take(self, indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> tuple[bool, Any]:
         """Return (True, batch) for a batch that was prefetched with `expect`, waiting if necessary; else (False,
         None).
         """
         pending = self._pending.pop((seed, stream, tuple(indices.tolist())), None)
-        with _reported():
+        with _report_broken_pool():
             return (False, None) if pending is None else (True, pending.result())
         return False, None
 
@@ -92,7 +92,7 @@ class _ContextWithoutMain(SpawnContext):
 
 def _start_pool(read: Read, workers: int, context: SpawnContext) -> ProcessPoolExecutor:
     # Not by fork: the process may have threads, of gloo for instance, which hold locks.
-    pool = ProcessPoolExecutor(workers, context, _begin, (OwnFiles(), read))
+    pool = ProcessPoolExecutor(workers, context, _init_worker, (OwnFiles(), read))
     try:
         pool.submit(os.getpid)  # starts the first process
     except Exception:
@@ -114,7 +114,7 @@ def _is_main_guarded() -> bool:
 
 
 @contextmanager
-def _reported() -> Iterator[None]:
+def _report_broken_pool() -> Iterator[None]:
     """Convert the death of a background process into a `DataError`, unless the run is being stopped."""
     try:
         yield
@@ -127,7 +127,7 @@ def _reported() -> Iterator[None]:
         ) from error
 
 
-def _begin(_: OwnFiles, read: Read) -> None:
+def _init_worker(_: OwnFiles, read: Read) -> None:
     """Initialize a background process: store `read`, ignore Ctrl-C, exit with the parent, and use one thread."""
     global _read
     _read = read
@@ -136,7 +136,7 @@ def _begin(_: OwnFiles, read: Read) -> None:
     torch.set_num_threads(1)
 
 
-def _read_here(indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> Any:
+def _read_in_worker(indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> Any:
     """Read one batch inside a background process."""
     assert _read is not None
     return _read(indices, seed, stream)

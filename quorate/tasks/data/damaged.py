@@ -61,7 +61,7 @@ class Damage:
         return f"{', '.join(named)}{more}"
 
 
-def settled(task: Task, skip: Skip) -> Task:
+def apply_skip_setting(task: Task, skip: Skip) -> Task:
     """Return the task without its damaged samples; with `skip` False, at most spot-check that they can be read.
 
     Args:
@@ -86,7 +86,7 @@ def settled(task: Task, skip: Skip) -> Task:
             damage = find(data)
         else:
             damage = Damage(dict.fromkeys(skip.get(name, ()), "named in the recipe"), 0, len(data))
-        without[name], skipped[name] = _without(data, damage, name), sorted(damage.reasons)
+        without[name], skipped[name] = _drop_damaged(data, damage, name), sorted(damage.reasons)
     if (records := task.records) is not None:
         train, test = (
             each.select_samples(np.delete(np.arange(len(each)), skipped[name])) if len(each) and skipped[name] else each
@@ -96,22 +96,22 @@ def settled(task: Task, skip: Skip) -> Task:
     return replace(task, train=without["train"], test=without["test"], settled={**task.settled, SKIP: skipped})
 
 
-def damage_of(task: Any) -> dict[str, Damage]:
+def skipped_samples(task: Any) -> dict[str, Damage]:
     """Return the `Damage` that was left out of a task's data, under "train" and "test"."""
     found = {name: getattr(getattr(task, name, None), "damage", None) for name in ("train", "test")}
     return {name: damage for name, damage in found.items() if damage is not None}
 
 
-def facts_of(task: Any) -> dict[str, Any]:
+def skipped_facts(task: Any) -> dict[str, Any]:
     """Return the `run.json` entry on a task's skipped samples; {} if none were skipped."""
     found = {
         name: {"count": len(damage.reasons), "of": damage.samples, "first": str(damage)}
-        for name, damage in damage_of(task).items()
+        for name, damage in skipped_samples(task).items()
     }
     return {"skipped": found} if found else {}
 
 
-def lines_of(skipped: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def format_skipped(skipped: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """Format the `skipped` entry of `run.json` as one line each for the training and the test samples."""
     names = {"train": "training", "test": "test"}
     return [
@@ -153,19 +153,19 @@ def find(data: Data, seconds: float = inf) -> Damage:
     """
     count = len(data)
     if not isinstance(data, Samples):
-        rows = {i: first_not_finite((data.x[i : i + 1], data.y[i : i + 1])) for i in _not_finite(data)}
+        rows = {i: first_not_finite((data.x[i : i + 1], data.y[i : i + 1])) for i in _non_finite_rows(data)}
         return Damage({i: found[1] for i, found in rows.items() if found is not None}, count, count)
     thorough, began, told = seconds == inf, time.monotonic(), False
     order = torch.arange(count)
     if not thorough:
         order = torch.randperm(count, generator=torch.Generator().manual_seed(0))[:_MOST_TRIED]
     trial = _Trial(
-        Reader(data.dataset, _unchanged, data.takes_lists),
+        Reader(data.dataset, _identity, data.takes_lists),
         data.collate is default_collate and not data.takes_lists,
         thorough,
     )
     reasons, shapes, tried = dict[int, str](), dict[int, Any](), 0
-    for part, found in _tried(trial, order.split(_BATCH if thorough else 1), data.workers if thorough else 0):
+    for part, found in _check_in_parts(trial, order.split(_BATCH if thorough else 1), data.workers if thorough else 0):
         for index, (reason, shape) in zip(part.tolist(), found, strict=True):
             if reason is None:
                 shapes[index] = shape
@@ -179,7 +179,7 @@ def find(data: Data, seconds: float = inf) -> Damage:
             told, minutes = True, passed / tried * count / 60
             text = f"all {count:,} samples are read once, to leave out damaged ones: about {minutes:.2g} minutes"
             warnings.warn(QuorateWarning(text), stacklevel=2)
-    return Damage(reasons | _odd(shapes), tried, count)
+    return Damage(reasons | _find_odd_shapes(shapes), tried, count)
 
 
 @dataclass
@@ -196,9 +196,9 @@ class _Trial:
     thorough: bool
 
     def __call__(self, indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> list[tuple[str | None, Any]]:
-        return [self._tried(index) for index in indices.split(1)]
+        return [self._check_sample(index) for index in indices.split(1)]
 
-    def _tried(self, index: Tensor) -> tuple[str | None, Any]:
+    def _check_sample(self, index: Tensor) -> tuple[str | None, Any]:
         """Read one sample, and return (None, shapes) if it is fine, or (problem, None)."""
         try:
             read = self.read(index, 0, ("trial",))
@@ -214,7 +214,7 @@ class _Trial:
         return (None, _shapes(batch)) if found is None else (found[1], None)
 
 
-def _tried(trial: _Trial, parts: Sequence[Tensor], workers: int) -> Iterator[tuple[Tensor, Any]]:
+def _check_in_parts(trial: _Trial, parts: Sequence[Tensor], workers: int) -> Iterator[tuple[Tensor, Any]]:
     """Yield each group of indices with the trial's results for it, using background processes if `workers` > 0."""
     if not workers or get_gate() is not None:  # a site's gate does not hold in other processes
         yield from ((part, trial(part, 0, ())) for part in parts)
@@ -224,7 +224,7 @@ def _tried(trial: _Trial, parts: Sequence[Tensor], workers: int) -> Iterator[tup
     try:
         loader = BackgroundLoader(trial, workers)
     except Exception:  # pickle has no common one; the run warns of it
-        yield from _tried(trial, parts, 0)
+        yield from _check_in_parts(trial, parts, 0)
         return
     for place, part in enumerate(parts):
         for later in parts[place : place + 2 * workers]:
@@ -232,11 +232,11 @@ def _tried(trial: _Trial, parts: Sequence[Tensor], workers: int) -> Iterator[tup
         yield part, loader.take(part, 0, ())[1]
 
 
-def _unchanged(samples: Any) -> Any:
+def _identity(samples: Any) -> Any:
     return samples
 
 
-def _odd(shapes: Mapping[int, Any]) -> dict[int, str]:
+def _find_odd_shapes(shapes: Mapping[int, Any]) -> dict[int, str]:
     """Return a reason for each sample whose shape differs from the majority's; {} if there is no majority."""
     ((usual, times),) = Counter(shapes.values()).most_common(1) or [(None, 0)]
     if times == len(shapes) or 2 * times <= len(shapes):
@@ -252,7 +252,7 @@ def _shapes(value: Any) -> Any:
     return tuple(map(_shapes, parts))
 
 
-def _not_finite(data: Data) -> list[int]:
+def _non_finite_rows(data: Data) -> list[int]:
     """Return the positions of rows in memory that hold NaN or infinity."""
     bad = torch.zeros(len(data), dtype=torch.bool)
     for values in (data.x, data.y):
@@ -261,7 +261,7 @@ def _not_finite(data: Data) -> list[int]:
     return [int(each) for each in bad.nonzero()]
 
 
-def _without(data: Data, damage: Damage, name: str) -> Data:
+def _drop_damaged(data: Data, damage: Damage, name: str) -> Data:
     """Return data without the damaged samples.
 
     Raises:

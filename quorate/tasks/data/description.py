@@ -112,16 +112,16 @@ def describe(data: Data, rows: Tensor | None = None, *, shared: bool = True) -> 
         if x.dim() == 2 and x.shape[1] <= MOST_COLUMNS:
             every = max(1, x.numel() // _ENTRIES)
             titles = names or [f"x[:, {place}]" for place in range(x.shape[1])]
-            found = [_column(name, each, least) for name, each in zip(titles, x[::every].T, strict=False)]
+            found = [_summarize_column(name, each, least) for name, each in zip(titles, x[::every].T, strict=False)]
         if not names and len(rows) >= LEAST:
             entries = x.reshape(-1)[:: max(1, x.numel() // _ENTRIES)]
             found.append(Column(name="x", quantiles=_quantiles(entries[entries != 0])))
     if isinstance(y, Tensor) and y.shape[1:].numel() == 1 and not y.is_complex():
-        found.append(_column("y", y.reshape(-1), least))
+        found.append(_summarize_column("y", y.reshape(-1), least))
     return Description(names=names, columns=tuple(found))
 
 
-def _column(name: str, numbers: Tensor, least: int) -> Column:
+def _summarize_column(name: str, numbers: Tensor, least: int) -> Column:
     """Summarize a column by its quantiles and, if it has few values with at least `least` rows each, their
     frequencies.
     """
@@ -129,7 +129,7 @@ def _column(name: str, numbers: Tensor, least: int) -> Column:
     values, counts = numbers.unique(return_counts=True)
     if not 0 < len(values) <= _MOST_VALUES or int(counts.min()) < least:
         return Column(name=name, quantiles=_quantiles(numbers))
-    shares = tuple(map(_rounded, (counts / len(numbers)).tolist()))
+    shares = tuple(map(_round_to_two_digits, (counts / len(numbers)).tolist()))
     return Column(name=name, values=tuple(values.tolist()), shares=shares, quantiles=_quantiles(numbers))
 
 
@@ -138,38 +138,38 @@ def _quantiles(numbers: Tensor) -> Quantiles | None:
     numbers = numbers[numbers.isfinite()].double().sort().values
     if len(numbers) < LEAST:
         return None
-    low, middle, high = (_rounded(float(numbers[int(share * (len(numbers) - 1))])) for share in (0.1, 0.5, 0.9))
+    low, middle, high = (_round_to_two_digits(float(numbers[int(share * (len(numbers) - 1))])) for share in (0.1, 0.5, 0.9))
     return low, middle, high
 
 
-def _rounded(number: float) -> float:
+def _round_to_two_digits(number: float) -> float:
     return float(f"{number:.2g}")
 
 
 def differences(own: Description, others: Description) -> list[Difference]:
     """Compare a site's data with other sites', and return the differences too large for sampling variation."""
-    if own.names and others.names and (found := _other_names(own.names, others.names)):
+    if own.names and others.names and (found := _compare_column_names(own.names, others.names)):
         return [found]
-    known = {_normal(each.name): each for each in others.columns}
-    pairs = [(each, known[_normal(each.name)]) for each in own.columns if _normal(each.name) in known]
-    return [found for mine, theirs in pairs if (found := _other_values(mine, theirs) or _other_scale(mine, theirs))]
+    known = {_normalize_name(each.name): each for each in others.columns}
+    pairs = [(each, known[_normalize_name(each.name)]) for each in own.columns if _normalize_name(each.name) in known]
+    return [found for mine, theirs in pairs if (found := _compare_codes(mine, theirs) or _compare_scale(mine, theirs))]
 
 
-def _normal(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return name.strip().lower()
 
 
-def _other_names(own: Sequence[str], others: Sequence[str]) -> Difference | None:
+def _compare_column_names(own: Sequence[str], others: Sequence[str]) -> Difference | None:
     """Return a `Difference` if this site's table has missing, extra or reordered columns; else None."""
-    mine, theirs = [_normal(each) for each in own], [_normal(each) for each in others]
-    missing = [name for name in others if _normal(name) not in mine]
-    further = [name for name in own if _normal(name) not in theirs]
+    mine, theirs = [_normalize_name(each) for each in own], [_normalize_name(each) for each in others]
+    missing = [name for name in others if _normalize_name(name) not in mine]
+    further = [name for name in own if _normalize_name(name) not in theirs]
     parts, public = [], []
     if missing:
-        parts.append(f"it lacks {_listed(missing)}")
+        parts.append(f"it lacks {_format_names(missing)}")
         public.append(parts[0])
     if further:  # their names may be categories, and so say what a row holds
-        parts.append(f"it has {_listed(further)}, which the others lack")
+        parts.append(f"it has {_format_names(further)}, which the others lack")
         public.append(f"it has {len(further)} column{'s'[: len(further) != 1]} that the others lack")
     if parts:
         hint = "give the table the others' columns, with 0 for a category that no row has: table.reindex(columns=...)"
@@ -191,14 +191,14 @@ def _other_names(own: Sequence[str], others: Sequence[str]) -> Difference | None
     )
 
 
-def _other_values(own: Column, others: Column) -> Difference | None:
+def _compare_codes(own: Column, others: Column) -> Difference | None:
     """Return a `Difference` if a column uses other codes than at the other sites; merely lacking a code is fine."""
     unknown, missing = set(own.frequent) - set(others.values), set(others.frequent) - set(own.values)
     if not others.values or not unknown or (own.name != "y" and len(own.frequent) != len(others.frequent)):
         return None
     if own.name != "y" and not missing:
         return None
-    text = f"`{own.name}` has the values {_numbers(own.values)} here, but {_numbers(others.values)} there"
+    text = f"`{own.name}` has the values {_format_numbers(own.values)} here, but {_format_numbers(others.values)} there"
     return Difference(
         f"`{own.name}` has other values",
         text,
@@ -207,7 +207,7 @@ def _other_values(own: Column, others: Column) -> Difference | None:
     )
 
 
-def _other_scale(own: Column, others: Column) -> Difference | None:
+def _compare_scale(own: Column, others: Column) -> Difference | None:
     """Return a `Difference` if a column's quantiles suggest another unit: all scaled by one factor, or far apart."""
     if own.quantiles is None or others.quantiles is None:
         return None
@@ -216,12 +216,12 @@ def _other_scale(own: Column, others: Column) -> Difference | None:
     if not min(widths) > 0:  # a constant, such as the number of the site
         return None
     is_far = max(low - their_high, their_low - high) > max(widths)
-    if not is_far and other_unit(own.quantiles, others.quantiles) is None:
+    if not is_far and estimate_unit_factor(own.quantiles, others.quantiles) is None:
         return None
     text = (
         f"most values of `{own.name}` are from {low:g} to {high:g} here, but from {their_low:g} to {their_high:g} there"
     )
-    factor = _size(own.quantiles) / _size(others.quantiles)
+    factor = _magnitude(own.quantiles) / _magnitude(others.quantiles)
     return Difference(
         f"`{own.name}` has a different scale",
         text,
@@ -230,28 +230,28 @@ def _other_scale(own: Column, others: Column) -> Difference | None:
     )
 
 
-def other_unit(own: Quantiles, others: Quantiles) -> float | None:
+def estimate_unit_factor(own: Quantiles, others: Quantiles) -> float | None:
     """Return the factor by which a site's quantiles exceed the others' if it suggests a different unit; else None.
 
     Args:
         own: this site's quantiles; like the others', they must not all be equal.
     """
     ratios = [mine / theirs if mine * theirs > 0 else math.nan for mine, theirs in zip(own, others, strict=True)]
-    factor = _size(own) / _size(others)
+    factor = _magnitude(own) / _magnitude(others)
     size = max(factor, 1 / factor)
     return factor if size > _SUSPICIOUS and max(ratios) <= (2 if size > OTHER_UNIT else 1.25) * min(ratios) else None
 
 
-def _size(quantiles: Quantiles) -> float:
+def _magnitude(quantiles: Quantiles) -> float:
     """Return the largest absolute value among the quantiles."""
     return max(-quantiles[0], quantiles[-1])
 
 
-def _numbers(values: Sequence[float]) -> str:
+def _format_numbers(values: Sequence[float]) -> str:
     more = f", ... ({len(values)} values)" if len(values) > _SHOWN else ""
     return ", ".join(f"{each:g}" for each in values[:_SHOWN]) + more
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     more = f" and {len(names) - _SHOWN} others" if len(names) > _SHOWN else ""
     return ", ".join(f"`{each}`" for each in names[:_SHOWN]) + more

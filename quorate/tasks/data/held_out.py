@@ -9,7 +9,7 @@ from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
 
 
-def divided(samples: int, share: float, name: str = "test") -> tuple[Tensor, Tensor]:
+def split_indices(samples: int, share: float, name: str = "test") -> tuple[Tensor, Tensor]:
     """Return sorted training and test indices of a fixed pseudo-random split, which does not depend on the seed.
 
     Args:

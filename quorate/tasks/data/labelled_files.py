@@ -32,7 +32,7 @@ class LabelledFiles(NamedTuple):
     notes: list[str]
 
 
-def in_folders(data: Path | None, folder: str, suffixes: Sequence[str]) -> LabelledFiles:
+def list_class_folders(data: Path | None, folder: str, suffixes: Sequence[str]) -> LabelledFiles:
     """List the files below a folder that has one subfolder per class, labelled by the subfolder's name.
 
     Args:
@@ -87,7 +87,7 @@ def list_unlabelled(path: Path, suffixes: Sequence[str]) -> tuple[Path, list[Pat
     return root, names
 
 
-def in_table(
+def list_files_from_table(
     data: Path | None, file: str | Sequence[str], path: str, target: str, folder: str, classes: Sequence[str] = ()
 ) -> LabelledFiles:
     """Read a table of file names and class labels, and return the labelled files.
@@ -104,12 +104,12 @@ def in_table(
     """
     rows, root = read_rows(data, file, texts=[path]), require_folder(data) / folder
     if classes:
-        rows.columns[rows.columns.spelt(target)] = rows.columns[target].with_categories(classes)
-    names, labels, notes = labelled(rows, path, target)
+        rows.columns[rows.columns.resolve_name(target)] = rows.columns[target].with_categories(classes)
+    names, labels, notes = extract_texts_and_labels(rows, path, target)
     return LabelledFiles([root / (name or "") for name in names], labels, notes)
 
 
-def labelled(rows: Rows, column: str, target: str) -> tuple[list[str | None], Column, list[str]]:
+def extract_texts_and_labels(rows: Rows, column: str, target: str) -> tuple[list[str | None], Column, list[str]]:
     """Return a table's text column, its label column (null where the text is missing), and notes.
 
     Raises:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError, QuorateWarning
-from quorate.tasks.columns import ByName, normal
+from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.encoding import as_text
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import Kind
@@ -87,32 +87,32 @@ def read_new_rows(path: Path, train: Data) -> NewRows:
         )
     needed: dict[str, Kind | None] = dict.fromkeys(train.columns)
     rows = read_rows(path.parent, path.name, new_for=path.parent, needed=needed)
-    if others := [name for name in needed if _numbers(rows.columns[name]) is None]:
+    if others := [name for name in needed if _column_as_floats(rows.columns[name]) is None]:
         needed |= dict.fromkeys(others, "number")
         rows = read_rows(path.parent, path.name, new_for=path.parent, needed=needed)  # names a wrong cell
-    found = [_numbers(rows.columns[name]) for name in needed]
+    found = [_column_as_floats(rows.columns[name]) for name in needed]
     x = torch.stack([torch.from_numpy(each.to_numpy().copy()) for each in found if each is not None], dim=1)
-    _question_scale(x, train)
+    _warn_if_scale_differs(x, train)
     x = x.long() if not train.x.is_floating_point() and bool((x == x.round()).all()) else x
-    return NewRows(x, None, *own_keys(rows.columns, needed))
+    return NewRows(x, None, *find_key_column(rows.columns, needed))
 
 
-def own_keys(columns: ByName[Column], used: Collection[str], usual: str = "") -> tuple[str, list[str]]:
+def find_key_column(columns: ByName[Column], used: Collection[str], usual: str = "") -> tuple[str, list[str]]:
     """Return the name of the column that identifies the rows, and its cells; ("", []) if there is none.
 
     Args:
         used: the columns that the model uses, which can't be the key.
         usual: the key column of the training data; without it, the first column whose values are all distinct is used.
     """
-    inputs = set(map(normal, used))
-    others = [each for each in columns.values() if normal(each.name) not in inputs and each.kind != "ignore"]
+    inputs = set(map(normalize_name, used))
+    others = [each for each in columns.values() if normalize_name(each.name) not in inputs and each.kind != "ignore"]
     for each in others:
-        if normal(each.name) == normal(usual) or (not usual and each.values.n_unique() == len(each.values)):
+        if normalize_name(each.name) == normalize_name(usual) or (not usual and each.values.n_unique() == len(each.values)):
             return each.name, as_text(each).fill_null("").to_list()
-    return own_keys(columns, used) if usual else ("", [])
+    return find_key_column(columns, used) if usual else ("", [])
 
 
-def _numbers(column: Column) -> pl.Series | None:
+def _column_as_floats(column: Column) -> pl.Series | None:
     """Return a column (n,) as floats, with NaN for missing values and 0/1 for booleans; None if it isn't numeric."""
     values = column.values
     if values.dtype == pl.String:
@@ -121,7 +121,7 @@ def _numbers(column: Column) -> pl.Series | None:
     return None if is_other else values.fill_null(float("nan"))
 
 
-def _question_scale(x: Tensor, train: Data) -> None:
+def _warn_if_scale_differs(x: Tensor, train: Data) -> None:
     """Warn if a column is on another scale than in the training data, which may have been normalised."""
     most, usual = x.nan_to_num().abs().amax(0), train.x.nan_to_num().abs().amax(0)
     far = (most > _FAR * usual).nonzero()

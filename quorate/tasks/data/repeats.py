@@ -26,17 +26,17 @@ def has_repeats(data: Data, positions: Tensor) -> bool:
     dataset = getattr(data, "dataset", None)
     if dataset is None:
         return False
-    sources = _sources(dataset)
+    sources = _source_keys(dataset)
     return len({sources[position] for position in positions.tolist() if position < len(sources)}) < len(positions)
 
 
-def _sources(dataset: Any) -> list[Hashable]:
+def _source_keys(dataset: Any) -> list[Hashable]:
     """Return a key for each sample of a data set, which is equal for samples with the same source."""
     if isinstance(dataset, Subset):
-        sources = _sources(dataset.dataset)
+        sources = _source_keys(dataset.dataset)
         return [sources[int(index)] for index in dataset.indices]
     if isinstance(dataset, ConcatDataset):
-        return [source for part in dataset.datasets for source in _sources(part)]
+        return [source for part in dataset.datasets for source in _source_keys(part)]
     if type(dataset) is TensorDataset:  # two of them may hold views of the same rows
         rows = [(each.data_ptr(), each.stride(0) * each.element_size()) for each in dataset.tensors]
         return [tuple(start + index * step for start, step in rows) for index in range(len(dataset))]
@@ -57,16 +57,16 @@ def find_identical(data: Data) -> tuple[list[int], int]:
         counts = Counter(hash((a.tobytes(), b.tobytes())) for a, b in zip(x, y, strict=True))
     else:
         chosen = torch.randperm(len(data), generator=Rand(0).generator())[:_MOST_READ].split(1)
-        counts = Counter(hash(tuple(_contents(data.take(each, Rand(0))))) for each in chosen)
+        counts = Counter(hash(tuple(_iter_bytes(data.take(each, Rand(0))))) for each in chosen)
     return [count for count in counts.values() if count > 1], counts.total()
 
 
-def _contents(value: Any) -> Iterator[bytes]:
+def _iter_bytes(value: Any) -> Iterator[bytes]:
     """Yield the raw bytes of every tensor or other value in a nested sample, for hashing."""
     if isinstance(value, Tensor):
         yield value.detach().cpu().to_dense().reshape(-1).contiguous().view(torch.uint8).numpy().tobytes()
     elif isinstance(value, Mapping | tuple | list):
         for part in value.values() if isinstance(value, Mapping) else value:
-            yield from _contents(part)
+            yield from _iter_bytes(part)
     else:
         yield repr(value).encode()

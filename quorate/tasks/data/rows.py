@@ -40,7 +40,7 @@ class Rows(Sequence[dict[str, Any]]):
         return {name: each[index] for name, each in self._columns.items()}
 
 
-def rows_of(given: Any) -> Any:
+def as_rows(given: Any) -> Any:
     """Wrap a mapping of columns that includes targets, or (columns, targets), in `Rows`; return anything else as is."""
     if isinstance(given, tuple) and len(given) == 2 and isinstance(given[0], Mapping) and _is_column(given[1]):
         return Rows({**given[0], TARGETS[0]: given[1]})

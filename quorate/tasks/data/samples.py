@@ -45,7 +45,7 @@ from quorate.tasks.data.rows import (
     collate_samples,
     describe_unused_columns,
     is_splits,
-    rows_of,
+    as_rows,
     select_split,
 )
 from quorate.tasks.data_gate import get_gate
@@ -145,7 +145,7 @@ class Samples(Data):
         if (
             found.is_floating_point() and found.dim() > 1 and not self.takes_lists
         ):  # `collate` may mix samples, as mixup does
-            own = [Reader(self.dataset, _labels)(part, 0, ("targets",)) for part in parts]
+            own = [Reader(self.dataset, _collect_labels)(part, 0, ("targets",)) for part in parts]
             return found if any(each is None for each in own) else torch.cat(own)
         return found
 
@@ -208,7 +208,7 @@ class Samples(Data):
             found = kept.get(number)
             if found is None:
                 found = self.take_for_evaluation(part)
-                if _bytes(found) * (len(kept) + 1) <= _KEPT:
+                if _estimate_bytes(found) * (len(kept) + 1) <= _KEPT:
                     kept[number] = found
             yield from found
 
@@ -224,11 +224,11 @@ class Samples(Data):
     def find_padding(self) -> float | None:
         """Return the value with which `collate` pads the targets of short samples; None if it does not pad."""
         if "_padding" not in self.__dict__:
-            self.__dict__["_padding"] = self._compare_with_longest()
+            self.__dict__["_padding"] = self._detect_padding_value()
         found: float | None = self.__dict__["_padding"]
         return found
 
-    def _compare_with_longest(self) -> float | None:
+    def _detect_padding_value(self) -> float | None:
         """Detect the targets' padding value by collating a short sample alone and with a long one; None if there is
         none.
         """
@@ -259,7 +259,7 @@ class Reader:
 
     def __call__(self, indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> Any:
         samples, base = [], Rand(seed).fold("samples", *stream).seed
-        with _global_generators() as used:
+        with _preserve_random_state() as used:
             for index in [indices.tolist()] if self.takes_lists else indices.tolist():
                 first = index[0] if isinstance(index, list) else index
                 own = (base + first * _GOLDEN) & _SEEDS
@@ -298,18 +298,18 @@ def inputs_and_targets(batch: Any, source: str) -> tuple[Any, Any]:
         return alone, alone
     if isinstance(batch, Mapping) and name is None and "input_ids" in batch:
         raise DataError(
-            f"the rows of `{source}` have no `labels`: {_described(batch)}",
+            f"the rows of `{source}` have no `labels`: {_describe_type(batch)}",
             "rename their column to `labels`; for a causal language model, give"
             " DataLoader(rows, collate_fn=DataCollatorForLanguageModeling(tokenizer, mlm=False))",
         )
     what = "adds `labels`" if isinstance(batch, Mapping) else "returns (inputs, targets)"
     raise DataError(
-        f"a batch must be (inputs, targets), but `{source}` gives {_described(batch)}",
+        f"a batch must be (inputs, targets), but `{source}` gives {_describe_type(batch)}",
         f"give a DataLoader with a `collate_fn` that {what}",
     )
 
 
-def data_of(given: Any, what: str, notes: list[str] | None = None, *, uses_batch_size: bool = False) -> Data:
+def convert_to_data(given: Any, what: str, notes: list[str] | None = None, *, uses_batch_size: bool = False) -> Data:
     """Convert a user's tensors, data set or DataLoader to a task's training or test `Data`.
 
     Args:
@@ -327,10 +327,10 @@ def data_of(given: Any, what: str, notes: list[str] | None = None, *, uses_batch
         split = select_split(given, what)
         notes += [] if split == what else [f"`{what}` is the split `{split}`"]
         given = given[split]
-    found = _converted(rows_of(given), what)
+    found = _convert_source(as_rows(given), what)
     notes += _describe_reading(given, found, what, uses_batch_size)
     indices = _sampler_indices(given) if isinstance(given, DataLoader) else None
-    object.__setattr__(found, "has_copies", indices is not None and _repeats(indices, len(given.dataset)))
+    object.__setattr__(found, "has_copies", indices is not None and _has_duplicate_indices(indices, len(given.dataset)))
     return found
 
 
@@ -366,7 +366,7 @@ def _describe_reading(given: Any, found: Data, what: str, uses_batch_size: bool)
     return notes
 
 
-def _repeats(indices: Sequence[Any], length: int) -> bool:
+def _has_duplicate_indices(indices: Sequence[Any], length: int) -> bool:
     """Return whether the indices, or lists of indices, into a data set of size `length` name any sample twice."""
     parts = (each if isinstance(each, list | tuple) else [each] for each in indices)
     named = [int(each) % length if _is_number(each) else each for part in parts for each in part]
@@ -382,29 +382,29 @@ def _sampler_indices(loader: DataLoader[Any]) -> Sequence[Any] | None:
     return sampler if isinstance(sampler, list | tuple | range) else None
 
 
-def _converted(given: Any, what: str) -> Data:
+def _convert_source(given: Any, what: str) -> Data:
     """Convert a DataLoader, a data set or a pair of tensors to `Data`."""
     collate, workers, weights, takes_lists = default_collate, 0, None, False
     if isinstance(given, DataLoader):
         collate, workers = given.collate_fn or default_collate, given.num_workers
         makes_batches, takes_lists = given.batch_sampler is None, _gives_lists(given)
-        given, weights = _drawn(given, what)
+        given, weights = _resolve_sampler(given, what)
         if makes_batches and not takes_lists:  # `collate` is for each item
-            if isinstance(given, IterableDataset) or _length(_first(given, collate)) is not None:
-                given, collate = _divided(map(collate, _items(given, what)), what), default_collate
+            if isinstance(given, IterableDataset) or _batch_length(_peek_first_item(given, collate)) is not None:
+                given, collate = _unbatch_items(map(collate, _materialize_items(given, what)), what), default_collate
             else:
-                collate = partial(_collated, collate)
+                collate = partial(_convert_and_collate, collate)
     if type(given) is TensorDataset and collate in (default_collate, default_convert) and len(given.tensors) <= 2:
         return Data(given.tensors[0], given.tensors[-1], None, weights)
     if isinstance(given, IterableDataset):
-        return Samples(_items(given, what), collate)
+        return Samples(_materialize_items(given, what), collate)
     if isinstance(given, tuple) and len(given) == 2 and not isinstance(given[0], tuple):
         return Data(*given)
     if isinstance(given, Dataset | Sequence) or (hasattr(given, "__getitem__") and hasattr(given, "__len__")):
         if hasattr(given, "columns") or isinstance(given, Tensor | np.ndarray | str | Mapping):
-            raise WrongType(f"`{what}` is {_described(given)} without targets", f"give {_TAKEN}")
+            raise WrongType(f"`{what}` is {_describe_type(given)} without targets", f"give {_TAKEN}")
         return Samples(given, collate, None, workers, weights, takes_lists)
-    raise WrongType(f"`{what}` is {_described(given)}", f"give {_TAKEN}")
+    raise WrongType(f"`{what}` is {_describe_type(given)}", f"give {_TAKEN}")
 
 
 def subset(data: Data, kept: Tensor) -> Data:
@@ -422,13 +422,13 @@ def subset(data: Data, kept: Tensor) -> Data:
     return found.set_origins(data.origins, kept)
 
 
-def _items(data: Any, what: str) -> list[Any]:
+def _materialize_items(data: Any, what: str) -> list[Any]:
     """Read all items of a data set into a list; raise `DataError` if they exceed the count or memory limit."""
     items = data if isinstance(data, IterableDataset) else (data[place] for place in range(len(data)))
     found, size = list[Any](), 0
     for item in items:
         if len(found) % 64 == 63:
-            size += 64 * _bytes(item)
+            size += 64 * _estimate_bytes(item)
         if len(found) == _MOST_ITERATED or size > _MOST_HELD:
             most = f"{_MOST_HELD >> 30} GiB" if size > _MOST_HELD else f"{_MOST_ITERATED:,} samples"
             raise DataError(
@@ -444,33 +444,33 @@ def _gives_lists(loader: DataLoader[Any]) -> bool:
     """Return whether a loader's sampler yields lists of indices, so that the data set returns a whole batch at once."""
     if loader.batch_sampler is not None or isinstance(loader.dataset, IterableDataset):
         return False
-    with _global_generators():
+    with _preserve_random_state():
         return isinstance(next(iter(loader.sampler), None), list | tuple)
 
 
-def _first(data: Any, convert: Callable[[Any], Any]) -> Any:
+def _peek_first_item(data: Any, convert: Callable[[Any], Any]) -> Any:
     """Return `convert(data[0])` without changing the global random state; None for an empty data set."""
-    with _global_generators():
+    with _preserve_random_state():
         return convert(data[0]) if len(data) else None
 
 
-def _collated(convert: Callable[[Any], Any], samples: list[Any]) -> Any:
+def _convert_and_collate(convert: Callable[[Any], Any], samples: list[Any]) -> Any:
     """Apply `convert` to each sample, and collate the results with torch's default."""
     return default_collate([convert(sample) for sample in samples])
 
 
-def _length(item: Any) -> int | None:
+def _batch_length(item: Any) -> int | None:
     """Return the number of samples in a batch; None for a single sample, whose parts have no common length."""
     parts = item.values() if isinstance(item, Mapping) else item if isinstance(item, tuple | list) else [item]
     lengths = {len(part) if isinstance(part, Tensor) and part.dim() else None for part in parts}
     return lengths.pop() if len(lengths) == 1 else None
 
 
-def _divided(items: Iterable[Any], what: str) -> list[Any]:
+def _unbatch_items(items: Iterable[Any], what: str) -> list[Any]:
     """Return the individual samples of a loader with `batch_size=None`, whose items may already be batches."""
     samples, most = list[Any](), 1
     for item in items:
-        length = _length(item)
+        length = _batch_length(item)
         most = max(most, length or 1)
         if length is None:
             samples.append(item)
@@ -487,7 +487,7 @@ def _divided(items: Iterable[Any], what: str) -> list[Any]:
     return samples
 
 
-def _drawn(loader: DataLoader[Any], what: str) -> tuple[Any, Tensor | None]:
+def _resolve_sampler(loader: DataLoader[Any], what: str) -> tuple[Any, Tensor | None]:
     """Return the part of a loader's data set that its sampler draws from, and the sampling weights (None if
     uniform).
     """
@@ -516,7 +516,7 @@ def _drawn(loader: DataLoader[Any], what: str) -> tuple[Any, Tensor | None]:
     return data, None
 
 
-def _labels(samples: list[Any]) -> Tensor | None:
+def _collect_labels(samples: list[Any]) -> Tensor | None:
     """Return the integer class labels (n,) of uncollated samples; None if they have none."""
     labels = [torch.as_tensor(each[-1]) for each in samples if isinstance(each, tuple | list) and _is_number(each[-1])]
     whole = len(labels) == len(samples) and not any(each.dim() or each.is_floating_point() for each in labels)
@@ -543,7 +543,7 @@ def _known_targets(dataset: Any) -> Tensor | None:
 
 
 @contextmanager
-def _global_generators() -> Iterator[Callable[[], bool]]:
+def _preserve_random_state() -> Iterator[Callable[[], bool]]:
     """Restore the states of the global random generators when the context exits.
 
     Yields:
@@ -552,18 +552,18 @@ def _global_generators() -> Iterator[Callable[[], bool]]:
     before = states()
     of_numpy: Any = before[1]
 
-    def used() -> bool:
+    def has_state_changed() -> bool:
         now: Any = np.random.get_state()  # name, keys, position and more
         same = now[2:] == of_numpy[2:] and np.array_equal(now[1], of_numpy[1])
         return not same or random.getstate() != before[2]
 
     try:
-        yield used
+        yield has_state_changed
     finally:
         restore(before)
 
 
-def _bytes(value: Any) -> int:
+def _estimate_bytes(value: Any) -> int:
     """Estimate the memory of a nested sample or batch, in bytes."""
     if isinstance(value, Tensor):
         return value.numel() * value.element_size()
@@ -572,10 +572,10 @@ def _bytes(value: Any) -> int:
     if isinstance(value, list) and value and isinstance(value[0], int | float):
         return 32 * len(value)  # Python's numbers are objects
     parts = value.values() if isinstance(value, Mapping) else value if isinstance(value, tuple | list) else ()
-    return sum(map(_bytes, parts))
+    return sum(map(_estimate_bytes, parts))
 
 
-def _described(value: Any) -> str:
+def _describe_type(value: Any) -> str:
     """Describe a value's type for an error message, with its keys or length."""
     if isinstance(value, Mapping):
         return f"a mapping of {', '.join(map(str, value))}"

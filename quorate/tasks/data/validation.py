@@ -12,11 +12,11 @@ from torch import Tensor
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Task
 from quorate.tasks.data import CompactData, Data
-from quorate.tasks.data.held_out import divided
+from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.samples import Samples, subset
 
 
-def on_training_data(task: Any, share: float) -> Task:
+def evaluate_on_held_out(task: Any, share: float) -> Task:
     """Return a task that is evaluated on a held-out part of its training data, instead of the test data.
 
     Args:
@@ -29,7 +29,7 @@ def on_training_data(task: Any, share: float) -> Task:
     is_held = choose_table_rows(task, None, share, "validation")
     if is_held is None:
         is_held = torch.zeros(len(task.train), dtype=torch.bool)
-        is_held[divided(len(task.train), share, "validation")[1]] = True
+        is_held[split_indices(len(task.train), share, "validation")[1]] = True
     return use_validation_as_test(_move_to_validation(task, is_held), task)
 
 
@@ -93,10 +93,10 @@ def hold_out(task: Any, share: float, *, by_owner: bool) -> Task:
     if (rows := choose_table_rows(task, None, share, "validation")) is not None:
         is_held = rows
     elif by_owner and len(owners) > 1 and (tested is None or not torch.isin(owners, tested).any()):
-        chosen = divided(len(owners), share, "validation")[1]
+        chosen = split_indices(len(owners), share, "validation")[1]
         is_held, whose = torch.isin(owner, chosen), f", all samples of {len(chosen):,} of {len(owners):,} owners,"
     else:
-        is_held[divided(len(train), share, "validation")[1]] = True
+        is_held[split_indices(len(train), share, "validation")[1]] = True
         for lost in (torch.bincount(owner[~is_held], minlength=len(owners)) == 0).nonzero()[:, 0]:
             is_held[(owner == lost).nonzero()[0]] = False
     if not is_held.any():

@@ -354,10 +354,10 @@ def enforce(gate: DataGate) -> Iterator[DataGate]:
 @functools.cache
 def _install_hook() -> None:
     """Add the audit hook once, as it can't be removed."""
-    sys.addaudithook(_audit)
+    sys.addaudithook(_on_audit_event)
 
 
-def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
     """Audit hook: pass every file that is opened for reading to the active gate."""
     if event != "open" or not _gates or _is_trusted.get():
         return

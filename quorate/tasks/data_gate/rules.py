@@ -93,7 +93,7 @@ class DataRules:
         """
         if fold_names(names) & fold_names(self.never):
             return "never"
-        if self.columns and not set(map(_spell, names)) & set(map(_spell, self.columns)):
+        if self.columns and not set(map(_fold_keeping_accents, names)) & set(map(_fold_keeping_accents, self.columns)):
             return "columns"
         return None
 
@@ -108,7 +108,7 @@ def fold_names(names: Iterable[str]) -> set[str]:
     return set(map(fold_name, names)) - {""}
 
 
-def _spell(name: str) -> str:
+def _fold_keeping_accents(name: str) -> str:
     """Normalize a column name by removing case, whitespace and punctuation; accents stay, as they can change a word."""
     return re.sub(r"[\W_]", "", unicodedata.normalize("NFC", name).lower()) or name.strip()
 

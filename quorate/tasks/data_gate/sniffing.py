@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from quorate.tasks.data_gate.rules import fold_names
-from quorate.tasks.readers.lines import encoding_of
+from quorate.tasks.readers.lines import detect_encoding
 from quorate.tasks.readers.tables import SEPARATORS
 
 _SUFFIXES = (
@@ -43,13 +43,13 @@ def holds_table(path: Path, known: Collection[str]) -> bool:
     start = _read_start(path)
     if _BINARY_TABLE.match(start):
         return True
-    text = start.decode(encoding_of(start[:4]), "replace")
+    text = start.decode(detect_encoding(start[:4]), "replace")
     if "\0" in text:
         return False
     lines = [line for line in text.splitlines() if line.strip()][:_LINES]
     if holds_records(text) or (len(lines) > 1 and fold_names(lines[:1]) & set(known)):
         return True
-    by_separator = [_split(lines, separator) for separator in SEPARATORS]
+    by_separator = [_split_into_cells(lines, separator) for separator in SEPARATORS]
     by_blanks = [line.split() for line in lines[:2]]
     return any(map(_is_regular, by_separator)) or any(_has_header(rows, known) for rows in (*by_separator, by_blanks))
 
@@ -69,7 +69,7 @@ def _read_start(path: Path) -> bytes:
     return start
 
 
-def _split(lines: Sequence[str], separator: str) -> list[list[str]]:
+def _split_into_cells(lines: Sequence[str], separator: str) -> list[list[str]]:
     try:
         return list(csv.reader(lines, delimiter=separator, skipinitialspace=True))
     except csv.Error:

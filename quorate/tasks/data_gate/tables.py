@@ -33,7 +33,7 @@ from quorate.tasks.data_gate.gate import DataGate
 from quorate.tasks.data_gate.rules import DataRefused, fold_name, fold_names
 from quorate.tasks.data_gate.sniffing import holds_records
 from quorate.tasks.readers import LIMIT, open_content
-from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
+from quorate.tasks.readers.lines import detect_encoding, refuse_other_formats
 from quorate.tasks.readers.tables import SEPARATORS
 
 _START = limits.HEADER_CHARACTERS  # characters in which the header is searched
@@ -73,15 +73,15 @@ def read_guarded(
         table = _read_named_text(gate, rules, path, encoding) if rule and is_delimited(path) else None
         if table is None:
             locate = partial(_locate_in_sheet, rules, path) if rule else find_header
-            table = _select(gate, rules, read_cells(path, encoding, sheet, header, is_code, locate))
+            table = _filter_allowed_columns(gate, rules, read_cells(path, encoding, sheet, header, is_code, locate))
         table = table if as_written else keep_table_rows(table, is_code)
 
-    def place(row: int) -> int:
+    def line_number(row: int) -> int:
         """Return a row's line number in the file, which may re-read the file through the gate."""
         with gate.reading(path, by_columns=True):  # the number of a line is found by reading the file again
             return table.place(row)
 
-    return replace(table, place=place)
+    return replace(table, place=line_number)
 
 
 class _Choice(NamedTuple):
@@ -91,7 +91,7 @@ class _Choice(NamedTuple):
     person: int | None
 
 
-def _choose(gate: DataGate, rules: ColumnRules, path: Path, names: Sequence[str], encoding: str = "") -> _Choice:
+def _choose_allowed_columns(gate: DataGate, rules: ColumnRules, path: Path, names: Sequence[str], encoding: str = "") -> _Choice:
     """Decide which of a table's columns the rules allow, and record the decision in the gate."""
     readings = [_list_readings(name, encoding) for name in names]
     forbidden = {name for name, each in zip(names, readings, strict=True) if rules.find_forbidding_rule(each)}
@@ -109,7 +109,7 @@ def _choose(gate: DataGate, rules: ColumnRules, path: Path, names: Sequence[str]
     return _Choice(allowed, people[0] if len(people) == 1 else None)
 
 
-def _select(gate: DataGate, rules: ColumnRules, table: Table) -> Table:
+def _filter_allowed_columns(gate: DataGate, rules: ColumnRules, table: Table) -> Table:
     """Reduce a table that the ordinary reader has read to its allowed columns, and attach the rows' origins."""
     names = list(table.columns)
     if rules.limiting_rule and not fold_names(names) & rules.known:
@@ -117,9 +117,9 @@ def _select(gate: DataGate, rules: ColumnRules, table: Table) -> Table:
             raise _refuse_table(rules, table.path, "names columns, and the table has no header")
         if len(names) == 1 and _may_be_several(names[0], table.columns[names[0]], rules.known):
             raise _refuse_table(rules, table.path, "names columns, and those of the table can't be told apart")
-    allowed, person = _choose(gate, rules, table.path, names)
-    ids = None if person is None else table.columns[names[person]].written().to_list()
-    origins = _number(gate, rules, table.path, len(table), ids)
+    allowed, person = _choose_allowed_columns(gate, rules, table.path, names)
+    ids = None if person is None else table.columns[names[person]].as_text().to_list()
+    origins = _assign_origins(gate, rules, table.path, len(table), ids)
     return replace(
         table, columns=ByName({names[each]: table.columns[names[each]] for each in allowed}), origins=origins
     )
@@ -127,11 +127,11 @@ def _select(gate: DataGate, rules: ColumnRules, table: Table) -> Table:
 
 def _may_be_several(heading: str, cells: Cells, known: Collection[str]) -> bool:
     """Return whether a table's only column may really be several, joined by an unsupported separator such as spaces."""
-    below = " ".join(each or "" for each in cells.written().head(1))  # the header, if the heading is a title
+    below = " ".join(each or "" for each in cells.as_text().head(1))  # the header, if the heading is a title
     return not re.fullmatch(r"\w+", heading) or bool(fold_names(re.split(r"\W+", below)) & set(known))
 
 
-def _number(
+def _assign_origins(
     gate: DataGate, rules: ColumnRules, path: Path, rows: int, ids: Iterable[str | None] | None
 ) -> Tensor | None:
     """Return the origins of a table's rows: from the person ids if given, otherwise from the row numbers."""
@@ -208,13 +208,13 @@ def _read_named_text(gate: DataGate, rules: ColumnRules, path: Path, encoding: s
     _require_titles_only(rules, path, top, row)
     names = name_columns(top[row])
     limits.require_columns(path, len(names))
-    allowed, person = _choose(gate, rules, path, names, encoding)
+    allowed, person = _choose_allowed_columns(gate, rules, path, names, encoding)
     require_rows(path, length, len(allowed), separator, opened_as)
     lines, cells = _read_body(path, separator, row + 1, len(names), [*allowed, *([] if person is None else [person])])
     ids = None if person is None else [_list_readings(each)[0] for each in cells.pop()]
     notes = [f"left out the {row} lines above the header"] if any(map(any, top[int(bool(stated)) : row])) else []
-    columns = _decode(path, [names[place] for place in allowed], cells, encoding, notes)
-    origins = _number(gate, rules, path, len(lines), ids)
+    columns = _decode_columns(path, [names[place] for place in allowed], cells, encoding, notes)
+    origins = _assign_origins(gate, rules, path, len(lines), ids)
     return Table(path, columns, lines.__getitem__, "." if separator == "," else "", notes, origins)
 
 
@@ -224,7 +224,7 @@ def _open_text(path: Path) -> Iterator[io.TextIOWrapper]:
     with open_content(path) as file:
         start = file.peek(64)[:64]  # type: ignore[attr-defined]
         refuse_other_formats(path, start)
-        encoding = encoding_of(start[:4])
+        encoding = detect_encoding(start[:4])
         text = io.TextIOWrapper(file, encoding, "surrogateescape" if encoding == "utf-8-sig" else "replace")
         limit = csv.field_size_limit(min(LIMIT, 2**31 - 1))
         try:
@@ -272,10 +272,10 @@ def _read_body(
     return lines, columns
 
 
-def _decode(path: Path, names: list[str], cells: list[list[str]], encoding: str, notes: list[str]) -> ByName[Cells]:
+def _decode_columns(path: Path, names: list[str], cells: list[list[str]], encoding: str, notes: list[str]) -> ByName[Cells]:
     """Decode names and cells in the given encoding; without one, as UTF-8 or else as Windows-1252, with a note."""
     with open_content(path) as file:
-        is_wide = encoding_of(file.read(4)) != "utf-8-sig"
+        is_wide = detect_encoding(file.read(4)) != "utf-8-sig"
     if not encoding and any(_NOT_UTF8.search("".join(each)) for each in (names, *cells)):
         encoding = "cp1252"
         notes.append("read as Windows-1252")

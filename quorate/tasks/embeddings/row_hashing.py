@@ -32,7 +32,7 @@ def mix64(z: NDArray[np.uint64]) -> NDArray[np.uint64]:
     return z
 
 
-def _numbers(ids: Tensor, seed: int) -> NDArray[np.uint64]:
+def _hash_to_uint64(ids: Tensor, seed: int) -> NDArray[np.uint64]:
     """Return a seeded 64-bit hash of each id."""
     return mix64(ids.numpy().view(np.uint64) + np.uint64((seed * _STEP + _STEP) % (1 << 64)))
 
@@ -43,7 +43,7 @@ def hash_ids(ids: Tensor, seed: int) -> Tensor:
     Args:
         ids: (n,), int64, on the CPU.
     """
-    return torch.from_numpy((_numbers(ids, seed) >> np.uint64(1)).view(np.int64))
+    return torch.from_numpy((_hash_to_uint64(ids, seed) >> np.uint64(1)).view(np.int64))
 
 
 def hashed_normal(ids: Tensor, columns: int, rand: Rand) -> Tensor:
@@ -55,7 +55,7 @@ def hashed_normal(ids: Tensor, columns: int, rand: Rand) -> Tensor:
         ids: (n,), int64, on the CPU.
     """
     steps = np.arange(1, columns + 1, dtype=np.uint64) * np.uint64(_STEP)
-    z = mix64(_numbers(ids, rand.seed)[:, None] + steps)
+    z = mix64(_hash_to_uint64(ids, rand.seed)[:, None] + steps)
     total = (z & np.uint64(_RANGE - 1)).astype(np.float64)
     for part in range(1, _UNIFORMS):
         total += (z >> np.uint64(16 * part)) & np.uint64(_RANGE - 1)

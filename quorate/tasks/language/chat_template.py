@@ -82,7 +82,7 @@ class ChatTemplate:
     def apply(self, chat: Chat, messages: Sequence[Mapping[str, Any]], **arguments: Any) -> Any:
         """Call `apply_chat_template` on some messages, with the tools and options of a chat, and with `DATE`."""
         tools = list(chat.tools) or None  # Llama 3 describes an empty list
-        template = _fix_date(self._tokenizer.get_chat_template(None, tools))
+        template = _pin_date(self._tokenizer.get_chat_template(None, tools))
         return self._tokenizer.apply_chat_template(
             list(messages), tools=tools, chat_template=template, **arguments, **chat.options
         )
@@ -103,7 +103,7 @@ class ChatTemplate:
         marker = "QZ"
         while marker in text:
             marker += "J"
-        fields, marked, written = self._mark(chat, messages, text, marker)
+        fields, marked, written = self._render_with_markers(chat, messages, text, marker)
         pattern = re.compile(rf"{marker}(\d+)X")
         places, removed = dict[int, int](), 0
         for found in pattern.finditer(written):
@@ -117,7 +117,7 @@ class ChatTemplate:
         if "strftime_now" in self._tokenizer.get_chat_template(None, list(chat.tools) or None):
             remarks.append(f"in {{}} chats, the template gets the date {DATE:%Y-%m-%d}, so that a run can be repeated")
 
-        def align(count: int, asks: bool) -> tuple[int, str]:
+        def locate_prefix_end(count: int, asks: bool) -> tuple[int, str]:
             """Render the first `count` messages; return their last marker's position in the full text, and the text
             after it.
             """
@@ -132,9 +132,9 @@ class ChatTemplate:
             own = [places[key] for key in places if fields[key].message == number]
             start = answers[-1].end if answers else 0
             if number:
-                place, prompt = align(number, True)
-                start = max(start, place + _count_common(text[place : min(own, default=len(text))], prompt))
-            end, is_closed = self._find_end(text, start, *align(number + 1, False))
+                place, prompt = locate_prefix_end(number, True)
+                start = max(start, place + _common_prefix_before_tag(text[place : min(own, default=len(text))], prompt))
+            end, is_closed = self._find_end(text, start, *locate_prefix_end(number + 1, False))
             if not all(start < each <= end for each in own) or end < start:
                 raise UnsupportedChat("an answer can't be found in what the template writes")
             answers.append(Answer(start, end, message.learnt))
@@ -148,7 +148,7 @@ class ChatTemplate:
             place: position of the last marker before the answer's end.
             closing: the text that follows that marker if the answer is the last message.
         """
-        end = max(start, place + _count_common(text[place : place + len(closing)], closing))
+        end = max(start, place + _common_prefix_before_tag(text[place : place + len(closing)], closing))
         begin = max(start, place)
         if found := self._ends.search(text, begin, end):
             return found.end(), True
@@ -187,7 +187,7 @@ class ChatTemplate:
         if any(each["content"] is None for each in given):
             variants.append([each | {"content": each["content"] or ""} for each in given])
         if any(map(_list_calls, given)):
-            variants += [_convert_arguments(each) for each in variants]
+            variants += [_toggle_argument_encoding(each) for each in variants]
         found, errors = list[tuple[list[dict[str, Any]], str]](), list[UnsupportedChat]()
         for variant in variants:
             try:
@@ -207,7 +207,7 @@ class ChatTemplate:
             ),
         )
 
-    def _mark(
+    def _render_with_markers(
         self, chat: Chat, messages: Sequence[dict[str, Any]], text: str, marker: str
     ) -> tuple[list[_Field], list[dict[str, Any]], str]:
         """Add markers to all fields where they don't alter the rendering; return those fields, the messages and the
@@ -242,7 +242,7 @@ class ChatTemplate:
 
 
 @cache
-def _fix_date(template: str) -> str:
+def _pin_date(template: str) -> str:
     """Return the template with `strftime_now` redefined to format `DATE`; `transformers` offers no hook for this."""
     if "strftime_now" not in template:
         return template
@@ -259,14 +259,14 @@ def _compile_any(texts: Sequence[str]) -> re.Pattern[str]:
     return re.compile("|".join(map(re.escape, sorted(texts, key=len, reverse=True))) or "(?!)")
 
 
-def count_shared(first: Iterable[object], second: Iterable[object]) -> int:
+def common_prefix_length(first: Iterable[object], second: Iterable[object]) -> int:
     """Return the length of the common prefix of two sequences."""
     return sum(1 for _ in takewhile(bool, map(eq, first, second)))
 
 
-def _count_common(text: str, other: str) -> int:
+def _common_prefix_before_tag(text: str, other: str) -> int:
     """Return the length of two texts' common prefix, excluding a trailing partial tag in which they diverge."""
-    common = other[: count_shared(text, other)]
+    common = other[: common_prefix_length(text, other)]
     return len(common if common == other else _UNCLOSED.sub("", common))
 
 
@@ -279,7 +279,7 @@ def _list_calls(message: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [each for each in functions if isinstance(each, dict) and isinstance(each.get("name"), str)]
 
 
-def _convert_arguments(messages: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def _toggle_argument_encoding(messages: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the messages with tool call arguments converted from JSON strings to objects, and vice versa."""
     converted = deepcopy(list(messages))
     for call in (each for message in converted for each in _list_calls(message)):

@@ -11,7 +11,7 @@ import numpy as np
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.data_gate.people import NOBODY
-from quorate.tasks.language.chat_template import count_shared
+from quorate.tasks.language.chat_template import common_prefix_length
 from quorate.tasks.language.documents import Document
 from quorate.tasks.language.formats import Chat, Completion, Tokenized
 from quorate.tasks.language.long_texts import WINDOW
@@ -159,9 +159,9 @@ class Encoder:
                 )
             if len(content.tokens) > 1 and content.learnt[1:].all():
                 return content
-            return self._cut(content, "records", where)
+            return self._truncate(content, "records", where)
         if isinstance(content, Completion):
-            return self._cut(self._encode_completion(content, where), "completions", where)
+            return self._truncate(self._encode_completion(content, where), "completions", where)
         chat = content if isinstance(content, Chat) else Chat(content)
         try:
             found, remarks = self._tokens.encode_chat(
@@ -172,7 +172,7 @@ class Encoder:
             return None
         for remark in remarks:
             self._remarks.add(remark, where)
-        return self._cut(found, "chats", where)
+        return self._truncate(found, "chats", where)
 
     def _encode_completion(self, content: Completion, where: str) -> Tokenized:
         """Tokenize prompt and completion together, and mask the prefix shared with the prompt's own tokens, as TRL
@@ -180,7 +180,7 @@ class Encoder:
         """
         prompt = self._tokens.encode(content.prompt)
         tokens = np.concatenate([np.asarray(each, dtype=np.int64) for each in self._encode_text("".join(content))])
-        start = count_shared(prompt, tokens)
+        start = common_prefix_length(prompt, tokens)
         if start < len(prompt):
             self._remarks.add(
                 "in {} records, one token spans the end of the prompt and the start of the completion, and is learnt;"
@@ -213,7 +213,7 @@ class Encoder:
             raise UnsupportedChat(f"they have no answer to learn, which is a message of `{ANSWERS}` after a question")
         return found
 
-    def _cut(self, document: Tokenized, kind: str, where: str) -> Tokenized | None:
+    def _truncate(self, document: Tokenized, kind: str, where: str) -> Tokenized | None:
         """Truncate a document to the sequence length; None if no token that counts in the loss remains."""
         places, most = np.flatnonzero(document.learnt[1:]) + 1, self._length
         if not len(places):

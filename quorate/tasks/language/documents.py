@@ -13,10 +13,10 @@ import polars as pl
 from torch import Tensor
 
 from quorate.core.errors import DataError, suggestion
-from quorate.tasks.columns import normal
+from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.files import is_delimited
 from quorate.tasks.columns.site_files import TABLE_SUFFIXES
-from quorate.tasks.columns.tables import files_of, find_mapping, read_rows
+from quorate.tasks.columns.tables import find_files, find_mapping, read_rows
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.data_gate.records import require_allowed_keys, require_allowed_names
 from quorate.tasks.language.formats import (
@@ -32,8 +32,8 @@ from quorate.tasks.language.formats import (
 from quorate.tasks.language.messages import MESSAGES as MESSAGES
 from quorate.tasks.language.messages import Message as Message
 from quorate.tasks.language.messages import UnsupportedChat, parse_nested
-from quorate.tasks.language.messages import messages_of as messages_of
-from quorate.tasks.language.records import JSON, NESTED, Record, read_records, suffix_of
+from quorate.tasks.language.messages import parse_messages as parse_messages
+from quorate.tasks.language.records import JSON, NESTED, Record, read_records, format_suffix
 from quorate.tasks.language.remarks import Remarks
 from quorate.tasks.readers import require_folder
 from quorate.tasks.readers.texts import decode_in_pieces, read_utf8
@@ -92,10 +92,10 @@ def iterate_documents(
         DataError: if a file can't be read, or there is no document.
     """
     folder, is_empty = require_folder(data), True
-    expanded = [each for name in ([names] if isinstance(names, str) else names) for each in _expand(folder, name)]
-    for number, path in enumerate(files_of(folder, expanded)):
+    expanded = [each for name in ([names] if isinstance(names, str) else names) for each in _expand_saved_dataset(folder, name)]
+    for number, path in enumerate(find_files(folder, expanded)):
         name = str(path.relative_to(folder) if path.is_relative_to(folder) else path)
-        if suffix_of(path) in (*JSON, *NESTED, *TABLE_SUFFIXES):
+        if format_suffix(path) in (*JSON, *NESTED, *TABLE_SUFFIXES):
             whose = str(path.parent) if _SHARD.fullmatch(path.name) else number
             documents = _RecordFile(folder, name, selection, owner, whose, remarks).read()
         elif selection.format in ("auto", "text") and not selection.prompt:
@@ -112,7 +112,7 @@ def iterate_documents(
         raise DataError(f"`{names}` holds no text", "; ".join([*remarks.list_notes(), "name other files as `file`"]))
 
 
-def _expand(folder: Path, name: str) -> list[str]:
+def _expand_saved_dataset(folder: Path, name: str) -> list[str]:
     """Expand a folder written by `save_to_disk` to the names of its shard files; return any other name as `[name]`."""
     gate, saved = get_gate(), folder / name
     paths = [each for pattern in ("data-*.arrow", "*/data-*.arrow") for each in sorted(saved.glob(pattern))]
@@ -178,7 +178,7 @@ class _RecordFile:
             named = [self._owner, selection.prompt, "" if selection.column == TEXT else selection.column]
             require_allowed_names(self._gate, self._path, filter(None, named))
         records = read_records(self._path, notes)
-        if suffix_of(self._path) in TABLE_SUFFIXES:
+        if format_suffix(self._path) in TABLE_SUFFIXES:
             records = self._rename_columns(records)
             first = list[Record]()  # up to the first row that shows what the column holds
             for record in records:
@@ -200,16 +200,16 @@ class _RecordFile:
         """
         selection, names = self._selection, dict[str, str]()
         spelt = {
-            normal(each): each for each in (*KNOWN_FIELDS, selection.column, selection.prompt, self._owner) if each
+            normalize_name(each): each for each in (*KNOWN_FIELDS, selection.column, selection.prompt, self._owner) if each
         }
         settings = find_mapping(self._folder, self._path).settings
-        common = {normal(each.source or name): name for name, each in settings.items()}
+        common = {normalize_name(each.source or name): name for name, each in settings.items()}
         ignored = {name for name, each in settings.items() if each.kind == "ignore"}
         for record in records:
             if not names:
-                mapped = {each: common.get(normal(each), each) for each in record.fields}
+                mapped = {each: common.get(normalize_name(each), each) for each in record.fields}
                 for heading, name in mapped.items():
-                    known = spelt.get(normal(name), name)
+                    known = spelt.get(normalize_name(name), name)
                     if name not in ignored:
                         names[heading] = name if known in mapped.values() else known
             yield record._replace(fields={name: record.fields[each] for each, name in names.items()})
@@ -243,7 +243,7 @@ class _RecordFile:
         where, fields = f"`{self._name}`, {record.place}", record.fields
         if (layout := self._selection.choose_layout(fields, where)) is None:
             raise self._explain_missing_fields(fields, where)
-        if self._owner and self._owner not in fields and suffix_of(self._path) not in JSON:
+        if self._owner and self._owner not in fields and format_suffix(self._path) not in JSON:
             raise DataError(f"`{self._name}` has no column `{self._owner}`", suggestion(self._owner, fields))
         try:
             contents = read_content(layout, fields, where)
@@ -267,7 +267,7 @@ class _RecordFile:
     def _loses_blanks(self) -> bool:
         """Whether the file was read by the gate's own CSV reader, which drops spaces after a separator."""
         assert self._gate is not None
-        if suffix_of(self._path) in (*JSON, *NESTED) or not is_delimited(self._path):
+        if format_suffix(self._path) in (*JSON, *NESTED) or not is_delimited(self._path):
             return False
         return bool(self._gate.rules.person or self._gate.find_column_rules(self._path).limiting_rule)
 

@@ -102,7 +102,7 @@ class Selection:
         ]
         if self.column != TEXT:  # so that a misspelt name is not overlooked
             layouts = [Layout("chat", (MESSAGES,))]
-        found = [each for each in _keep_present(layouts, fields) if not _is_other_value(each, fields)]
+        found = [each for each in _keep_present(layouts, fields) if not _is_false_chat_match(each, fields)]
         found = [each for each in found if self.format in ("auto", each.format)]
         if found or self.column != TEXT or self.format not in ("auto", "chat"):
             return found
@@ -148,7 +148,7 @@ def _keep_present(layouts: Sequence[Layout], names: Collection[str]) -> list[Lay
     return [each for each in layouts if all(name in names for name in each.fields)]
 
 
-def _is_other_value(layout: Layout, fields: Mapping[str, Any]) -> bool:
+def _is_false_chat_match(layout: Layout, fields: Mapping[str, Any]) -> bool:
     """Return whether a field with a chat-like name holds something else, e.g. a `conversation` id."""
     value = fields[layout.fields[0]]
     if layout.format != "chat" or value is None or (layout.fields == (MESSAGES,) and TEXT not in fields):
@@ -249,9 +249,9 @@ def _read_tools(fields: Mapping[str, Any], where: str) -> list[Mapping[str, Any]
 
 def _read_tokens(name: str, fields: Mapping[str, Any], where: str) -> Iterator[Tokenized]:
     """Yield the documents of a pre-tokenized record with their loss masks, unpacked and without padding."""
-    tokens = _read_numbers(fields, name, where)
+    tokens = _read_integers(fields, name, where)
     present = [each for each in ("labels", "attention_mask", "position_ids", *_MASKS) if fields.get(each) is not None]
-    others = {each: _read_numbers(fields, each, where) for each in present}
+    others = {each: _read_integers(fields, each, where) for each in present}
     for other, values in others.items():
         if len(values) != len(tokens):
             raise DataError(
@@ -270,13 +270,13 @@ def _read_tokens(name: str, fields: Mapping[str, Any], where: str) -> Iterator[T
     if "position_ids" in others:
         begins = others["position_ids"] == 0
     if fields.get("seq_lengths") is not None:
-        begins |= np.isin(np.arange(len(tokens)), _read_numbers(fields, "seq_lengths", where).cumsum())
+        begins |= np.isin(np.arange(len(tokens)), _read_integers(fields, "seq_lengths", where).cumsum())
     tokens, learnt = tokens[kept], learnt[kept]
     for start, end in pairwise(sorted({0, *np.flatnonzero(begins[kept]).tolist(), len(tokens)})):
         yield Tokenized(tokens[start:end], learnt[start:end])
 
 
-def _read_numbers(fields: Mapping[str, Any], name: str, where: str) -> np.ndarray:
+def _read_integers(fields: Mapping[str, Any], name: str, where: str) -> np.ndarray:
     """Return a record's field as an int64 array; raise `DataError` unless it is a list of integers."""
     values = parse_nested(fields[name])
     if isinstance(values, str):

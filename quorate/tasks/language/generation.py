@@ -112,9 +112,9 @@ class Continuation:
         if sampling.scores_prompt and not fits:
             raise ValueError(f"a prompt of {len(prompt)} tokens can't be scored in a context of {model.context}")
         keeps_prompt = model.keeps_prompt or sampling.scores_prompt or sampling.logprobs is not None
-        self._begin(len(self._written) if keeps_prompt and fits else None)
+        self._restart_context(len(self._written) if keeps_prompt and fits else None)
 
-    def _begin(self, seen: int | None = None) -> None:
+    def _restart_context(self, seen: int | None = None) -> None:
         """Restart the key-value cache, and queue the text's last tokens to be fed to the model again.
 
         Args:
@@ -125,9 +125,9 @@ class Continuation:
         self._start, self._rest = 0, self._written[-(seen or max(1, context - room)) :]
         if len(self._rest) < len(self._written) and self.first_cut is None:
             self.first_cut = self._count
-        self._go_on(switch + 1 if switch is not None and len(self._rest) > switch else 0)
+        self._take_next_chunk(switch + 1 if switch is not None and len(self._rest) > switch else 0)
 
-    def _go_on(self, least: int = 0) -> None:
+    def _take_next_chunk(self, least: int = 0) -> None:
         """Move the next chunk of queued tokens, at least `least` of them if available, into `new`."""
         count = max(least, _SCORED_AT_ONCE if self._scores_prompt else _AT_ONCE)
         self.new, self._rest = self._rest[:count], self._rest[count:]
@@ -136,7 +136,7 @@ class Continuation:
         """Schedule the key-value cache for recomputation, since a failed step may have left it incomplete."""
         if self._scores_prompt:
             self.prompt_scores.clear()
-        self._begin(self._start + len(self.new) + len(self._rest))
+        self._restart_context(self._start + len(self.new) + len(self._rest))
 
     @property
     def _scores_prompt(self) -> bool:
@@ -170,7 +170,7 @@ class Continuation:
             self.prompt_scores += score_tokens(every[: len(targets)], targets, sampling.logprobs or 0)
         self._start += len(self.new)
         if self._rest:
-            self._go_on()
+            self._take_next_chunk()
             return None
         if sampling.max_tokens == 0:
             self.over = True
@@ -183,9 +183,9 @@ class Continuation:
         self.new = [token]
         self.over = token in self._model.tokens.ends or self._count >= sampling.max_tokens
         if self._start >= self._model.context:
-            self._begin()
+            self._restart_context()
         elif self._start == self._model.rope_switch:  # the keys in the cache are of no use any more
-            self._begin(self._start + 1)
+            self._restart_context(self._start + 1)
         return token
 
     def _apply_penalties(self, logits: Tensor) -> Tensor:
@@ -196,7 +196,7 @@ class Continuation:
         return penalize_occurrences(logits, self._written[len(self._written) - self._count :], self._sampling)
 
 
-def tokens_after(model: LanguageModel, prompt: Sequence[int], sampling: Sampling) -> Iterator[int]:
+def generate_tokens(model: LanguageModel, prompt: Sequence[int], sampling: Sampling) -> Iterator[int]:
     """Generate and yield the tokens that follow a prompt, up to an end token or the token limit."""
     computer, text = OneMachine(model), Continuation(model, 1, prompt, sampling)
     while not text.over:
@@ -205,7 +205,7 @@ def tokens_after(model: LanguageModel, prompt: Sequence[int], sampling: Sampling
             yield token
 
 
-def text_after(
+def generate_text(
     model: LanguageModel, prompt: Sequence[int], sampling: Sampling, tokens: Iterable[int] | None = None
 ) -> Iterator[Written]:
     """Generate the text that follows a prompt, and yield it in chunks; the last chunk says why it ended.
@@ -214,7 +214,7 @@ def text_after(
         tokens: already generated tokens to decode; None: generate them here.
     """
     decoder, held, count = Decoder(model.tokens.decode, prompt), "", 0
-    for token in tokens_after(model, prompt, sampling) if tokens is None else tokens:
+    for token in generate_tokens(model, prompt, sampling) if tokens is None else tokens:
         count += 1
         if token in model.tokens.ends or (sampling.stop and _is_special_stop(model, token, sampling.stop)):
             yield Written(held + decoder.rest(), count, "stop")
@@ -223,7 +223,7 @@ def text_after(
         if found := [held.index(each) for each in sampling.stop if each in held]:
             yield Written(held[: min(found)], count, "stop")
             return
-        sure = len(held) - _begun(held, sampling.stop)
+        sure = len(held) - _partial_stop_length(held, sampling.stop)
         yield Written(held[:sure], count, None)
         held = held[sure:]
     yield Written(held + decoder.rest(), count, "length")
@@ -234,7 +234,7 @@ def _is_special_stop(model: LanguageModel, token: int, stops: Sequence[str]) -> 
     return model.tokens.spell([token]) in stops and not model.tokens.decode([token])
 
 
-def _begun(text: str, stops: Sequence[str]) -> int:
+def _partial_stop_length(text: str, stops: Sequence[str]) -> int:
     """Return the length of the text's longest suffix that could be the beginning of a stop text."""
     longest = min(len(text), max(map(len, stops), default=1) - 1)
     return next((n for n in range(longest, 0, -1) if any(each.startswith(text[-n:]) for each in stops)), 0)
@@ -250,7 +250,7 @@ class Decoder:
     def add(self, token: int) -> str:
         """Append a token, and return the newly completed text; "" while a character is incomplete."""
         self._written.append(token)
-        new = self._new()
+        new = self._decode_pending()
         if not new or new.endswith("\ufffd"):
             return ""
         self._begin, self._done = self._done, len(self._written)
@@ -258,9 +258,9 @@ class Decoder:
 
     def rest(self) -> str:
         """Return the remaining text that `add` has held back as incomplete."""
-        return self._new()
+        return self._decode_pending()
 
-    def _new(self) -> str:
+    def _decode_pending(self) -> str:
         """Decode the tokens that have not been returned as text yet."""
         before = self._decode(self._written[self._begin : self._done])
         return self._decode(self._written[self._begin :])[len(before) :]

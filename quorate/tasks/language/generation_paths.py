@@ -55,14 +55,14 @@ def choose_generation_path(model: Any) -> GenerationPath:
 def is_divisible(model: Any) -> bool:
     """Test whether the model's logits are reproduced when each block runs separately, from hidden states alone."""
 
-    def compute(blocks: PretrainedBlocks, x: Tensor, parts: Sequence[Part]) -> Tensor:
+    def compute_block_by_block(blocks: PretrainedBlocks, x: Tensor, parts: Sequence[Part]) -> Tensor:
         x = blocks.compute(x, parts, 0, 0)
         with blocks.without_ends():
             for number in range(blocks.count):
                 x = blocks.compute(x, parts, number, number + 1)
         return blocks.compute(x, parts, blocks.count, None)
 
-    return _is_exact(model, lambda: partial(compute, make_blocks(model)))
+    return _is_exact(model, lambda: partial(compute_block_by_block, make_blocks(model)))
 
 
 def make_blocks(model: Any) -> PretrainedBlocks:

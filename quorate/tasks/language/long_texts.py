@@ -20,7 +20,7 @@ def encode_in_windows(pieces: Iterable[str], encode: Encoder, window: int = WIND
     """Tokenize the concatenation of `pieces` in overlapping windows, and yield the tokens in chunks."""
     rest, text = iter(pieces), ""
 
-    def read(length: int) -> str:
+    def read_window(length: int) -> str:
         """Return up to `length` characters from the start of the current window, reading more pieces as needed."""
         nonlocal text
         while len(text) <= length and (piece := next(rest, None)) is not None:
@@ -28,15 +28,15 @@ def encode_in_windows(pieces: Iterable[str], encode: Encoder, window: int = WIND
         return text[:length]
 
     size, overlap, done = window, window // _OVERLAP, 0
-    tokens, offsets = encode(read(size))
+    tokens, offsets = encode(read_window(size))
     while len(text) > size:
-        begin = offsets[min(_find(offsets, size - overlap), len(offsets) - 1)][0] if offsets else 0
+        begin = offsets[min(_first_token_from(offsets, size - overlap), len(offsets) - 1)][0] if offsets else 0
         low, high = begin + overlap // 4, size - overlap // 4
-        first, last = _find(offsets, low), _find(offsets, high)
+        first, last = _first_token_from(offsets, low), _first_token_from(offsets, high)
         # A tokenizer that drops unknown characters miscounts all offsets after them, and ends too early.
         if done <= first < last and begin and offsets[-1][1] == size:
-            following, places = encode(read(begin + max(window, 2 * overlap))[begin:])
-            start, end = _find(places, low - begin), _find(places, high - begin)
+            following, places = encode(read_window(begin + max(window, 2 * overlap))[begin:])
+            start, end = _first_token_from(places, low - begin), _first_token_from(places, high - begin)
             shifted = [(one + begin, other + begin) for one, other in places[start:end]]
             if following[start:end] == tokens[first:last] and shifted == offsets[first:last]:
                 yield tokens[done:first]
@@ -44,10 +44,10 @@ def encode_in_windows(pieces: Iterable[str], encode: Encoder, window: int = WIND
                 size, overlap = max(window, 2 * overlap), window // _OVERLAP
                 continue
         size, overlap = 2 * size, 2 * overlap
-        tokens, offsets = encode(read(size))
+        tokens, offsets = encode(read_window(size))
     yield tokens[done:]
 
 
-def _find(offsets: list[tuple[int, int]], place: int) -> int:
+def _first_token_from(offsets: list[tuple[int, int]], place: int) -> int:
     """Return the index of the first token that begins at or after the character position `place`."""
     return bisect_left(offsets, place, key=lambda each: each[0])

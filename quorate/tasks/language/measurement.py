@@ -65,12 +65,12 @@ def _measure_rounding(model: Any, tokens: Tensor) -> float:
     Models with very large attention scores, such as Pythia, amplify rounding a hundred times more than others.
     """
 
-    def disturb(_module: Any, _inputs: Any, output: Tensor) -> Tensor:
+    def add_rounding_noise(_module: Any, _inputs: Any, output: Tensor) -> Tensor:
         noise = torch.randn(output.shape, generator=torch.Generator().manual_seed(0)).to(output)
         return output * (1 + torch.finfo(torch.float32).eps * noise)
 
     expected = sample_logits(call_plain(model, tokens).logits[0])
-    with model.get_input_embeddings().register_forward_hook(disturb):
+    with model.get_input_embeddings().register_forward_hook(add_rounding_noise):
         return find_error(sample_logits(call_plain(model, tokens).logits[0]), expected)
 
 

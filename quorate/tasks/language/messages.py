@@ -57,7 +57,7 @@ class UnsupportedChat(DataError):
     """A valid chat that the model can't be trained on. The error's problem quotes none of its text; the hint may."""
 
 
-def messages_of(given: Any, where: str) -> list[Message]:
+def parse_messages(given: Any, where: str) -> list[Message]:
     """Validate a chat's JSON list of messages, and convert it to `Message` objects.
 
     Args:
@@ -78,7 +78,7 @@ def read_chat(given: Any, where: str) -> list[Message]:
         raise DataError(f"{where}: the chat is a text that is not valid JSON", SAVE_NESTED)
     if not isinstance(given, list):
         raise DataError(f"{where}: the chat is not a list of messages", _EXAMPLE)
-    return [_read_message(_translate(parse_nested(each), where), where) for each in given]
+    return [_read_message(_normalize_message(parse_nested(each), where), where) for each in given]
 
 
 def is_chat(value: Any) -> bool:
@@ -109,7 +109,7 @@ def parse_nested(value: Any) -> Any:
             return value
 
 
-def _translate(given: Any, where: str) -> Any:
+def _normalize_message(given: Any, where: str) -> Any:
     """Convert a message in ShareGPT's or OpenAI's legacy format to the current field names and roles."""
     if not isinstance(given, Mapping):
         return given

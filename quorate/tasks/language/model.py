@@ -15,7 +15,7 @@ from torch.nn import functional
 
 from quorate.core.errors import RecipeError
 from quorate.tasks.language import rows
-from quorate.tasks.language.packing import opened
+from quorate.tasks.language.packing import unpack
 from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Bytes, Tokens
 from quorate.tasks.tiny_gpt import Attention, Embedding, FeedForward
@@ -37,7 +37,7 @@ def count_rows_at_once(length: int, vocabulary: int) -> int:
     return max(1, _AT_ONCE // (4 * length * vocabulary))
 
 
-def compute_surprise(logits: Tensor, tokens: Tensor) -> Tensor:
+def next_token_losses(logits: Tensor, tokens: Tensor) -> Tensor:
     """Return the negative log likelihood (n, length) of all tokens (n, length + 1) but the first."""
     return functional.cross_entropy(  # twice as fast as with the tokens in the second dimension
         logits.flatten(0, -2).float(), tokens[..., 1:].flatten(), reduction="none"
@@ -70,8 +70,8 @@ class LanguageModel(nn.Module, ABC):
         if self._find_plain_reason() is not None:
             return self.forward_plain(x)
         if torch.is_grad_enabled():
-            return self._surprise(x)
-        return torch.cat([self._surprise(part) for part in x.split(self.count_at_once(x.shape[-1] - 1))])
+            return self._packed_losses(x)
+        return torch.cat([self._packed_losses(part) for part in x.split(self.count_at_once(x.shape[-1] - 1))])
 
     def count_at_once(self, length: int) -> int:
         """Return the number of sequences of this length that an evaluation computes in one batch."""
@@ -87,11 +87,11 @@ class LanguageModel(nn.Module, ABC):
             is_cut = end > length  # otherwise, the last target is the next document's first token, which is not learnt
             document = tokens[row, begin : end + 1]
             if end - begin > 1:
-                found.append(self._surprise_alone(document, is_cut))
+                found.append(self._document_losses(document, is_cut))
                 continue
             pair = int(document[0]), int(document[1])  # each token of padding is a document
             if pair not in padding:
-                padding[pair] = self._surprise_alone(document, is_cut)
+                padding[pair] = self._document_losses(document, is_cut)
             found.append(padding[pair])
         return torch.cat(found).view(len(x), length) if found else x.new_zeros(0, length, dtype=torch.float32)
 
@@ -114,7 +114,7 @@ class LanguageModel(nn.Module, ABC):
         """Return why documents must be computed separately; None if they can be packed."""
         return self._plain_reason
 
-    def _surprise_alone(self, tokens: Tensor, ends_document: bool) -> Tensor:
+    def _document_losses(self, tokens: Tensor, ends_document: bool) -> Tensor:
         """Return the negative log likelihood (n,) of all but the first of one document's tokens (n + 1,).
 
         Args:
@@ -124,11 +124,11 @@ class LanguageModel(nn.Module, ABC):
         logits = self.logits(tokens[None, :-1], every[None], (every[:, None] >= every)[None])
         return functional.cross_entropy(logits[0].float(), tokens[1:], reduction="none")
 
-    def _surprise(self, x: Tensor) -> Tensor:
+    def _packed_losses(self, x: Tensor) -> Tensor:
         """Return the negative log likelihood (n, length) of each next token in packed sequences."""
-        tokens, positions, sees = opened(x)
+        tokens, positions, sees = unpack(x)
         logits = self.logits(tokens[..., :-1], positions[..., :-1], sees[..., :-1, :-1])
-        return compute_surprise(logits, tokens)
+        return next_token_losses(logits, tokens)
 
     @abstractmethod
     def logits(self, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:
@@ -201,16 +201,16 @@ class Gpt(LanguageModel):
         x = self.embedding(tokens, positions)
         for attention, feed_forward in zip(self.attention, self.feed_forward, strict=True):
             x = feed_forward(attention(x, sees))
-        return self._output(x)
+        return self._project_to_logits(x)
 
     def compute(self, x: Tensor, parts: Sequence[Part], begin: int = 0, end: int | None = None) -> Tensor:
         x = self.embedding(x[None], rows.positions(parts)[None].to(x.device)) if x.dtype == torch.int64 else x[None]
         for number in range(begin, self.blocks if end is None else end):
             attend = partial(rows.attention, parts, number)
             x = self.feed_forward[number](self.attention[number](x, attend=attend))
-        return x[0] if end is not None else self._output(x[0, rows.last_rows(parts).to(x.device)])
+        return x[0] if end is not None else self._project_to_logits(x[0, rows.last_rows(parts).to(x.device)])
 
-    def _output(self, x: Tensor) -> Tensor:
+    def _project_to_logits(self, x: Tensor) -> Tensor:
         """Apply the final norm and the output projection, which is tied to the embedding."""
         assert isinstance(self.embedding.characters, nn.Embedding)
         return functional.linear(self.norm(x), self.embedding.characters.weight)

@@ -73,7 +73,7 @@ def pack(corpus: Corpus, documents: Spans, length: int, end: int, size: int, alo
     _, first, owners = np.unique(documents.owners, return_index=True, return_inverse=True)
     # The last token of a part is the first one of the next, so that each is predicted once.
     counts = np.ones_like(documents.sizes) if alone else np.maximum(1, -((1 - documents.sizes) // length))
-    parts, skipped = documents.select(np.arange(len(counts)).repeat(counts)), _count_up(counts) * length
+    parts, skipped = documents.select(np.arange(len(counts)).repeat(counts)), _concatenated_ranges(counts) * length
     parts = parts._replace(starts=parts.starts + skipped, sizes=np.minimum(parts.sizes - skipped, length + 1))
     ranks = first[owners].repeat(counts)
     parts = parts.select(np.argsort(ranks, kind="stable") if alone else np.lexsort((-parts.sizes, ranks)))
@@ -81,10 +81,10 @@ def pack(corpus: Corpus, documents: Spans, length: int, end: int, size: int, alo
         rows, columns = np.arange(len(counts)), np.zeros_like(counts)
     else:
         rows, columns = _find_best_fit(parts, length + 1)
-    return _fill(corpus, parts, rows, columns, length, np.array(-1 - end, np.int16 if size <= 1 << 15 else np.int32))
+    return _build_sequences(corpus, parts, rows, columns, length, np.array(-1 - end, np.int16 if size <= 1 << 15 else np.int32))
 
 
-def _count_up(counts: np.ndarray) -> np.ndarray:
+def _concatenated_ranges(counts: np.ndarray) -> np.ndarray:
     """Return the concatenation of `arange(count)` for each of the counts."""
     numbers: np.ndarray = np.arange(counts.sum()) - (counts.cumsum() - counts).repeat(counts)
     return numbers
@@ -116,7 +116,7 @@ def _find_best_fit(parts: Spans, width: int) -> tuple[np.ndarray, np.ndarray]:
     return np.array(rows, dtype=np.int64), np.array(columns, dtype=np.int64)
 
 
-def _fill(
+def _build_sequences(
     corpus: Corpus, parts: Spans, rows: np.ndarray, columns: np.ndarray, length: int, padding: np.ndarray
 ) -> Packed:
     """Copy the document parts to their assigned rows and columns, and drop sequences that have no loss tokens."""
@@ -125,7 +125,7 @@ def _fill(
     is_learnt = np.zeros(len(rows), dtype=bool)
     for some in _slice_evenly(len(rows), length + 1):
         sizes = parts.sizes[some]
-        inside, part = _count_up(sizes), np.arange(some.start, some.start + len(sizes)).repeat(sizes)
+        inside, part = _concatenated_ranges(sizes), np.arange(some.start, some.start + len(sizes)).repeat(sizes)
         tokens, flags = corpus.take(parts.starts[part] + inside)
         row, column, flags = rows[part], columns[part] + inside, flags & (inside > 0)
         x[row, column] = np.where(inside > 0, tokens, -1 - tokens)
@@ -136,7 +136,7 @@ def _fill(
     found = [x, learnt, owners]
     if (parts.origins != NOBODY).all():
         order = np.flatnonzero(is_learnt)[np.argsort(rows[is_learnt], kind="stable")]
-        places = _count_up(np.bincount(rows[order]))
+        places = _concatenated_ranges(np.bincount(rows[order]))
         found.append(np.full((count, places.max(initial=0) + 1), NOBODY, dtype=np.int64))
         found[-1][rows[order], places] = parts.origins[order]
     kept = [torch.from_numpy(each if used.all() else each[used]) for each in found]
@@ -149,7 +149,7 @@ def _slice_evenly(count: int, width: int) -> Iterator[slice]:
     return (slice(start, start + step) for start in range(0, count, step))
 
 
-def packed(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Sequences:
+def pack_documents(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Sequences:
     """Pack documents, given as lists of pieces, into sequences with loss weights; see `pack`.
 
     Returns:
@@ -158,7 +158,7 @@ def packed(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Seque
     return _pack_pieces(documents, length, end, alone=False)
 
 
-def beginnings(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Sequences:
+def truncate_documents(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Sequences:
     """Put each document into its own sequence, truncated to `length` predicted tokens."""
     return _pack_pieces(documents, length, end, alone=True)
 
@@ -172,7 +172,7 @@ def _pack_pieces(documents: Sequence[Sequence[Piece]], length: int, end: int, al
     return Sequences(found.x.long(), found.learnt * (len(found.x) / max(1, int(found.learnt.sum()))))
 
 
-def opened(x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+def unpack(x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     """Return the token ids (n, length), the position ids within each document, and the attention mask of packed
     sequences.
 

@@ -48,7 +48,7 @@ from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Pretrained
 from quorate.tasks.language.training_paths import TrainingPath, call_packed, choose_path
 from quorate.tasks.models.frozen_weights import FrozenWeight, keep_as_stored
-from quorate.tasks.models.pretrained import loading, tokenizer
+from quorate.tasks.models.pretrained import loading_pretrained, load_tokenizer
 
 _NO_CACHE = "the whole text is computed for each new token, which is slow: a cache gives other logits for this model"
 _QUANTIZED = (
@@ -94,7 +94,7 @@ class PretrainedModel(LanguageModel):
     def __init__(
         self, name: str, length: int, lora: Lora | None, held: Held | None = None, quantize: Quantization = "none"
     ) -> None:
-        with loading(name) as transformers, announce_use(is_trained=lora is None):
+        with loading_pretrained(name) as transformers, announce_use(is_trained=lora is None):
             if held is None:
                 model, checkpoint = load_whole(transformers, name)
             else:
@@ -110,7 +110,7 @@ class PretrainedModel(LanguageModel):
             raise RecipeError(
                 f"`{name}` has a context of {context} tokens, but `length` is {length}", f"length = {context}"
             )
-        own, generation_config = tokenizer(name), getattr(model, "generation_config", None)
+        own, generation_config = load_tokenizer(name), getattr(model, "generation_config", None)
         super().__init__(Pretrained(own, generation_config, config), context)
         self._held, self._checkpoint, self._has_adapters = held, checkpoint, lora is not None
         self.model: Any = model
@@ -179,7 +179,7 @@ class PretrainedModel(LanguageModel):
             return bool(getattr(self.model.config.get_text_config(), "output_router_logits", False))
         return self._path.auxiliary
 
-    def _surprise_alone(self, tokens: Tensor, ends_document: bool) -> Tensor:
+    def _document_losses(self, tokens: Tensor, ends_document: bool) -> Tensor:
         count = len(tokens) - 1
         # The model is given the last token of a document, too, as it is with `labels`, unless that changes positions.
         document = tokens[: count + (ends_document and count not in (self.context, self.rope_switch))]
@@ -236,7 +236,7 @@ class PretrainedModel(LanguageModel):
         elif self._checkpoint is None:
             self.model.save_pretrained(str(folder))
         else:
-            with _cast(self.model, self._checkpoint.dtypes), self._with_all_ends():
+            with _cast_temporarily(self.model, self._checkpoint.dtypes), self._with_all_end_tokens():
                 self.model.save_pretrained(str(folder))
         self.tokens.save_pretrained(str(folder))
 
@@ -258,7 +258,7 @@ class PretrainedModel(LanguageModel):
         return None
 
     @contextmanager
-    def _with_all_ends(self) -> Iterator[None]:
+    def _with_all_end_tokens(self) -> Iterator[None]:
         """Temporarily list all our end tokens in `generation_config`, so that `transformers` stops where we do."""
         config = self.generation_config or SimpleNamespace(eos_token_id=None)
         before = config.eos_token_id
@@ -272,7 +272,7 @@ class PretrainedModel(LanguageModel):
 
 
 @contextmanager
-def _cast(model: Any, dtypes: Mapping[str, torch.dtype]) -> Iterator[None]:
+def _cast_temporarily(model: Any, dtypes: Mapping[str, torch.dtype]) -> Iterator[None]:
     """Temporarily cast parameters and buffers to the given dtypes; tied weights stay tied."""
     tensors = [(each, each.data, dtypes[name]) for name, each in model.state_dict(keep_vars=True).items()]
     for each, _, dtype in tensors:

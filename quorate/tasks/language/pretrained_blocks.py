@@ -15,12 +15,12 @@ from torch import Tensor, nn
 
 from quorate.core.errors import RecipeError, RunError
 from quorate.tasks.language.rows import Held, Part, attention, last_rows, positions
-from quorate.tasks.models.pretrained import build_from_config, is_without_weights, options_of
+from quorate.tasks.models.pretrained import build_from_config, is_without_weights, pretrained_options
 
 _ATTENTION = "quorate"  # the name of our attention in `transformers`
 
 
-class _Left(Exception):
+class _EarlyExit(Exception):
     """Raised to leave the forward pass early; carries the hidden states after the last requested block."""
 
     def __init__(self, hidden: Tensor) -> None:
@@ -63,10 +63,10 @@ class _Block(nn.Module):
         if self._number < begin:
             return hidden
         if self._number == end:
-            raise _Left(hidden)
+            raise _EarlyExit(hidden)
         found = self.block(hidden, *args, **options)
         if self._number + 1 == end:
-            raise _Left(found)
+            raise _EarlyExit(found)
         return found
 
 
@@ -121,10 +121,10 @@ class PretrainedBlocks:
     def compute(self, x: Tensor, parts: Sequence[Part], begin: int, end: int | None) -> Tensor:
         """Run the blocks from `begin` to `end` on the new tokens of several texts; see `LanguageModel.compute`."""
         if self._switch is None or len({each.start + each.tokens > self._switch for each in parts}) == 1:
-            return self._compute(x, parts, begin, end)
+            return self._run_model(x, parts, begin, end)
         # The model would encode the positions of all texts as those of the longest.
         texts = zip(x.split([each.tokens for each in parts]), parts, strict=True)
-        return torch.cat([self._compute(rows, [part], begin, end) for rows, part in texts])
+        return torch.cat([self._run_model(rows, [part], begin, end) for rows, part in texts])
 
     @contextmanager
     def without_ends(self) -> Iterator[None]:
@@ -141,7 +141,7 @@ class PretrainedBlocks:
             for parent, name, layer in places:
                 setattr(parent, name, layer)
 
-    def _compute(self, x: Tensor, parts: Sequence[Part], begin: int, end: int | None) -> Tensor:
+    def _run_model(self, x: Tensor, parts: Sequence[Part], begin: int, end: int | None) -> Tensor:
         """Call the model once with our attention and block list swapped in; return hidden states or logits."""
         given = None if x.dtype == torch.int64 else x[None]
         inputs = {"input_ids": x[None]} if given is None else {"inputs_embeds": given}
@@ -152,7 +152,7 @@ class PretrainedBlocks:
         try:
             found = self._model(**inputs, **options, logits_to_keep=last_rows(parts).to(x.device))
             return found.logits[0]  # type: ignore[no-any-return]
-        except _Left as left:
+        except _EarlyExit as left:
             return left.hidden[0]
         finally:
             setattr(self._parent, self._name, self._own)
@@ -210,10 +210,10 @@ def load_whole(transformers: Any, name: str) -> tuple[Any, Checkpoint]:
     """Load a whole causal model in its checkpoint's dtype, and return it with facts about the checkpoint."""
     if is_without_weights():
         return build_from_config(transformers, "AutoModelForCausalLM", name), Checkpoint({}, [], False, "")
-    model, facts = transformers.AutoModelForCausalLM.from_pretrained(name, output_loading_info=True, **options_of(name))
+    model, facts = transformers.AutoModelForCausalLM.from_pretrained(name, output_loading_info=True, **pretrained_options(name))
     adapted = str(model.name_or_path) if getattr(model, "peft_config", None) else ""
     has_encoder = not adapted and getattr(
-        transformers.AutoConfig.from_pretrained(name, **options_of(name)), "is_encoder_decoder", False
+        transformers.AutoConfig.from_pretrained(name, **pretrained_options(name)), "is_encoder_decoder", False
     )
     dtypes = {key: each.dtype for key, each in model.state_dict().items()}
     missing = sorted(set(facts["missing_keys"]) & dict(model.named_parameters()).keys())
@@ -231,11 +231,11 @@ def load(transformers: Any, name: str, held: Held | None, *, as_stored: bool = F
     if held is None:
         model = load_whole(transformers, name)[0]
         return model if as_stored else model.float()
-    config = transformers.AutoConfig.from_pretrained(name, **options_of(name))
+    config = transformers.AutoConfig.from_pretrained(name, **pretrained_options(name))
     with torch.device("meta"):
         whole = type(transformers.AutoModelForCausalLM.from_config(config, trust_remote_code=False))
 
-    def built(model: Any, config: Any, *others: Any, **options: Any) -> None:
+    def init_partial_model(model: Any, config: Any, *others: Any, **options: Any) -> None:
         """Initialize the model, then replace the layers that this machine does not hold by `_Absent` placeholders."""
         whole.__init__(model, config, *others, **options)
         _require_known_attention(model)
@@ -252,10 +252,10 @@ def load(transformers: Any, name: str, held: Held | None, *, as_stored: bool = F
         config.tie_word_embeddings = False
     # A part without blocks and ends may have no parameter by which `transformers` could tell its device.
     device = property(lambda model: next((each.device for each in model.parameters()), torch.device("cpu")))
-    kind: Any = type(whole.__name__, (whole,), {"__init__": built, "__module__": whole.__module__, "device": device})
+    kind: Any = type(whole.__name__, (whole,), {"__init__": init_partial_model, "__module__": whole.__module__, "device": device})
     try:
         return kind.from_pretrained(
-            name, config=config, dtype="auto" if as_stored else torch.float32, **options_of(name)
+            name, config=config, dtype="auto" if as_stored else torch.float32, **pretrained_options(name)
         )
     except AttributeError as error:  # its code reaches into a layer that is absent
         raise RecipeError(

@@ -22,12 +22,12 @@ from torch.utils import _pytree
 from quorate.core.errors import RecipeError
 from quorate.core.registry import short
 from quorate.tasks.language.measurement import synthetic_tokens
-from quorate.tasks.language.model import compute_surprise, count_rows_at_once
-from quorate.tasks.language.packing import opened
+from quorate.tasks.language.model import next_token_losses, count_rows_at_once
+from quorate.tasks.language.packing import unpack
 from quorate.tasks.language.pretrained_blocks import find_blocks
 from quorate.tasks.language.training_paths import Packing, call_packed, mark_documents
-from quorate.tasks.models.adapters import leave_out
-from quorate.tasks.units import Chain, named
+from quorate.tasks.models.adapters import exclude_from_state_dict
+from quorate.tasks.units import Chain, build_chain
 
 EMBEDDING, HEAD = "embedding", "head"
 _SHAPE_ROWS = 2  # sequences that are computed on the device "meta"; the output for more has the same other sizes
@@ -69,8 +69,8 @@ class PretrainedUnits:
             raise Indivisible("it does not say which of its layers are blocks") from error
         path = next(name for name, each in model.named_modules() if each is own)
         self._blocks = [f"{path}.{number}" for number in range(len(own))]
-        ends = list(_list_ends(model, own))
-        calls = _observe_calls(model, [*ends, *self._blocks], partial(self._call, model, x))
+        ends = list(_list_non_block_layers(model, own))
+        calls = _observe_calls(model, [*ends, *self._blocks], partial(self._call_on_packed, model, x))
         order = [name for name, _ in calls]
         if unused := [name for name in ends if name not in order]:
             raise Indivisible(f"its layer `{unused[0]}` is not called on a text")
@@ -85,7 +85,7 @@ class PretrainedUnits:
         self._hidden = (output if self._outputs is None else output[0]).to("meta")
         self._skeletons = {x.device: _make_skeleton(model, x.device)}
         for name in self._blocks:
-            vars(self._skeletons[x.device].get_submodule(name))["forward"] = partial(_skip, self._outputs, None)
+            vars(self._skeletons[x.device].get_submodule(name))["forward"] = partial(_bypass_block, self._outputs, None)
 
     @property
     def names(self) -> Sequence[str]:
@@ -95,8 +95,8 @@ class PretrainedUnits:
     def unit(self, model: nn.Module, name: str) -> nn.Module:
         """Return the named unit as a module that shares its layers with `model`, the whole model or a `part`."""
         layers = {path: model.get_submodule(self._prefix + path) for path in self._layers[name]}
-        held = named({self._prefix + path: each for path, each in layers.items()})
-        return _Unit(held, partial(self._apply, name, layers))
+        held = build_chain({self._prefix + path: each for path, each in layers.items()})
+        return _Unit(held, partial(self._run_unit, name, layers))
 
     def part(self, model: nn.Module, names: Collection[str]) -> Chain:
         """Return the layers of the named units; a trainable parameter tied across units becomes two that share
@@ -110,8 +110,8 @@ class PretrainedUnits:
                     for key, each in list(module.named_parameters(recurse=False)):
                         if each.requires_grad and owners.setdefault(id(each), name) != name:
                             setattr(module, key, nn.Parameter(each.data))
-        part = named(layers)
-        leave_out(part, part.state_dict().keys() - model.state_dict().keys())  # the base model of adapters
+        part = build_chain(layers)
+        exclude_from_state_dict(part, part.state_dict().keys() - model.state_dict().keys())  # the base model of adapters
         return part
 
     def require_shapes(self, whole: nn.Module, x: Tensor) -> None:
@@ -125,13 +125,13 @@ class PretrainedUnits:
             for name, paths in self._layers.items():
                 layers = {path: whole.get_submodule(self._prefix + path) for path in paths}
                 layers = {path: _make_skeleton(each, found[0].device) for path, each in layers.items()}
-                found = self._apply(name, layers, found)
+                found = self._run_unit(name, layers, found)
         except Exception as error:
             raise Indivisible(
                 f"the sizes in `{name}` can't be found without data, as in a mixture of experts ({short(error)})"
             ) from error
 
-    def _apply(self, name: str, layers: Mapping[str, nn.Module], inputs: Sequence[Tensor]) -> Any:
+    def _run_unit(self, name: str, layers: Mapping[str, nn.Module], inputs: Sequence[Tensor]) -> Any:
         """Run a unit on (sequences,) or (hidden states, sequences); return the next unit's inputs, or the head's
         losses.
         """
@@ -139,11 +139,11 @@ class PretrainedUnits:
         if x.is_meta:
             found = self._compute_shape(name, layers, inputs)
         elif torch.is_grad_enabled():
-            found = self._compute(name, layers, inputs[0], x)
+            found = self._run_in_skeleton(name, layers, inputs[0], x)
         else:
             most = count_rows_at_once(x.shape[-1], self._vocabulary)
             pieces = zip(inputs[0].split(most), x.split(most), strict=True)
-            found = torch.cat([self._compute(name, layers, *each) for each in pieces])
+            found = torch.cat([self._run_in_skeleton(name, layers, *each) for each in pieces])
         return found if name == HEAD else (found, x)
 
     def _compute_shape(self, name: str, layers: Mapping[str, nn.Module], inputs: Sequence[Tensor]) -> Tensor:
@@ -152,10 +152,10 @@ class PretrainedUnits:
         if name == EMBEDDING:
             return self._hidden.new_empty(rows, length - 1, self._hidden.shape[-1])  # type: ignore[no-any-return]
         hidden = inputs[0][:_SHAPE_ROWS]
-        found = self._compute(name, layers, hidden, torch.zeros(len(hidden), length, dtype=torch.int64))
+        found = self._run_in_skeleton(name, layers, hidden, torch.zeros(len(hidden), length, dtype=torch.int64))
         return found if rows == len(found) else found.new_empty(rows, *found.shape[1:])
 
-    def _compute(self, name: str, layers: Mapping[str, nn.Module], hidden: Tensor, x: Tensor) -> Tensor:
+    def _run_in_skeleton(self, name: str, layers: Mapping[str, nn.Module], hidden: Tensor, x: Tensor) -> Tensor:
         """Run a unit's real layers inside the skeleton; return hidden states or, for the head, token losses (n,
         length).
         """
@@ -163,20 +163,20 @@ class PretrainedUnits:
             self._skeletons[x.device] = _make_skeleton(next(iter(self._skeletons.values())), x.device)
         skeleton = self._skeletons[x.device]
 
-        def call(block: str, forward: Callable[..., Any], real: Mapping[str, nn.Module]) -> Tensor:
+        def call_with_block_replaced(block: str, forward: Callable[..., Any], real: Mapping[str, nn.Module]) -> Tensor:
             """Call the skeleton with the `real` layers inserted, and the named block's forward replaced by
             `forward`.
             """
             gate = copy.copy(skeleton.get_submodule(block))
             vars(gate)["forward"] = forward
-            return self._call(_replace_layers(skeleton, {**real, block: gate}), x)
+            return self._call_on_packed(_replace_layers(skeleton, {**real, block: gate}), x)
 
         if name == HEAD:
-            logits = call(self._blocks[-1], partial(_skip, self._outputs, hidden), layers)
-            return compute_surprise(logits, opened(x)[0].to(logits.device))
+            logits = call_with_block_replaced(self._blocks[-1], partial(_bypass_block, self._outputs, hidden), layers)
+            return next_token_losses(logits, unpack(x)[0].to(logits.device))
         block = self._blocks[0] if name == EMBEDDING else self._layers[name][0]
         try:
-            call(block, _stop, layers if name == EMBEDDING else {})
+            call_with_block_replaced(block, _stop_at_block, layers if name == EMBEDDING else {})
         except _Reached as reached:
             if name == EMBEDDING:
                 return reached.hidden.contiguous()
@@ -185,9 +185,9 @@ class PretrainedUnits:
         found: Tensor = output if self._outputs is None else output[0]
         return found
 
-    def _call(self, model: nn.Module, x: Tensor) -> Tensor:
+    def _call_on_packed(self, model: nn.Module, x: Tensor) -> Tensor:
         """Return a model's logits for packed sequences (n, length + 1)."""
-        tokens, positions, sees = opened(x)
+        tokens, positions, sees = unpack(x)
         return call_packed(model, self._packing, tokens[..., :-1], positions[..., :-1], sees[..., :-1, :-1])
 
 
@@ -226,13 +226,13 @@ def measure_units(whole: Any, packing: Packing, length: int) -> PretrainedUnits:
     return units
 
 
-def _list_ends(module: nn.Module, blocks: nn.Module, prefix: str = "") -> Iterator[str]:
+def _list_non_block_layers(module: nn.Module, blocks: nn.Module, prefix: str = "") -> Iterator[str]:
     """Yield the names of the outermost layers with weights outside the blocks, such as embedding and head."""
     if direct := [name for name in module.state_dict() if "." not in name]:
         raise Indivisible(f"its weight `{prefix}{direct[0]}` belongs to no layer")
     for name, child in module.named_children():
         if child is not blocks and any(each is blocks for each in child.modules()):
-            yield from _list_ends(child, blocks, f"{prefix}{name}.")
+            yield from _list_non_block_layers(child, blocks, f"{prefix}{name}.")
         elif child is not blocks and child.state_dict():
             yield prefix + name
 
@@ -269,12 +269,12 @@ def _replace_layers(module: nn.Module, layers: Mapping[str, nn.Module]) -> nn.Mo
     return found
 
 
-def _skip(outputs: int | None, result: Tensor | None, hidden: Tensor, *_: Any, **__: Any) -> Any:
+def _bypass_block(outputs: int | None, result: Tensor | None, hidden: Tensor, *_: Any, **__: Any) -> Any:
     """Replace a block's forward: return `result`, or else the input, as a tensor or as a tuple of length `outputs`."""
     found = hidden if result is None else result
     return found if outputs is None else (found, *[None] * (outputs - 1))
 
 
-def _stop(hidden: Tensor, *args: Any, **kwargs: Any) -> None:
+def _stop_at_block(hidden: Tensor, *args: Any, **kwargs: Any) -> None:
     """Replace a block's forward: raise `_Reached` with the arguments of the call."""
     raise _Reached(hidden, (args, kwargs))

@@ -64,11 +64,11 @@ def preview_file(file: Path, selection: Selection, separator: str, tokens: Token
     for where, start, size in zip(places, spans.starts, spans.sizes, strict=False):
         document = corpus.take(np.arange(start, start + min(size, length + 1)))
         document.learnt[0] = False  # nothing precedes it from which it could be predicted
-        examples.append(Example(where, int(size), list(_spell_runs(document, tokens))))
+        examples.append(Example(where, int(size), list(_decode_runs(document, tokens))))
     return Preview(len(spans.starts), int(spans.sizes.sum()), corpus.count_learnt(), remarks.list_notes(), examples)
 
 
-def _spell_runs(document: Tokenized, tokens: Tokens) -> Iterator[Run]:
+def _decode_runs(document: Tokenized, tokens: Tokens) -> Iterator[Run]:
     """Yield a document's masked and unmasked stretches with their text. Each is decoded together with its predecessors,
     since a space or a character may span two stretches.
     """

@@ -71,15 +71,15 @@ class NormalFloat4:
     def decode(self, begin: int, end: int, out: Tensor | None = None) -> Tensor:
         """Dequantise the elements from `begin` to `end` to float32, writing into `out` if it is given."""
         if out is None:
-            return self._decode(begin, end)
+            return self._decode_with_library(begin, end)
         whole = 0 if begin % _BLOCK else (end - begin) // _BLOCK * _BLOCK
         for start in range(0, whole, _AT_ONCE):
-            self._look_up(begin + start, out[start : min(start + _AT_ONCE, whole)])
+            self._decode_by_lookup(begin + start, out[start : min(start + _AT_ONCE, whole)])
         for start in range(whole, end - begin, _AT_ONCE):
-            out[start : start + _AT_ONCE] = self._decode(begin + start, min(begin + start + _AT_ONCE, end))
+            out[start : start + _AT_ONCE] = self._decode_with_library(begin + start, min(begin + start + _AT_ONCE, end))
         return out
 
-    def _look_up(self, begin: int, out: Tensor) -> None:
+    def _decode_by_lookup(self, begin: int, out: Tensor) -> None:
         """Dequantise whole blocks from element `begin` into `out` with a lookup table, on the CPU and without
         allocating.
 
@@ -93,7 +93,7 @@ class NormalFloat4:
         np.take(_decode_all_bytes(), indices, out=floats.view(np.int64), mode="wrap")
         out.view(-1, _BLOCK).mul_(self.scales[begin // _BLOCK :][: len(out) // _BLOCK, None])
 
-    def _decode(self, begin: int, end: int) -> Tensor:
+    def _decode_with_library(self, begin: int, end: int) -> Tensor:
         """Dequantise the elements from `begin` to `end` with `bitsandbytes`."""
         library, first, last = _import_library(), begin // _BLOCK, -(-end // _BLOCK)
         shape = torch.Size([last - first, _BLOCK])

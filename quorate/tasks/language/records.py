@@ -40,7 +40,7 @@ class Record(NamedTuple):
     origin: int | None
 
 
-def suffix_of(path: Path) -> str:
+def format_suffix(path: Path) -> str:
     """Return a file's lower-case suffix, ignoring a trailing `.gz`."""
     return Path(path.name.removesuffix(".gz")).suffix.lower()
 
@@ -54,7 +54,7 @@ def read_records(path: Path, notes: list[str]) -> Iterator[Record]:
     Raises:
         DataError: if the file can't be read.
     """
-    gate, suffix = get_gate(), suffix_of(path)
+    gate, suffix = get_gate(), format_suffix(path)
     if suffix not in (*JSON, *NESTED):
         yield from _read_flat_table(path, notes)
         return
@@ -76,7 +76,7 @@ def _read_json(path: Path) -> Iterator[tuple[str, Any]]:
     number, is_list = first[0], first[1].lstrip().startswith("[")
     try:
         if is_list:
-            elements = _split_list(text for _, text in chain([first], lines))
+            elements = _iter_json_list(text for _, text in chain([first], lines))
             yield from ((f"record {place}", each) for place, each in enumerate(elements, start=1))
         else:
             for number, text in chain([first], lines):
@@ -86,7 +86,7 @@ def _read_json(path: Path) -> Iterator[tuple[str, Any]]:
         raise bad_line(path, number, f"{wrong}: {str(error)[:100]}") from error
 
 
-def _split_list(lines: Iterable[str]) -> Iterator[Any]:
+def _iter_json_list(lines: Iterable[str]) -> Iterator[Any]:
     """Parse a JSON list one element at a time, since the whole list would take several times the text's memory."""
     text, decoder = "\n".join(lines), json.JSONDecoder()
 
@@ -134,7 +134,7 @@ def _read_flat_table(path: Path, notes: list[str]) -> Iterator[Record]:
             table = read_guarded(gate, path, "", "", (), lambda name: True, as_written=True)
         notes += [f"{path.name}: {note}" for note in table.notes]
         header = tuple(table.columns)
-        frame = pl.DataFrame({str(place): each.written() for place, each in enumerate(table.columns.values())})
+        frame = pl.DataFrame({str(place): each.as_text() for place, each in enumerate(table.columns.values())})
         origins = [None] * len(table) if table.origins is None else table.origins[:, 0].tolist()
         for number, row in enumerate(frame.iter_rows(buffer_size=_ROWS)):
             if any(row) and row != header:

@@ -35,13 +35,13 @@ class Cache:
         held_keys, held_values, seen = self._held.get(block, (keys[:, :0], values[:, :0], 0))
         total = seen + keys.shape[1]
         if total > held_keys.shape[1]:
-            held_keys, held_values = (_with_room(each, seen, 2 * total) for each in (held_keys, held_values))
+            held_keys, held_values = (_grow_buffer(each, seen, 2 * total) for each in (held_keys, held_values))
         held_keys[:, seen:total], held_values[:, seen:total] = keys, values
         self._held[block] = held_keys, held_values, total
         return held_keys[:, :total], held_values[:, :total]
 
 
-def _with_room(held: Tensor, seen: int, tokens: int) -> Tensor:
+def _grow_buffer(held: Tensor, seen: int, tokens: int) -> Tensor:
     """Return a larger cache buffer with room for `tokens` tokens, holding the first `seen` entries of the old one."""
     larger = held.new_empty(held.shape[0], max(_LEAST, tokens), held.shape[2])
     larger[:, :seen] = held[:, :seen]
@@ -121,18 +121,18 @@ def attention(
         window: size of the sliding window, including the token itself; None: no limit.
     """
     if len(parts) == 1 and parts[0].cache is not None:
-        return _of_one(*parts[0].cache.add(block, keys, values), query, scale, window)
+        return _attend_one_text(*parts[0].cache.add(block, keys, values), query, scale, window)
     found, begin = torch.zeros_like(query), 0
     for cache, _, count, _ in parts:
         rows = slice(begin, begin + count)
         if cache is not None:
             all_keys, all_values = cache.add(block, keys[:, rows], values[:, rows])
-            found[:, rows] = _of_one(all_keys, all_values, query[:, rows], scale, window)
+            found[:, rows] = _attend_one_text(all_keys, all_values, query[:, rows], scale, window)
         begin += count
     return found
 
 
-def _of_one(keys: Tensor, values: Tensor, query: Tensor, scale: float | None, window: int | None) -> Tensor:
+def _attend_one_text(keys: Tensor, values: Tensor, query: Tensor, scale: float | None, window: int | None) -> Tensor:
     """Compute causal, optionally windowed attention of one text's last queries over all its keys and values."""
     count, total, mask = query.shape[1], keys.shape[1], None
     if window is not None and total > window:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from quorate.tasks.language.chat_template import Answer, ChatTemplate, WrittenChat, count_shared
+from quorate.tasks.language.chat_template import Answer, ChatTemplate, WrittenChat, common_prefix_length
 from quorate.tasks.language.formats import Chat, Tokenized
 from quorate.tasks.language.long_texts import encode_in_windows
 from quorate.tasks.language.messages import ANSWERS as ANSWERS
@@ -235,7 +235,7 @@ class Pretrained:
         written = self._template.write(chat)
         if written.text != _replace_surrogates(written.text):
             raise UnsupportedChat("they hold half of a character (a lone surrogate)")
-        tokens, spans = self._locate(written.text, written.answers)
+        tokens, spans = self._locate_answer_tokens(written.text, written.answers)
         sanitizes = getattr(self._tokenizer, "sanitize_control_tokens", False)  # and then tells no offsets
         if sanitizes and tokens != self._template.apply(chat, written.messages, return_dict=False, **_QUIET):
             raise UnsupportedChat("a message holds the text of a special token")
@@ -246,13 +246,13 @@ class Pretrained:
         if not self._has_template:
             remarks.append("the model has no chat template, so {} chats are written as role, newline, content")
         if self._tokenizer.is_fast and self._template.has_generation_marks(chat):
-            marked = self._apply_marks(chat, written, learnt, unlearnt)
+            marked = self._mask_from_generation_marks(chat, written, learnt, unlearnt)
             if any(learnt[each.stop - 1] and not marked[each.stop - 1] for each in spans if each.stop):
                 remarks.append("in {} chats, the template's `generation` marks leave out the end of an answer")
             learnt = marked
         return Tokenized(np.array(tokens, dtype=np.int64), learnt), remarks
 
-    def _apply_marks(self, chat: Chat, written: WrittenChat, learnt: np.ndarray, unlearnt: np.ndarray) -> np.ndarray:
+    def _mask_from_generation_marks(self, chat: Chat, written: WrittenChat, learnt: np.ndarray, unlearnt: np.ndarray) -> np.ndarray:
         """Return the loss mask given by the template's `generation` marks, minus the answers excluded from the loss."""
         found = self._template.apply(chat, written.messages, return_assistant_tokens_mask=True, **_QUIET)
         marked = np.array(found["assistant_masks"], dtype=bool)
@@ -261,12 +261,12 @@ class Pretrained:
                 marked[start:end] = learnt[start:end]
         return marked
 
-    def _locate(self, text: str, answers: Sequence[Answer]) -> tuple[list[int], list[slice]]:
+    def _locate_answer_tokens(self, text: str, answers: Sequence[Answer]) -> tuple[list[int], list[slice]]:
         """Tokenize a text; return the tokens and, for each answer, the slice of tokens that overlap its characters."""
         if not self._tokenizer.is_fast:
             tokens = self._tokenize(text)["input_ids"]
             parts = [[self._tokenize(text[:place])["input_ids"] for place in each[:2]] for each in answers]
-            return tokens, [slice(*(count_shared(tokens, one) for one in each)) for each in parts]
+            return tokens, [slice(*(common_prefix_length(tokens, one) for one in each)) for each in parts]
         tokens, offsets = self._encode_with_offsets(text)
         starts, ends = np.array(offsets, dtype=np.int64).reshape(-1, 2).T
         spans = list[slice]()

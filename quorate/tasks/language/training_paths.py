@@ -18,7 +18,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.registry import short
 from quorate.tasks.language.measurement import are_close, call_plain, sample_logits, synthetic_tokens
 from quorate.tasks.language.model import document_spans
-from quorate.tasks.language.packing import opened
+from quorate.tasks.language.packing import unpack
 
 _SHORT = 12  # tokens of the measurements that don't depend on the length
 _BEGINS = (0, 3, 4, 7)  # of the documents in a packed sequence; one has a single token, as padding has
@@ -83,7 +83,7 @@ def choose_path(model: Any, name: str, length: int) -> TrainingPath:
         if _has_auxiliary_loss(model):
             why = "its configuration adds an auxiliary loss, which is computed for each document"
             return TrainingPath(None, why, auxiliary=True)
-        tokens = opened(x)[0]
+        tokens = unpack(x)[0]
         documents = [tokens[row, begin:end] for row, begin, end in document_spans(x)]
         with _Selections() as of_long:
             alone = [sample_logits(call_plain(model, documents[0]).logits[0])]
@@ -111,30 +111,30 @@ def choose_path(model: Any, name: str, length: int) -> TrainingPath:
 def _try_packing(model: Any, packing: Packing, x: Tensor, expected: Tensor) -> tuple[Tensor | None, str | None]:
     """Test a packing method; return (sampled logits, None) if it matches `expected`, or else (None, reason)."""
     try:
-        if _leaks(model, packing):
+        if _leaks_between_documents(model, packing):
             return None, "packed documents would influence each other in this model"
-        found = sample_logits(call_packed(model, packing, *opened(x))).flatten(0, 1)
-        if not are_close(model, opened(x[:1])[0][0], found, expected):
+        found = sample_logits(call_packed(model, packing, *unpack(x))).flatten(0, 1)
+        if not are_close(model, unpack(x[:1])[0][0], found, expected):
             return None, "this model computes different logits for a packed document than for the document alone"
     except Exception as error:
         return None, f"this model fails on packed documents ({short(error)})"
     return found, None
 
 
-def _leaks(model: Any, packing: Packing) -> bool:
+def _leaks_between_documents(model: Any, packing: Packing) -> bool:
     """Return whether a packed document's logits depend on the documents before it.
 
     Without a leak, the gradient with respect to their embeddings is exactly 0, so rounding can't hide a small leak.
     """
     x, last, embedded = mark_documents(synthetic_tokens(model, 1, _SHORT)[0])[None], _BEGINS[-1], list[Tensor]()
 
-    def track(_module: Any, _inputs: Any, output: Tensor) -> Tensor:
+    def capture_embeddings(_module: Any, _inputs: Any, output: Tensor) -> Tensor:
         """Forward hook that makes the embeddings a leaf tensor, so that their gradient can be computed."""
         embedded.append(output.detach().requires_grad_())
         return embedded[-1].clone()
 
-    with model.get_input_embeddings().register_forward_hook(track), torch.enable_grad():
-        logits = call_packed(model, packing, *opened(x))[0, last:]
+    with model.get_input_embeddings().register_forward_hook(capture_embeddings), torch.enable_grad():
+        logits = call_packed(model, packing, *unpack(x))[0, last:]
         (gradient,) = torch.autograd.grad(logits.square().sum(), embedded[0])
     return bool(gradient.reshape(_SHORT, -1)[:last].any())
 

@@ -16,19 +16,19 @@ def store_adapters_only(model: nn.Module) -> None:
         if adapters := getattr(module, "peft_config", None):
             named = module.named_parameters(remove_duplicate=False)
             frozen = {name for name, each in named if not each.requires_grad}
-            leave_out(module, {name for name in frozen if not adapters.keys() & set(name.split("."))})
+            exclude_from_state_dict(module, {name for name in frozen if not adapters.keys() & set(name.split("."))})
             return
 
 
-def leave_out(module: nn.Module, names: set[str]) -> None:
+def exclude_from_state_dict(module: nn.Module, names: set[str]) -> None:
     """Register hooks that drop the named entries from a module's state dict, and ignore their absence on loading."""
 
-    def saved(_: nn.Module, state: dict[str, Any], prefix: str, metadata: Any) -> None:
+    def drop_entries(_: nn.Module, state: dict[str, Any], prefix: str, metadata: Any) -> None:
         for name in names:
             state.pop(prefix + name, None)
 
-    def loaded(_: nn.Module, keys: Any) -> None:
+    def ignore_missing_keys(_: nn.Module, keys: Any) -> None:
         keys.missing_keys[:] = [each for each in keys.missing_keys if not any(map(each.endswith, names))]
 
-    module.register_state_dict_post_hook(saved)
-    module.register_load_state_dict_post_hook(loaded)
+    module.register_state_dict_post_hook(drop_entries)
+    module.register_load_state_dict_post_hook(ignore_missing_keys)

@@ -16,9 +16,9 @@ from quorate.tasks.models.pretrained import (
     ModelName,
     image_processor,
     is_without_weights,
-    loading,
-    options_of,
-    tokenizer,
+    loading_pretrained,
+    pretrained_options,
+    load_tokenizer,
 )
 
 _CHECKPOINTS = (
@@ -72,7 +72,7 @@ def find_base_model(
             _warn(f"the base model is `{place}`, as {VARIABLE} says, in place of the recipe's `{name}`")
         elif place != name and os.path.isdir(name):
             _warn(f"the base model is `{place}`, beside the recipe, and not `{name}` in the working directory")
-        pinned = _pin(place, found)
+        pinned = _pin_revision(place, found)
         pinned.keeps_dtype = expected is not None and expected.is_old
         return pinned, found
     errors = list[RecipeError | RunError]()
@@ -83,7 +83,7 @@ def find_base_model(
         except (RecipeError, RunError) as error:
             errors.append(error)
         else:
-            return _pin(place, found), found
+            return _pin_revision(place, found), found
     if type(errors[0]) is RecipeError:
         raise RecipeError(errors[0].problem, _WHERE) from errors[0]
     raise errors[0]
@@ -119,14 +119,14 @@ def _list_places(name: str, folder: Path, expected: BaseIdentity | None) -> list
     return places or [ModelName(name)]
 
 
-def _pin(place: ModelName, found: BaseIdentity) -> ModelName:
+def _pin_revision(place: ModelName, found: BaseIdentity) -> ModelName:
     """Return the model's name pinned to its hub revision, so that it keeps loading the same files."""
     return ModelName.at(found.name, found.revision) if found.revision else place
 
 
 def _identify(place: ModelName, takes_images: bool) -> BaseIdentity:
     """Return the name, revision, and digests of weights and preprocessor of the model in a folder or on a hub."""
-    with loading(place) as transformers:
+    with loading_pretrained(place) as transformers:
         name, revision = str(place), ""
         if os.path.isdir(place):
             name = os.path.realpath(place)
@@ -145,7 +145,7 @@ def _identify(place: ModelName, takes_images: bool) -> BaseIdentity:
 
 def _find_file(transformers: Any, place: str, *names: str) -> Path | None:
     """Return the path of the first of the named files that a model has, downloading it if needed; or None."""
-    revision = options_of(place).get("revision")
+    revision = pretrained_options(place).get("revision")
     for name in names:
         path = transformers.utils.cached_file(
             str(place), name, revision=revision, _raise_exceptions_for_missing_entries=False
@@ -177,7 +177,7 @@ def _digest_weights(transformers: Any, place: str, seen: set[str]) -> str:
 
 def _digest_tokenizer(place: str) -> str:
     """Return a digest of a model's vocabulary, special tokens, chat template and tokenization of a probe text."""
-    tokens = tokenizer(place)
+    tokens = load_tokenizer(place)
     special = [tokens.bos_token_id, tokens.eos_token_id, tokens.pad_token_id]
     try:
         probe = list(tokens(_PROBE)["input_ids"])

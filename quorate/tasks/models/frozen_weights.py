@@ -192,7 +192,7 @@ class FrozenWeight(Tensor):
         rows = encoded.tensor[self.storage_offset() :].as_strided(self.shape, self.stride())
         return torch.embedding(rows, indices).to(self.dtype)
 
-    def _apply_in_pieces(self, x: Tensor, bias: Tensor | None = None) -> Tensor:
+    def _linear_in_chunks(self, x: Tensor, bias: Tensor | None = None) -> Tensor:
         """Compute `linear(x, self, bias)` for a few input rows, decoding the weight in cache-sized chunks. The last
         bits may differ from those of `linear`.
         """
@@ -223,7 +223,7 @@ class FrozenWeight(Tensor):
                 return found
         if function in _PRODUCTS and sum(isinstance(each, FrozenWeight) for each in args) == 1:
             if function is _aten.linear.default and _is_bound_by_memory(*args[:2]):  # only inference mode passes it on
-                return args[1]._apply_in_pieces(args[0], *args[2:])
+                return args[1]._linear_in_chunks(args[0], *args[2:])
             return function(
                 *(each.decode(briefly=True) if isinstance(each, FrozenWeight) else each for each in args), **kwargs
             )

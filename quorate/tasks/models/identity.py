@@ -71,7 +71,7 @@ class BaseIdentity:
             return self
         return replace(self, from_run=os.path.relpath(self.name, run.resolve()))
 
-    def require_base_of(self, run: Path, model: nn.Module) -> None:
+    def require_same_base(self, run: Path, model: nn.Module) -> None:
         """Raise if adapters are to be loaded from a run that was trained on a different base model.
 
         Raises:

@@ -37,7 +37,7 @@ class ModelName(str):
         return made
 
 
-def options_of(name: str) -> dict[str, Any]:
+def pretrained_options(name: str) -> dict[str, Any]:
     """Return the `from_pretrained` keyword arguments that pin the run's revision and forbid remote code."""
     revision = getattr(name, "revision", "")
     return {"trust_remote_code": False, **({"revision": revision} if revision else {})}
@@ -65,7 +65,7 @@ def build_from_config(transformers: Any, kind: str, name: str, **changes: Any) -
         kind: The name of a class such as "AutoModelForCausalLM".
         changes: Configuration entries to override.
     """
-    config = transformers.AutoConfig.from_pretrained(name, **options_of(name), **changes)
+    config = transformers.AutoConfig.from_pretrained(name, **pretrained_options(name), **changes)
     with torch.device("meta"):
         return getattr(transformers, kind).from_config(config, trust_remote_code=False).eval()
 
@@ -89,7 +89,7 @@ class Classifier(nn.Module):
         return self.model(input_ids=x, attention_mask=(x != self.padding).long()).logits  # type: ignore[no-any-return]
 
 
-def classifier(name: str, kind: str, classes: int, padding: int | None = None) -> Classifier:
+def load_classifier(name: str, kind: str, classes: int, padding: int | None = None) -> Classifier:
     """Load a pretrained model with a new classification head, in float32, since half precision loses small updates.
 
     Args:
@@ -98,47 +98,47 @@ def classifier(name: str, kind: str, classes: int, padding: int | None = None) -
     Raises:
         RecipeError: if `transformers` is not installed, or has no such model.
     """
-    with loading(name) as transformers:
+    with loading_pretrained(name) as transformers:
         dtype = "auto" if getattr(name, "keeps_dtype", False) else torch.float32
         if is_without_weights():
             return Classifier(build_from_config(transformers, kind, name, num_labels=classes).float(), padding)
         settings = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": dtype}
-        return Classifier(getattr(transformers, kind).from_pretrained(name, **options_of(name), **settings), padding)
+        return Classifier(getattr(transformers, kind).from_pretrained(name, **pretrained_options(name), **settings), padding)
 
 
-def tokenizer(name: str) -> Any:
+def load_tokenizer(name: str) -> Any:
     """Load the tokenizer of a pretrained model; see `load_classifier` for errors."""
-    with loading(name) as transformers:
-        return transformers.AutoTokenizer.from_pretrained(name, **options_of(name))
+    with loading_pretrained(name) as transformers:
+        return transformers.AutoTokenizer.from_pretrained(name, **pretrained_options(name))
 
 
 def image_processor(name: str) -> Any:
     """Load the image processor of a pretrained model; None if it has none. See `load_classifier` for errors."""
-    with loading(name) as transformers:
+    with loading_pretrained(name) as transformers:
         from transformers.models.auto.image_processing_auto import AutoImageProcessor  # this needs no torchvision
 
-        def read(file: str) -> dict[str, Any]:
+        def read_config_file(file: str) -> dict[str, Any]:
             """Return the contents of one of the model's JSON files; {} if it does not exist."""
-            lenient = {"revision": options_of(name).get("revision"), "_raise_exceptions_for_missing_entries": False}
+            lenient = {"revision": pretrained_options(name).get("revision"), "_raise_exceptions_for_missing_entries": False}
             path = transformers.utils.cached_file(name, file, **lenient)
             return {} if path is None else dict(json.loads(Path(path).read_bytes()))
 
-        has_own = read("preprocessor_config.json") or "image_processor" in read("processor_config.json")
-        if not has_own and "pretrained_cfg" not in read("config.json"):  # where checkpoints of timm have it
+        has_own = read_config_file("preprocessor_config.json") or "image_processor" in read_config_file("processor_config.json")
+        if not has_own and "pretrained_cfg" not in read_config_file("config.json"):  # where checkpoints of timm have it
             return None
         # Pillow's backend gives the same pixels whether or not a machine has torchvision.
-        return AutoImageProcessor.from_pretrained(name, backend="pil", **options_of(name))
+        return AutoImageProcessor.from_pretrained(name, backend="pil", **pretrained_options(name))
 
 
 def count_channels(name: str) -> int:
     """Return the number of image channels that a pretrained model takes; see `load_classifier` for errors."""
-    with loading(name) as transformers:
-        config = transformers.AutoConfig.from_pretrained(name, **options_of(name))
+    with loading_pretrained(name) as transformers:
+        config = transformers.AutoConfig.from_pretrained(name, **pretrained_options(name))
         return int(getattr(getattr(config, "vision_config", config), "num_channels", 3))
 
 
 @contextmanager
-def loading(name: str) -> Iterator[Any]:
+def loading_pretrained(name: str) -> Iterator[Any]:
     """Yield `transformers` for loading the named model, with its logs silenced and load errors made `RecipeError`s.
 
     Raises:

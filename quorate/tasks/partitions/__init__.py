@@ -67,7 +67,7 @@ def _divide_groups(partition: Partition, person: NDArray[np.int64], data: Data, 
     owner = torch.empty(len(first), dtype=torch.int64)
     for worker, groups in enumerate(partition(subset(data, torch.from_numpy(first)), size, rand)):
         owner[groups] = worker
-    return by_owner(owner[torch.from_numpy(group)], size)
+    return group_by_worker(owner[torch.from_numpy(group)], size)
 
 
 def require_samples(data: Data, size: int) -> None:
@@ -99,7 +99,7 @@ def require_workers(data: Data, size: int) -> None:
     require_samples(data, size)
 
 
-def class_of(data: Data, name: str) -> Tensor:
+def class_indices(data: Data, name: str) -> Tensor:
     """Return the class of each sample, (n,), int64, numbered from 0 in the order of the labels.
 
     Args:
@@ -118,7 +118,7 @@ def class_of(data: Data, name: str) -> Tensor:
     return classes
 
 
-def by_owner(owner: Tensor, size: int) -> list[Tensor]:
+def group_by_worker(owner: Tensor, size: int) -> list[Tensor]:
     """Return the sorted indices of each worker's samples.
 
     Args:

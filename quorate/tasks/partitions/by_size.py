@@ -10,7 +10,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions import by_owner, require_workers
+from quorate.tasks.partitions import group_by_worker, require_workers
 
 
 def by_size(
@@ -45,13 +45,13 @@ def by_size(
     if not 0 <= exponent < math.inf:
         raise RecipeError(f"`exponent` is a finite number, at least 0; got {exponent}", "exponent = 1.0")
     weights = sizes if sizes is not None else tuple((rank + 1.0) ** -exponent for rank in range(size))
-    counts = _counts(len(data), torch.tensor(weights, dtype=torch.float64))
+    counts = _apportion_samples(len(data), torch.tensor(weights, dtype=torch.float64))
     owner = torch.empty(len(data), dtype=torch.int64)
     owner[torch.randperm(len(data), generator=rand.generator())] = torch.arange(size).repeat_interleave(counts)
-    return by_owner(owner, size)
+    return group_by_worker(owner, size)
 
 
-def _counts(n: int, weights: Tensor) -> Tensor:
+def _apportion_samples(n: int, weights: Tensor) -> Tensor:
     """Divide n samples in proportion to the weights by largest remainders; an empty shard takes one from the
     largest.
     """

@@ -15,7 +15,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions import by_owner, class_of, require_workers
+from quorate.tasks.partitions import group_by_worker, class_indices, require_workers
 
 
 def dirichlet(data: Data, size: int, rand: Rand, *, alpha: float = 0.5) -> list[Tensor]:
@@ -37,7 +37,7 @@ def dirichlet(data: Data, size: int, rand: Rand, *, alpha: float = 0.5) -> list[
             is not a positive, finite number.
     """
     require_workers(data, size)
-    label = class_of(data, "dirichlet")
+    label = class_indices(data, "dirichlet")
     if not 0 < alpha < math.inf:
         raise RecipeError(f"`alpha` is a positive, finite number; got {alpha}", "alpha = 0.5")
     generator, random = rand.fold("order").generator(), np.random.default_rng(rand.fold("proportions").seed)
@@ -45,7 +45,7 @@ def dirichlet(data: Data, size: int, rand: Rand, *, alpha: float = 0.5) -> list[
     for k in range(int(label.max()) + 1):
         index = (label == k).nonzero()[:, 0]
         index = index[torch.randperm(len(index), generator=generator)]
-        ends = np.rint(len(index) * np.cumsum(_proportions(random, size, alpha))).astype(np.int64)
+        ends = np.rint(len(index) * np.cumsum(_sample_dirichlet(random, size, alpha))).astype(np.int64)
         owner[index] = torch.from_numpy(np.searchsorted(ends[:-1], np.arange(len(index)), side="right"))
     counts = owner.bincount(minlength=size)
     for worker in (counts == 0).nonzero()[:, 0].tolist():
@@ -54,10 +54,10 @@ def dirichlet(data: Data, size: int, rand: Rand, *, alpha: float = 0.5) -> list[
         owner[candidates[int(torch.randint(len(candidates), (), generator=generator))]] = worker
         counts[largest] -= 1
         counts[worker] += 1
-    return by_owner(owner, size)
+    return group_by_worker(owner, size)
 
 
-def _proportions(random: np.random.Generator, size: int, alpha: float) -> np.ndarray:
+def _sample_dirichlet(random: np.random.Generator, size: int, alpha: float) -> np.ndarray:
     """Draw from Dirichlet(alpha, ..., alpha) via the logarithms of gamma variates.
 
     Gamma(alpha) is Gamma(alpha + 1) times U^(1 / alpha). Logarithms avoid that all variates underflow to 0 for small

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions import by_owner, require_workers
+from quorate.tasks.partitions import group_by_worker, require_workers
 
 
 def iid(data: Data, size: int, rand: Rand) -> list[Tensor]:
@@ -25,4 +25,4 @@ def iid(data: Data, size: int, rand: Rand) -> list[Tensor]:
         RecipeError: if there is no worker, or fewer samples than workers.
     """
     require_workers(data, size)
-    return by_owner(torch.randperm(len(data), generator=rand.generator()) % size, size)
+    return group_by_worker(torch.randperm(len(data), generator=rand.generator()) % size, size)

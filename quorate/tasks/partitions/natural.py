@@ -10,7 +10,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions import by_owner, require_workers
+from quorate.tasks.partitions import group_by_worker, require_workers
 
 
 def natural(data: Data, size: int, rand: Rand) -> list[Tensor]:
@@ -49,4 +49,4 @@ def natural(data: Data, size: int, rand: Rand) -> list[Tensor]:
         samples, worker = load[0]
         owner_of_key[k] = worker
         heapq.heapreplace(load, (samples + int(counts[k]), worker))
-    return by_owner(owner_of_key[key], size)
+    return group_by_worker(owner_of_key[key], size)

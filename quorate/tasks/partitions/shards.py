@@ -12,7 +12,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions import by_owner, class_of, require_workers
+from quorate.tasks.partitions import group_by_worker, class_indices, require_workers
 
 
 def shards(data: Data, size: int, rand: Rand, *, per_worker: int = 2) -> list[Tensor]:
@@ -31,7 +31,7 @@ def shards(data: Data, size: int, rand: Rand, *, per_worker: int = 2) -> list[Te
         RecipeError: if there is no worker, if y does not hold class labels, or if there are fewer samples than shards.
     """
     require_workers(data, size)
-    label, number = class_of(data, "shards"), size * per_worker
+    label, number = class_indices(data, "shards"), size * per_worker
     if per_worker < 1:
         raise RecipeError(
             f"`per_worker` is the number of shards per worker, at least 1; got {per_worker}", "per_worker = 2"
@@ -45,4 +45,4 @@ def shards(data: Data, size: int, rand: Rand, *, per_worker: int = 2) -> list[Te
     owner = torch.empty(len(data), dtype=torch.int64)
     for worker, shard in zip(holder.tolist(), label.argsort(stable=True).tensor_split(number), strict=True):
         owner[shard] = worker
-    return by_owner(owner, size)
+    return group_by_worker(owner, size)

@@ -77,7 +77,7 @@ def read_census(path: Path) -> Census:
         if number > LIMIT // ROW_BYTES:
             raise DataError(f"`{path}` has more than {LIMIT // ROW_BYTES} rows", "split the file")
         for name, value in zip(COLUMNS, values, strict=True):
-            cells[name].append(_read(path, number, name, value, index.get(name)))
+            cells[name].append(_parse_cell(path, number, name, value, index.get(name)))
         if label.removesuffix(".") not in LABELS:
             raise bad_line(path, number, f"ends with {excerpt(label)}, not with `<=50K` or `>50K`")
         cells["label"].append(LABELS[label.removesuffix(".")])
@@ -87,7 +87,7 @@ def read_census(path: Path) -> Census:
     return Census(columns, columns.pop("label"))
 
 
-def _read(path: Path, number: int, name: str, value: str, index: dict[str, int] | None) -> int:
+def _parse_cell(path: Path, number: int, name: str, value: str, index: dict[str, int] | None) -> int:
     """Parse a cell as an integer or, with `index`, as a category index that is -1 for a missing value."""
     if index is None:
         whole = value if value.isdigit() else plain_number(value)

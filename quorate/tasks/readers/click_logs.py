@@ -53,7 +53,7 @@ def read_criteo(path: Path, bits: int) -> tuple[Tensor, Tensor]:
         The rounding: Juan, Zhuang and Chin, "3 Idiots' approach for Display Advertising Challenge", 2014, the winners'
         own account.
     """
-    return _hashed(path, _criteo(path), bits)
+    return _hash_samples(path, _parse_criteo(path), bits)
 
 
 def read_one_hot(path: Path, bits: int) -> tuple[Tensor, Tensor]:
@@ -71,10 +71,10 @@ def read_one_hot(path: Path, bits: int) -> tuple[Tensor, Tensor]:
         RecipeError: if bits is out of range.
         DataError: if the file is missing, truncated or empty, or a line is invalid.
     """
-    return _hashed(path, _one_hot(path), bits)
+    return _hash_samples(path, _parse_one_hot(path), bits)
 
 
-def _criteo(path: Path) -> Iterator[Sample]:
+def _parse_criteo(path: Path) -> Iterator[Sample]:
     """Yield (line number, label, features) for each validated row of Criteo's CSV."""
     for number, cells in read_table(path, HEADER, header="Id,Label,I1,...,I13,C1,...,C26"):
         numbers, categories = cells[: 2 + len(COUNTS)], cells[2 + len(COUNTS) :]
@@ -87,16 +87,16 @@ def _criteo(path: Path) -> Iterator[Sample]:
         for name, cell in zip(CATEGORIES, categories, strict=True):
             if not CATEGORY.fullmatch(cell):
                 raise bad_line(path, number, f"has {excerpt(cell)} as `{name}`, which is not 8 hexadecimal digits")
-        features = [(name, _rounded(cell)) for name, cell in zip(COUNTS, counts, strict=True)]
+        features = [(name, _bucketize_count(cell)) for name, cell in zip(COUNTS, counts, strict=True)]
         yield number, label, features + list(zip(CATEGORIES, categories, strict=True))
 
 
-def _rounded(cell: str) -> str:
+def _bucketize_count(cell: str) -> str:
     """Replace an integer above 2 by a bucket label with the floor of its squared logarithm; keep other cells."""
     return f"log {math.floor(math.log(int(cell)) ** 2)}" if cell and int(cell) > 2 else cell
 
 
-def _one_hot(path: Path) -> Iterator[Sample]:
+def _parse_one_hot(path: Path) -> Iterator[Sample]:
     """Yield (line number, label, features) for each validated line `label index:1 ...`."""
     require_all_columns(path)
     fields = None
@@ -118,7 +118,7 @@ def _one_hot(path: Path) -> Iterator[Sample]:
         yield number, label, features
 
 
-def _hashed(path: Path, samples: Iterable[Sample], bits: int) -> tuple[Tensor, Tensor]:
+def _hash_samples(path: Path, samples: Iterable[Sample], bits: int) -> tuple[Tensor, Tensor]:
     """Hash the samples' features into 2**bits rows, and return the row indices (n, fields) and labels (n,)."""
     require_bits(bits)
     rows: dict[tuple[str, str], int] = {}

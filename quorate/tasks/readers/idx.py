@@ -36,10 +36,10 @@ def read_idx(path: Path, dimensions: int) -> Tensor:
     """
     compressed = path.suffix == ".gz"
     with open_content(path, compressed=True) if compressed else open_file(path) as stream:
-        return _read(path, stream, dimensions, path.stat().st_size * (DEFLATE if compressed else 1))
+        return _parse_idx(path, stream, dimensions, path.stat().st_size * (DEFLATE if compressed else 1))
 
 
-def _read(path: Path, stream: BinaryIO, dimensions: int, at_most: int) -> Tensor:
+def _parse_idx(path: Path, stream: BinaryIO, dimensions: int, at_most: int) -> Tensor:
     """Parse and validate IDX data from a stream that can hold at most `at_most` bytes."""
     magic, head = UINT8 << 8 | dimensions, 4 + 4 * dimensions
     header = stream.read(head)

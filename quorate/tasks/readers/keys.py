@@ -25,10 +25,10 @@ def read_keys(path: Path, column: str, lines: Sequence[int], cells: Sequence[str
     Args:
         lines: the line number of each row.
     """
-    return keys_of(path, column, lines.__getitem__, pl.Series(cells, dtype=pl.String)).to_list()
+    return normalize_keys(path, column, lines.__getitem__, pl.Series(cells, dtype=pl.String)).to_list()
 
 
-def keys_of(path: Path, column: str, place: Callable[[int], int], cells: pl.Series) -> pl.Series:
+def normalize_keys(path: Path, column: str, place: Callable[[int], int], cells: pl.Series) -> pl.Series:
     """Normalize the keys (n,) of a table's rows for comparison, and check that they are present and unique.
 
     Args:

@@ -59,11 +59,11 @@ def load_rows(
                 f"{samples} samples of {features} features take more than {LIMIT} bytes", "samples = 2000"
             )
         return (
-            _generated("train", samples, features, groups, _dtype(dtype)),
-            _generated("test", samples // 4, features, groups, _dtype(dtype)),
+            _generate_mixture("train", samples, features, groups, _dtype(dtype)),
+            _generate_mixture("test", samples // 4, features, groups, _dtype(dtype)),
         )
     train, test = find(data, file), find(data, test_file)
-    return _read(train, features, _dtype(dtype)), _read(test, features, _dtype(dtype))
+    return _read_labelled(train, features, _dtype(dtype)), _read_labelled(test, features, _dtype(dtype))
 
 
 def require_l2(l2: float) -> None:
@@ -116,7 +116,7 @@ def _dtype(name: Precision) -> torch.dtype:
     return torch.float32 if name == "float32" else torch.float64
 
 
-def _generated(purpose: str, n: int, features: int, groups: int, dtype: torch.dtype) -> Data:
+def _generate_mixture(purpose: str, n: int, features: int, groups: int, dtype: torch.dtype) -> Data:
     """Generate n fixed samples of a Gaussian mixture, labelled by group; `purpose` selects the random stream."""
     rand = Rand(0).fold("generated", features, groups)
     centers = torch.randn(groups, features, generator=rand.fold("centres").generator(), dtype=torch.float64)
@@ -127,7 +127,7 @@ def _generated(purpose: str, n: int, features: int, groups: int, dtype: torch.dt
     return Data(((centers[y] + noise) / math.sqrt(1 + NOISE**2 * features)).to(dtype), y)
 
 
-def _read(path: Path, features: int, dtype: torch.dtype) -> Data:
+def _read_labelled(path: Path, features: int, dtype: torch.dtype) -> Data:
     """Read a LIBSVM file as `Data`; raise `DataError` if a label is not an integer."""
     x, y = read_libsvm(path, features, dtype)
     labels = y.long()
@@ -139,7 +139,7 @@ def _read(path: Path, features: int, dtype: torch.dtype) -> Data:
     return Data(x, labels)
 
 
-def of_two_classes(
+def binary_linear_task(
     loss: Callable[[Tensor, Tensor], Tensor],
     data: Path | None,
     file: str,

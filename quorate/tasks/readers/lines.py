@@ -54,7 +54,7 @@ def read_lines(path: Path, longest: int = MAX_LINE_LENGTH) -> Iterator[tuple[int
         if path.stat().st_size > LIMIT:
             raise DataError(f"`{path}` has more than {LIMIT} bytes", "split the file")
         require_gzip_expansion(path)
-        yield from _lines(path, stream, longest)
+        yield from _decode_lines(path, stream, longest)
 
 
 def bad_line(path: Path, number: int, wrong: str) -> DataError:
@@ -85,16 +85,16 @@ def refuse_other_formats(path: Path, start: bytes) -> None:
             raise DataError(f"`{path}` is {what}", hint)
 
 
-def encoding_of(start: bytes) -> str:
+def detect_encoding(start: bytes) -> str:
     """Detect a text's encoding from its first bytes: UTF-16 or UTF-32, or else `utf-8-sig`."""
     return next((name for pattern, name in _ENCODINGS.items() if re.match(pattern, start)), "utf-8-sig")
 
 
-def _lines(path: Path, stream: BinaryIO, longest: int) -> Iterator[tuple[int, str]]:
+def _decode_lines(path: Path, stream: BinaryIO, longest: int) -> Iterator[tuple[int, str]]:
     """Decode a binary stream, and yield (line number, text) while enforcing the limits on line and file size."""
     start = stream.peek(64)  # type: ignore[attr-defined]
     refuse_other_formats(path, start)
-    encoding = encoding_of(start)
+    encoding = detect_encoding(start)
     number = read = 0
     text = io.TextIOWrapper(stream, encoding, newline=None)
     try:

@@ -45,12 +45,12 @@ def read_npz(path: Path, keys: Mapping[str, Shape]) -> dict[str, Tensor]:
     with open_file(path) as file:
         try:
             with zipfile.ZipFile(file) as archive:
-                return {key: _read(path, archive, key, shape) for key, shape in keys.items()}
+                return {key: _read_array(path, archive, key, shape) for key, shape in keys.items()}
         except (zipfile.BadZipFile, zlib.error, struct.error, EOFError, ValueError, RuntimeError) as error:
             raise DataError(f"`{path}` is not a valid .npz file: {error}", DAMAGED) from error
 
 
-def _read(path: Path, archive: zipfile.ZipFile, key: str, wanted: Shape) -> Tensor:
+def _read_array(path: Path, archive: zipfile.ZipFile, key: str, wanted: Shape) -> Tensor:
     """Read one uint8 array from an open archive, and validate its shape and size."""
     names = archive.namelist()
     if f"{key}.npy" not in names:
@@ -61,7 +61,7 @@ def _read(path: Path, archive: zipfile.ZipFile, key: str, wanted: Shape) -> Tens
     if info.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
         raise DataError(f"`{path}`: `{key}` has an unsupported compression", "write it with numpy.savez_compressed")
     with archive.open(info) as member:
-        shape = _shape(path, member, key)
+        shape = _read_header_shape(path, member, key)
         if len(shape) != len(wanted) or any(w not in (None, s) for w, s in zip(wanted, shape, strict=True)):
             expected = ", ".join("any" if w is None else str(w) for w in wanted)
             raise DataError(f"`{path}`: `{key}` has the shape {shape}, not ({expected})", "use a file with that shape")
@@ -82,7 +82,7 @@ def _read(path: Path, archive: zipfile.ZipFile, key: str, wanted: Shape) -> Tens
     return torch.frombuffer(body, dtype=torch.uint8).reshape(shape)
 
 
-def _shape(path: Path, member: IO[bytes], key: str) -> tuple[int, ...]:
+def _read_header_shape(path: Path, member: IO[bytes], key: str) -> tuple[int, ...]:
     """Read and validate an NPY header, and return the shape that it states."""
     start = member.read(len(MAGIC) + 2)
     length = int.from_bytes(start[len(MAGIC) :], "little")

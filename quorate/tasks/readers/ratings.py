@@ -52,7 +52,7 @@ def read_ratings(path: Path) -> Ratings:
     for number, cells in read_table(path, HEADER.split(","), header=HEADER, decimals=("rating",)):
         row = ROW.fullmatch(",".join(cells)) or ROW.fullmatch(",".join(map(plain_number, cells)))
         if row is None:
-            raise _problem(path, number, cells)
+            raise _invalid_row_error(path, number, cells)
         if number > LIMIT // ROW_BYTES:
             raise DataError(f"`{path}` has more than {LIMIT // ROW_BYTES} ratings", "split the file")
         stars = float(row[3])
@@ -68,7 +68,7 @@ def read_ratings(path: Path) -> Ratings:
     return Ratings(whole[0], whole[1], torch.frombuffer(rating, dtype=torch.float64), whole[2])
 
 
-def _problem(path: Path, number: int, cells: Sequence[str]) -> DataError:
+def _invalid_row_error(path: Path, number: int, cells: Sequence[str]) -> DataError:
     """Return a `DataError` that names the first invalid cell of a row."""
     forms = (r"\d{1,18}", r"\d{1,18}", r"\d{1,3}(\.\d{1,6})?", r"\d{1,18}")
     for name, cell, form in zip(HEADER.split(","), cells, forms, strict=True):

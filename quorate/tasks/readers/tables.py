@@ -59,7 +59,7 @@ def read_table(
     for number, text in lines:
         if not text.strip(f'{SEPARATORS} "') or re.fullmatch(r'"?sep=.?"?[,;\t|]*', text):
             continue
-        found = _header(text, columns, any_last)
+        found = _match_header(text, columns, any_last)
         if found is not None:
             break
         skipped.append((number, text))
@@ -67,7 +67,7 @@ def read_table(
             break
     if found is None and optional and skipped:
         width = len(columns)
-        fitting = [each for each in SEPARATORS[1:] if len(cells_of(skipped[-1][1], each, width)) == width]
+        fitting = [each for each in SEPARATORS[1:] if len(split_cells(skipped[-1][1], each, width)) == width]
         separator = fitting[0] if fitting and width > 1 else ","  # between other separators, a comma is a decimal mark
         found = separator, list(range(width)), width
         while len(skipped) > 1 and _is_title(skipped[0][1], separator, width):
@@ -82,7 +82,7 @@ def read_table(
     commas = [place for place, name in enumerate(columns) if name in decimals] if separator != "," else []
     has_decimal_commas, ambiguous = separator == ";", None
     for number, text in chain(skipped, lines):
-        cells = cells_of(text, separator, width)
+        cells = split_cells(text, separator, width)
         if not any(cells):
             continue
         if len(cells) != width:
@@ -109,13 +109,13 @@ def require_columns(path: Path, columns: Sequence[str]) -> list[str]:
         DataError: if no line is such a header.
     """
     for _, (_, text) in zip(range(_TITLES), read_lines(path), strict=False):
-        if found := _header(text, columns, any_last=False):
+        if found := _match_header(text, columns, any_last=False):
             separator, places, _ = found
-            return [cell for place, cell in enumerate(cells_of(text, separator, 0)) if place not in places]
+            return [cell for place, cell in enumerate(split_cells(text, separator, 0)) if place not in places]
     raise DataError(f"`{path}` has no header with each of the columns {', '.join(columns)} once", "correct the header")
 
 
-def cells_of(text: str, separator: str, width: int) -> list[str]:
+def split_cells(text: str, separator: str, width: int) -> list[str]:
     """Split a line into cells, stripping quotes and whitespace, and dropping empty trailing cells beyond `width`."""
     cells = [text]
     if '"' not in text:
@@ -161,17 +161,17 @@ def bad_cell(path: Path, number: int, column: str, cell: str, kind: str) -> Data
 
 def _is_title(text: str, separator: str, width: int) -> bool:
     """Return whether a line above a table without a header is a title: a text in a single cell."""
-    cells = [cell for cell in cells_of(text, separator, width) if cell]
+    cells = [cell for cell in split_cells(text, separator, width) if cell]
     return len(cells) == 1 < width and any(each.isalpha() for each in cells[0])
 
 
-def _header(text: str, columns: Sequence[str], any_last: bool) -> tuple[str, list[int], int] | None:
+def _match_header(text: str, columns: Sequence[str], any_last: bool) -> tuple[str, list[int], int] | None:
     """If a line is a header with all `columns`, return (separator, their indices, total number of columns); else
     None.
     """
-    wanted = [normal(name) for name in columns]
+    wanted = [normalize_name(name) for name in columns]
     for separator in SEPARATORS:
-        cells = [normal(cell) for cell in cells_of(text, separator, 0)]
+        cells = [normalize_name(cell) for cell in split_cells(text, separator, 0)]
         if any_last and len(cells) == len(wanted) and len(others := set(cells) - set(wanted[:-1])) == 1:
             wanted = [*wanted[:-1], *others]
         if all(cells.count(name) == 1 for name in wanted):
@@ -179,6 +179,6 @@ def _header(text: str, columns: Sequence[str], any_last: bool) -> tuple[str, lis
     return None
 
 
-def normal(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Return a column's name in lower case, without whitespace and punctuation."""
     return re.sub(r"[\W_]", "", name.lower())

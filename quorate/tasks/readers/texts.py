@@ -11,7 +11,7 @@ from typing import NamedTuple
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.readers import LIMIT, open_file, require_all_columns
-from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
+from quorate.tasks.readers.lines import detect_encoding, refuse_other_formats
 
 _PIECE = 1 << 18  # bytes
 
@@ -44,15 +44,15 @@ def read_utf8(path: Path) -> Utf8Text:
         limits.require_memory(f"`{path}`", 2 * os.fstat(file.fileno()).st_size)
         raw = file.read()
     refuse_other_formats(path, raw[:64])
-    encoding, guess = encoding_of(raw[:4]), ""
+    encoding, guess = detect_encoding(raw[:4]), ""
     try:
-        text = _recode(raw, encoding)
+        text = _to_utf8(raw, encoding)
     except UnicodeDecodeError:
         if encoding != "utf-8-sig" or is_mostly_utf8(raw):
             guess = "with U+FFFD in place of damaged characters"
         else:
             encoding, guess = "cp1252", "as Windows-1252, as they are not UTF-8; if that is wrong, save them as UTF-8"
-        text = _recode(raw, encoding, "replace")
+        text = _to_utf8(raw, encoding, "replace")
     del raw
     if b"\0" in text:  # of a binary format, which may hold a table
         require_all_columns(path)
@@ -68,7 +68,7 @@ def is_mostly_utf8(raw: bytes) -> bool:
     return beyond > 2 * damaged
 
 
-def _recode(raw: bytes, encoding: str, errors: str = "strict") -> bytes:
+def _to_utf8(raw: bytes, encoding: str, errors: str = "strict") -> bytes:
     """Convert bytes in the given encoding to UTF-8 without a byte-order mark."""
     if encoding != "utf-8-sig" or errors != "strict":
         return b"".join(each.encode() for each in decode_in_pieces(raw, encoding, errors))

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from quorate.core.errors import DataError
 from quorate.tasks.readers import open_content, open_file, require_all_columns
-from quorate.tasks.readers.lines import encoding_of, refuse_other_formats
+from quorate.tasks.readers.lines import detect_encoding, refuse_other_formats
 
 BLOCK_BYTES = 1 << 21
 MAX_LINE_BYTES = 1 << 20
@@ -38,7 +38,7 @@ def read_blocks(path: Path, offset: int = 0) -> Generator[bytes]:
     refuse_other_formats(path, start[:64])
     uses_returns = b"\r" in start and b"\n" not in start  # the line ends of old Macs
     rest = b""
-    for chunk in _read_chunks(path, encoding_of(start[:4]), offset):
+    for chunk in _read_chunks(path, detect_encoding(start[:4]), offset):
         text = chunk.replace(b"\r", b"\n") if uses_returns else chunk
         if end := text.rfind(b"\n") + 1:
             yield b"".join((rest, memoryview(text)[:end]))

@@ -13,7 +13,7 @@ from pathlib import Path
 from quorate.core.errors import DataError, RecipeError, suggestion
 from quorate.tasks.readers.click_logs import CATEGORIES, COUNTS, MAX_FIELDS
 from quorate.tasks.readers.lines import excerpt
-from quorate.tasks.readers.tables import SEPARATORS, normal
+from quorate.tasks.readers.tables import SEPARATORS, normalize_name
 from quorate.tasks.streaming.blocks import read_blocks
 
 CRITEO = ("label", *COUNTS, *CATEGORIES)
@@ -61,15 +61,15 @@ class Layout:
 
     def has(self, name: str) -> bool:
         """Return whether the file has a column of this name."""
-        return normal(name) in map(normal, self.names)
+        return normalize_name(name) in map(normalize_name, self.names)
 
-    def place(self, name: str) -> int:
+    def column_index(self, name: str) -> int:
         """Return the index of the named column.
 
         Raises:
             DataError: If the file has no such column, or several.
         """
-        places = [place for place, each in enumerate(self.names) if normal(each) == normal(name)]
+        places = [place for place, each in enumerate(self.names) if normalize_name(each) == normalize_name(name)]
         if not places:
             raise DataError(f"`{self.path}` has no column `{name}`", suggestion(name, self.names))
         if len(places) > 1:
@@ -106,10 +106,10 @@ def read_layout(path: Path, schema: Schema) -> Layout:
         raise DataError(f"`{path}` has no rows", "give a file with one row per line")
     separator = max(SEPARATORS, key=lambda each: _rate_separator([text for *_, text in lines], each))
     rows = [split_line(text, separator) for *_, text in lines]
-    labels = set(map(normal, [schema.label] if schema.label else _LABELS))
-    features = set(map(normal, schema.numbers + schema.categories))
+    labels = set(map(normalize_name, [schema.label] if schema.label else _LABELS))
+    features = set(map(normalize_name, schema.numbers + schema.categories))
     for titles, ((number, offset, length, _), cells) in enumerate(zip(lines, rows, strict=True)):
-        names = set(map(normal, cells))
+        names = set(map(normalize_name, cells))
         if (len(names - {""}) > 1 and names & labels) or 2 * len(names & features) > len(features):
             return Layout(path, separator, tuple(cells), offset + length, number + 1, titles)
     titles = next((place for place, cells in enumerate(rows) if not _is_title(cells)), 0)
@@ -118,7 +118,7 @@ def read_layout(path: Path, schema: Schema) -> Layout:
     columns = schema.columns or CRITEO
     if width == len(columns) + 1 and not any(cells[-1] for cells in rows[titles:]):  # each line ends with a separator
         columns = (*columns, "")
-    unlabelled = tuple(name for name in columns if normal(name) not in labels)
+    unlabelled = tuple(name for name in columns if normalize_name(name) not in labels)
     if len(unlabelled) < len(columns) and width in (len(columns), len(unlabelled)):
         return Layout(path, separator, columns if width == len(columns) else unlabelled, offset, number, titles)
     wanted = f"`{schema.label}`" if schema.label else "`label` or `click`"
@@ -156,16 +156,16 @@ def complete_schema(given: Schema, layout: Layout, ignore: Sequence[str]) -> tup
     if len(labels) > 1:
         raise DataError(f"`{layout.path}` has the columns {' and '.join(labels)}", f'label = "{labels[0]}" in [task]')
     label = labels[0] if labels else _LABELS[0]
-    named = Counter(layout.place(name) for name in (label, *given.numbers, *given.categories, *ignore))
+    named = Counter(layout.column_index(name) for name in (label, *given.numbers, *given.categories, *ignore))
     if twice := [layout.names[place] for place, count in named.items() if count > 1]:
         raise RecipeError(
             f"the column `{twice[0]}` is named twice in `label`, `numbers`, `categories` and `ignore`", "name it once"
         )
-    free = [name for place, name in enumerate(layout.names) if place not in named and normal(name) not in ("", KEY)]
+    free = [name for place, name in enumerate(layout.names) if place not in named and normalize_name(name) not in ("", KEY)]
     schema = replace(given, label=label)
     if not given.categories:
         is_criteo = not given.numbers and all(layout.has(name) for name in COUNTS)
-        counts = [name for name in free if is_criteo and normal(name) in map(normal, COUNTS)]
+        counts = [name for name in free if is_criteo and normalize_name(name) in map(normalize_name, COUNTS)]
         categories = tuple(name for name in free if name not in counts)
         schema = replace(schema, numbers=(*given.numbers, *counts), categories=categories)
     features = schema.numbers + schema.categories
@@ -174,5 +174,5 @@ def complete_schema(given: Schema, layout: Layout, ignore: Sequence[str]) -> tup
             f"`{layout.path}` has {len(features)} columns with features; 1 to {MAX_FIELDS} are supported",
             'categories = ["site", ...] in [task]',
         )
-    used = set(map(normal, (label, *features)))
-    return schema, [name or "one without a name" for name in layout.names if normal(name) not in used]
+    used = set(map(normalize_name, (label, *features)))
+    return schema, [name or "one without a name" for name in layout.names if normalize_name(name) not in used]

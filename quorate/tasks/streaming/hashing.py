@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from quorate.tasks.embeddings.row_hashing import mix64
 from quorate.tasks.readers.hashing import feature_id
-from quorate.tasks.readers.tables import normal
+from quorate.tasks.readers.tables import normalize_name
 
 _WORD = 8  # bytes
 _MASKS = np.array([(1 << 8 * length) - 1 for length in range(_WORD + 1)], np.uint64)
@@ -22,7 +22,7 @@ _STEPS, _LARGE, _MISSING = 8, 100, 1 << 40  # bins: per unit up to 2, the first 
 
 def hash_name(name: str) -> np.uint64:
     """Hash a column's name, to get the seed for hashing that column's values."""
-    return np.uint64(feature_id(normal(name), ""))
+    return np.uint64(feature_id(normalize_name(name), ""))
 
 
 def hash_texts(texts: pl.Series, seeds: NDArray[np.uint64]) -> NDArray[np.uint64]:

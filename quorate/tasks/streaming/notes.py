@@ -45,7 +45,7 @@ def describe_lost_numbers(layout: Layout, schema: Schema) -> list[str]:
     rows = [split_line(line.decode(errors="replace"), layout.separator) for line in lines]
     notes = []
     for name in (*schema.numbers, *schema.categories):
-        place = layout.place(name)
+        place = layout.column_index(name)
         cells = {row[place] for row in rows if place < len(row)}
         values = np.unique([float(cell.replace(",", ".")) for cell in cells if _NUMBER.fullmatch(cell)])
         if len(values) < _VALUES:

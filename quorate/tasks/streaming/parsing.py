@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from quorate.core.errors import DataError
 from quorate.tasks.readers.lines import excerpt
-from quorate.tasks.readers.tables import MISSING, normal
+from quorate.tasks.readers.tables import MISSING, normalize_name
 from quorate.tasks.streaming.blocks import LINE_FEED, find_rows
 from quorate.tasks.streaming.columns import KEY, Layout, Schema, split_line
 from quorate.tasks.streaming.hashing import hash_name, hash_numbers, hash_texts
@@ -50,11 +50,11 @@ class BlockParser:
 
     def __init__(self, layout: Layout, schema: Schema, bits: int, *, for_prediction: bool = False) -> None:
         self.layout, self._bits = layout, bits
-        numbers, categories = sorted(schema.numbers, key=normal), sorted(schema.categories, key=normal)
-        self._numbers, self._categories = list(map(layout.place, numbers)), list(map(layout.place, categories))
+        numbers, categories = sorted(schema.numbers, key=normalize_name), sorted(schema.categories, key=normalize_name)
+        self._numbers, self._categories = list(map(layout.column_index, numbers)), list(map(layout.column_index, categories))
         self._seeds = np.array([hash_name(name) for name in numbers + categories])[:, None]
-        self._label = None if for_prediction and not layout.has(schema.label) else layout.place(schema.label)
-        self._key = layout.place(KEY) if for_prediction and layout.has(KEY) else None
+        self._label = None if for_prediction and not layout.has(schema.label) else layout.column_index(schema.label)
+        self._key = layout.column_index(KEY) if for_prediction and layout.has(KEY) else None
 
     def parse(self, block: bytes, line: int) -> Samples:
         """Parse a block of lines into hashed samples, skipping blank lines.
@@ -73,7 +73,7 @@ class BlockParser:
         if not is_row.all():
             text = np.frombuffer(block, np.uint8)
             block = text[np.repeat(is_row, np.diff(np.flatnonzero(text == LINE_FEED), prepend=-1))].tobytes()
-        cells = self._split(block, len(lines)) or self._split_line_by_line(block, lines)
+        cells = self._split_with_polars(block, len(lines)) or self._split_line_by_line(block, lines)
         y = None if self._label is None else self._read_labels(cells[self._label], self._label, lines)
         hashes, count = np.empty((len(self._seeds), len(lines)), np.uint64), len(self._numbers)
         for field, place in enumerate(self._numbers):
@@ -91,7 +91,7 @@ class BlockParser:
         x[:, :-1], x[:, -1] = hashes.view(np.int64).T, 1 << self._bits
         return Samples(x, y, None if self._key is None else cells[self._key].str.strip_chars(" "))
 
-    def _split(self, block: bytes, rows: int) -> list[pl.Series] | None:
+    def _split_with_polars(self, block: bytes, rows: int) -> list[pl.Series] | None:
         """Split a block into columns with polars; None if polars rejects it, or a line may have the wrong number of
         cells.
         """
@@ -129,12 +129,12 @@ class BlockParser:
             try:
                 text = raw.decode()
             except UnicodeDecodeError as error:
-                raise self._refuse(line, f"is not UTF-8: byte {raw[error.start]:#04x}", "save it as UTF-8") from error
+                raise self._line_error(line, f"is not UTF-8: byte {raw[error.start]:#04x}", "save it as UTF-8") from error
             cells = split_line(text, separator)
             if text.count('"') % 2 and split_line(f"{text}{separator}", separator)[-1]:
-                raise self._refuse(line, "opens a quotation that it does not close", "write each row in one line")
+                raise self._line_error(line, "opens a quotation that it does not close", "write each row in one line")
             if len(cells) < width or any(cells[width:]):
-                raise self._refuse(
+                raise self._line_error(
                     line,
                     f"has {len(cells)} columns instead of {width}: {excerpt(text)}",
                     "correct or delete the line; put quotation marks around cells that contain the separator",
@@ -187,11 +187,11 @@ class BlockParser:
                 row = int(wrong.argmax())
                 cell = excerpt(f"{cells[row]:g}" if isinstance(cells[row], float) else cells[row] or "")
                 column = excerpt(self.layout.names[place])
-                raise self._refuse(int(lines[row]), f"has {cell} as {column}, which is {what}", hint)
+                raise self._line_error(int(lines[row]), f"has {cell} as {column}, which is {what}", hint)
 
         return refuse
 
-    def _refuse(self, line: int, wrong: str, hint: str) -> DataError:
+    def _line_error(self, line: int, wrong: str, hint: str) -> DataError:
         """Return a `DataError` that names the file and the line."""
         return DataError(f"`{self.layout.path}`: line {line} {wrong}", hint)
 

@@ -14,7 +14,7 @@ import polars as pl
 
 from quorate.core.errors import DataError, RecipeError, suggestion
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns.encoding import HOLDS, as_text, format_value, places_of
+from quorate.tasks.columns.encoding import HOLDS, as_text, format_value, lookup_indices
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.readers.lines import excerpt
 
@@ -87,11 +87,11 @@ def apply_conditions(columns: ByName[Column], conditions: tuple[Condition, ...])
     mask = pl.repeat(True, len(next(iter(columns.values())).values), eager=True)
     notes = list[str]()
     for condition in conditions:
-        mask &= _test(columns[condition.column], condition, notes).fill_null(False)
+        mask &= _evaluate_condition(columns[condition.column], condition, notes).fill_null(False)
     return mask, notes
 
 
-def _test(column: Column, condition: Condition, notes: list[str]) -> pl.Series:
+def _evaluate_condition(column: Column, condition: Condition, notes: list[str]) -> pl.Series:
     """Return a mask (n,) of the rows that meet a condition; null where the value is missing."""
     if condition.test == "missing":
         return column.values.is_null() == condition.values[0]
@@ -118,7 +118,7 @@ def _match_categories(column: Column, names: list[str]) -> pl.Series:
     places, text = {name: names.index(name) for name in names}, as_text(column)
     if column.exact and set(names) <= set(text.unique()):  # `a` and `A` are two categories
         return text.replace_strict(places, default=-1, return_dtype=pl.Int64).set(text.is_null(), None)
-    return places_of(text, places, -1)
+    return lookup_indices(text, places, -1)
 
 
 def _read_number(column: Column, value: str | float | bool) -> float:

@@ -11,18 +11,18 @@ import polars as pl
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns.encoding import FEW, HOLDS, Feature, build_classes, input_of, target_of
+from quorate.tasks.columns.encoding import FEW, HOLDS, Feature, build_classes, fit_input_feature, fit_target_feature
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import to_write
+from quorate.tasks.columns.settings import setting_hint
 from quorate.tasks.records import Integers
 from quorate.tasks.tabular.selection import Roles, Selection
 
 
 def fit_target(columns: ByName[Column], roles: Roles) -> Feature:
     """Return the target's `Feature`: the classes that the recipe lists, or else classes or scale fitted on all rows."""
-    given = {columns.spelt(name): each for name, each in roles.categories.items()}
+    given = {columns.resolve_name(name): each for name, each in roles.categories.items()}
     column = columns[roles.target]
-    return build_classes(column.name, sorted(given[column.name])) if column.name in given else target_of(column)
+    return build_classes(column.name, sorted(given[column.name])) if column.name in given else fit_target_feature(column)
 
 
 def fit_features(
@@ -38,13 +38,13 @@ def fit_features(
     Raises:
         DataError: If no column can be an input.
     """
-    given = {columns.spelt(name): tuple(sorted(each)) for name, each in roles.categories.items()}
+    given = {columns.resolve_name(name): tuple(sorted(each)) for name, each in roles.categories.items()}
     positions, found = None if rows is None else pl.Series(rows).cast(pl.get_index_type()), list[Feature]()
     for column in roles.list_predictors(columns):
         column = column.with_categories(given[column.name]) if column.name in given else column
         if positions is not None and column.kind in ("number", "date", "category"):
             column = replace(column, values=column.values.gather(positions))
-        if (feature := input_of(column)) is None:
+        if (feature := fit_input_feature(column)) is None:
             continue
         if column.name in given:
             feature = feature.model_copy(update={"categories": given[column.name]})
@@ -66,10 +66,10 @@ def describe_target(column: Column, target: Feature) -> list[str]:
     if column.kind != "number":
         return []
     if len(target.categories) > 2:
-        setting = to_write('kind = "number"', column.name, "site.toml")
+        setting = setting_hint('kind = "number"', column.name, "site.toml")
         return [f"`{column.name}`: read as {len(target.categories)} classes; if it is a count or a score, {setting}"]
     if not target.categories and not column.exact and column.values.head(10_000).n_unique() <= FEW:
-        setting = to_write('kind = "category"', column.name, "site.toml")
+        setting = setting_hint('kind = "category"', column.name, "site.toml")
         return [f"`{column.name}`: read as numbers; if they are the codes of classes, {setting}"]
     return []
 
@@ -79,12 +79,12 @@ def summarize(rows: Selection, roles: Roles, features: Sequence[Feature], withou
     kinds = Counter(each.kind for each in features[:-1])
     counts = ", ".join(f"{count} {kind if count == 1 else HOLDS[kind]}" for kind, count in kinds.items())
     columns = rows.columns
-    used = {columns.spelt(name) for name in (*(each.name for each in features), roles.time) if name}
-    used |= {columns.spelt(roles.group)} if columns.has(roles.group) else set()
+    used = {columns.resolve_name(name) for name in (*(each.name for each in features), roles.time) if name}
+    used |= {columns.resolve_name(roles.group)} if columns.has(roles.group) else set()
     out = [f"`{name}`" for name in columns if name not in used]
     more = f"; left out: {', '.join(out[:8])}{' ...' * (len(out) > 8)}" if out else ""
     more += f"; left out {without_target:,} rows without `{features[-1].name}`" if without_target else ""
-    unused = [name for name in roles.predictors if columns.spelt(name) not in used]
+    unused = [name for name in roles.predictors if columns.resolve_name(name) not in used]
     return [
         *(f"`{name}` of `predictors` is left out: it has a single value, or is not in `features`" for name in unused),
         f"{len(rows):,} rows, `{features[-1].name}` from {counts}{more}",

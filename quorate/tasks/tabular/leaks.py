@@ -37,7 +37,7 @@ def warn_of_leaks(train: Part, features: Sequence[Feature]) -> list[str]:
     found, target, y, rows = list[str](), features[-1], train.y.numpy(), pl.Series(train.rows)
     for feature in features[:-1]:
         values = original_values(train.selection.columns[feature.name].take(rows), feature)
-        judge = _judge_classes if target.categories else _judge_numbers
+        judge = _explain_class_leak if target.categories else _explain_regression_leak
         if reason := judge(values, feature.kind == "category", y):
             text = (
                 f"`{feature.name}` may give `{target.name}` away: {reason}. If it is not known at the time of a"
@@ -49,7 +49,7 @@ def warn_of_leaks(train: Part, features: Sequence[Feature]) -> list[str]:
     return found
 
 
-def _judge_classes(values: Floats, is_category: bool, y: Integers) -> str:
+def _explain_class_leak(values: Floats, is_category: bool, y: Integers) -> str:
     """Return an explanation if a column (n,) alone predicts the class labels (n,) almost perfectly; else ""."""
     counts, is_missing = np.bincount(y), np.isnan(values)
     baseline = len(y) - int(counts.max())
@@ -91,7 +91,7 @@ def _find_cuts(values: Floats, y: Integers) -> Floats:
     return np.sort(cuts)
 
 
-def _judge_numbers(values: Floats, is_category: bool, y: NDArray[np.float32]) -> str:
+def _explain_regression_leak(values: Floats, is_category: bool, y: NDArray[np.float32]) -> str:
     """Return an explanation if a column (n,) alone predicts the numeric targets (n,) almost perfectly; else ""."""
     is_known, target = ~np.isnan(values), y.astype(np.float64)
     if _correlate(is_known.astype(np.float64), target) >= _CORRELATION:

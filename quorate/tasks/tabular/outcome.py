@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 import polars as pl
 
 from quorate.core.errors import RecipeError
-from quorate.tasks.columns.encoding import Feature, format_value, places_of
+from quorate.tasks.columns.encoding import Feature, format_value, lookup_indices
 
 _ABSENT = re.compile(
     r"0|-|n|f|false|nein|nee|nie|n\u00e3o|\u043d\u0435\u0442|none|neg|negativ|negative|absent|healthy|gesund|benign"
@@ -36,7 +36,7 @@ def find_event(target: Feature, event: str | int | bool | None) -> tuple[int | N
         return _find_class(target, format_value(event), "event"), []
     if len(target.categories) != 2:
         return None, []
-    first, second = (_score(each.casefold()) for each in target.categories)
+    first, second = (_event_name_score(each.casefold()) for each in target.categories)
     is_numbered = all(re.fullmatch(r"-?[\d.]+", each) for each in target.categories)
     index = int(is_numbered or second >= first)
     other = json.dumps(target.categories[1 - index], ensure_ascii=False)
@@ -45,7 +45,7 @@ def find_event(target: Feature, event: str | int | bool | None) -> tuple[int | N
     ]
 
 
-def _score(name: str) -> int:
+def _event_name_score(name: str) -> int:
     """Return 1 for a name that usually means an event, -1 for one that means its absence, and 0 for others."""
     return bool(_PRESENT.fullmatch(name)) - bool(_ABSENT.fullmatch(name))
 
@@ -66,7 +66,7 @@ def require_two_classes(target: Feature, setting: str) -> None:
 
 def _find_class(target: Feature, name: str, setting: str) -> int:
     """Return the index of the named class; raise `RecipeError` if the target has no such class."""
-    place = places_of(pl.Series([name]), {each: place for place, each in enumerate(target.categories)}, -1)[0]
+    place = lookup_indices(pl.Series([name]), {each: place for place, each in enumerate(target.categories)}, -1)[0]
     if place < 0:
         known = ", ".join(f"`{each}`" for each in target.categories[:10])
         raise RecipeError(

@@ -11,7 +11,7 @@ import polars as pl
 
 from quorate.core.errors import DataError
 from quorate.core.log import Problem
-from quorate.tasks.columns import normal
+from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.encoding import as_text
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.data_gate import get_gate
@@ -88,9 +88,9 @@ def warn_of_repeated_ids(rows: Selection, tested: Selection | None, roles: Roles
     Args:
         tested: The rows of the test files, in which the ids must not occur again either.
     """
-    found, named = list[str](), {normal(name) for name in (roles.target, roles.owner, roles.time)}
+    found, named = list[str](), {normalize_name(name) for name in (roles.target, roles.owner, roles.time)}
     for name, column in rows.columns.items():
-        if normal(name) in named or not (least := _count_suspicious_repeats(column, rows.columns[roles.target])):
+        if normalize_name(name) in named or not (least := _repeat_warning_threshold(column, rows.columns[roles.target])):
             continue
         cells = pl.DataFrame({"owner": rows.owner, "id": column.values}).drop_nulls()
         distinct = cells.n_unique() if rows.owner.min() < rows.owner.max() else cells["id"].n_unique()
@@ -101,25 +101,25 @@ def warn_of_repeated_ids(rows: Selection, tested: Selection | None, roles: Roles
                 f" both the training and the test data, results are too good, and intervals too narrow; {advice}"
             )
             found.append(Problem(text))
-        elif tested is not None and tested.columns.has(name) and not _counts_rows(column):
+        elif tested is not None and tested.columns.has(name) and not _is_row_counter(column):
             ids = as_text(tested.columns[name])
             if shared := int(ids.is_in(as_text(column).implode()).sum()):
                 found.append(Problem(f"`{name}` repeats: {shared:,} test rows have a value that `file` has; {advice}"))
     return found[:3]
 
 
-def _counts_rows(column: Column) -> bool:
+def _is_row_counter(column: Column) -> bool:
     """Return whether a column is just the number of the row, unless its name says that it identifies people."""
     first = as_text(column).head(3).to_list()
-    return first in (["0", "1", "2"], ["1", "2", "3"]) and not _names_people(column)
+    return first in (["0", "1", "2"], ["1", "2", "3"]) and not _has_person_id_name(column)
 
 
-def _names_people(column: Column) -> bool:
+def _has_person_id_name(column: Column) -> bool:
     """Return whether a column's name suggests that it identifies people, such as `patient_id`."""
     return _PERSON.fullmatch(re.sub(r"[\W_]", "", column.name.lower())) is not None
 
 
-def _count_suspicious_repeats(column: Column, target: Column) -> int:
+def _repeat_warning_threshold(column: Column, target: Column) -> int:
     """Return how many repeated values in an id-like column trigger a warning; 0 if it does not look like ids."""
     if column.kind not in ("key", "number", "category"):
         return 0
@@ -128,7 +128,7 @@ def _count_suspicious_repeats(column: Column, target: Column) -> int:
         return 0
     distinct, several = values.n_unique(), max(2, len(column.values) // 20)
     is_declared = column.kind == "key" and not column.note
-    if is_declared or (distinct >= _FEW_PEOPLE and _names_people(column)):
+    if is_declared or (distinct >= _FEW_PEOPLE and _has_person_id_name(column)):
         return 1
     if distinct <= _FEW:
         return 0

@@ -12,12 +12,12 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError
-from quorate.tasks.columns import ByName, normal
+from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.encoding import Feature, inputs, list_surprises, targets
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import Kind
 from quorate.tasks.columns.tables import Rows, read_rows
-from quorate.tasks.data.new_rows import Decision, NewRows, own_keys
+from quorate.tasks.data.new_rows import Decision, NewRows, find_key_column
 from quorate.tasks.readers.old_reading import is_old_reading
 from quorate.tasks.tabular.conditions import apply_conditions
 from quorate.tasks.tabular.selection import Roles, Source
@@ -55,19 +55,19 @@ class TableReader:
         )
         with source.reading():
             found = encode_new_rows(read, self.features, self.roles)
-            notes = [*found.notes, *self._list_outsiders(read), *self.warnings]
+            notes = [*found.notes, *self._note_rows_outside_conditions(read), *self.warnings]
         return found._replace(decision=self.decision, notes=notes)
 
-    def _list_outsiders(self, read: Callable[..., Rows]) -> list[str]:
+    def _note_rows_outside_conditions(self, read: Callable[..., Rows]) -> list[str]:
         """Return a note if new rows violate the `rows` conditions of the training, as far as they have those
         columns.
         """
-        conditions = [each for each in self.roles.conditions if normal(each.column) != normal(self.roles.target)]
+        conditions = [each for each in self.roles.conditions if normalize_name(each.column) != normalize_name(self.roles.target)]
         if not conditions:
             return []
-        kinds: dict[str, Kind] = {normal(each.name): each.kind for each in self.features if each.kind != "category"}
+        kinds: dict[str, Kind] = {normalize_name(each.name): each.kind for each in self.features if each.kind != "category"}
         try:
-            columns = read(needed={each.column: kinds.get(normal(each.column)) for each in conditions}).columns
+            columns = read(needed={each.column: kinds.get(normalize_name(each.column)) for each in conditions}).columns
             mask, _ = apply_conditions(columns, tuple(each for each in conditions if columns.has(each.column)))
         except DataError as error:
             return [f"the conditions of `rows` were not checked: {error.problem}"]
@@ -102,11 +102,11 @@ def encode_new_rows(read: Callable[..., Rows], features: Sequence[Feature], role
         if 0 < len(known) < len(rows):
             notes.append(f"no metrics: only {len(known):,} of {len(rows):,} rows have `{features[-1].name}`")
     classes, x = features[-1].categories or None, inputs(rows.columns, features[:-1])
-    keys = own_keys(rows.columns, needed) if roles is None else _find_keys(rows.columns, list(needed), roles)
+    keys = find_key_column(rows.columns, needed) if roles is None else _find_keys(rows.columns, list(needed), roles)
     return NewRows(x, y, *keys, classes, logits=classes is not None, notes=notes)
 
 
 def _find_keys(columns: ByName[Column], used: list[str], roles: Roles) -> tuple[str, list[str]]:
     """Return the name and values of the column that identifies new rows, preferring the recipe's `group`."""
     others = [roles.time] if roles.time else []
-    return own_keys(columns, [*used, *others, *(each.column for each in roles.conditions)], roles.group)
+    return find_key_column(columns, [*used, *others, *(each.column for each in roles.conditions)], roles.group)

@@ -12,11 +12,11 @@ import numpy as np
 import polars as pl
 
 from quorate.core.errors import DataError, RecipeError
-from quorate.tasks.columns import ByName, normal
-from quorate.tasks.columns.encoding import HOLDS, as_text, places_of
+from quorate.tasks.columns import ByName, normalize_name
+from quorate.tasks.columns.encoding import HOLDS, as_text, lookup_indices
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import to_write
-from quorate.tasks.columns.tables import Rows, chosen, read_rows
+from quorate.tasks.columns.settings import setting_hint
+from quorate.tasks.columns.tables import Rows, keys_as_numbers, read_rows
 from quorate.tasks.data.split_options import get_split_options, use_split_options
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers.old_reading import use_old_reading
@@ -42,7 +42,7 @@ class Roles:
 
     def __post_init__(self) -> None:
         for role, other in (("time", "target"), ("group", "target"), ("group", "time"), ("owner", "time")):
-            if (name := getattr(self, role)) and normal(name) == normal(getattr(self, other)):
+            if (name := getattr(self, role)) and normalize_name(name) == normalize_name(getattr(self, other)):
                 raise RecipeError(f"`{name}` can't be both `{other}` and `{role}`", f"name another column as `{role}`")
         if len(set(self.predictors)) < len(self.predictors):
             twice = next(name for name in self.predictors if self.predictors.count(name) > 1)
@@ -56,7 +56,7 @@ class Roles:
             RecipeError: With the column and its role.
         """
         for role in ("target", "owner", "group", "time") if setting == "predictors" else ("group", "time"):
-            if (name := getattr(self, role)) and normal(name) in map(normal, names):
+            if (name := getattr(self, role)) and normalize_name(name) in map(normalize_name, names):
                 raise RecipeError(
                     f"`{name}` is the `{role}`, so it can't be a predictor", f"remove it from `{setting}`"
                 )
@@ -66,14 +66,14 @@ class Roles:
         if self.predictors:
             return [columns[name] for name in self.predictors]
         group = self.group if columns.has(self.group) else ""  # a site's rules may withhold its column of people
-        others = {columns.spelt(name) for name in (self.target, self.owner, self.time, group) if name}
+        others = {columns.resolve_name(name) for name in (self.target, self.owner, self.time, group) if name}
         return [column for name, column in columns.items() if name not in others]
 
 
 def is_person_of_site(name: str) -> bool:
     """Return whether this is the site's `person` column, whose values are only available as the rows' origins."""
     gate = get_gate()
-    return gate is not None and bool(name) and normal(name) == normal(gate.rules.person)
+    return gate is not None and bool(name) and normalize_name(name) == normalize_name(gate.rules.person)
 
 
 @dataclass(frozen=True)
@@ -137,10 +137,10 @@ def select_rows(
     Raises:
         DataError: If a file can't be read, lacks a column that the recipe names, or no row meets the conditions.
     """
-    rows = _read(source, files, roles)
+    rows = _read_table_rows(source, files, roles)
     columns, notes = ByName(rows.columns), list(rows.notes)
     for name in filter(None, (*roles.predictors, roles.time)):
-        columns[columns.spelt(name)] = chosen(columns[name])
+        columns[columns.resolve_name(name)] = keys_as_numbers(columns[name])
     if roles.owner and (training is None or (columns.has(roles.owner) and not source.is_old)):
         owner, names = _number_owners(columns[roles.owner], () if training is None else training.owner_names)
     else:
@@ -156,7 +156,7 @@ def select_rows(
     return Selection(columns, owner, names, not_selected, notes)
 
 
-def _read(source: Source, files: str | Sequence[str], roles: Roles) -> Rows:
+def _read_table_rows(source: Source, files: str | Sequence[str], roles: Roles) -> Rows:
     """Read all columns. If that fails and the recipe lists its predictors, read only the columns that it names."""
     group = (roles.group,) if roles.group and not is_person_of_site(roles.group) else ()
     read = partial(
@@ -185,17 +185,17 @@ def _number_owners(column: Column, known: Sequence[str]) -> tuple[Integers, tupl
     text = as_text(column)
     new = text.drop_nulls().unique().sort()
     if known:
-        new = new.filter(places_of(new, {name: place for place, name in enumerate(known)}, -1) < 0)
+        new = new.filter(lookup_indices(new, {name: place for place, name in enumerate(known)}, -1) < 0)
     names = (*known, *new)
     if not names:
         return np.zeros(len(text), dtype=np.int64), ()
-    return places_of(text, {name: place for place, name in enumerate(names, 1)}, 0).fill_null(0).to_numpy(), names
+    return lookup_indices(text, {name: place for place, name in enumerate(names, 1)}, 0).fill_null(0).to_numpy(), names
 
 
 def _find_selected(columns: ByName[Column], roles: Roles) -> tuple[pl.Series, list[str]]:
     """Return the mask (n,) of the rows that meet the conditions, and notes."""
     for each in roles.conditions:
-        is_id = normal(each.column) == normal(roles.group) or is_person_of_site(each.column)
+        is_id = normalize_name(each.column) == normalize_name(roles.group) or is_person_of_site(each.column)
         if is_id and each.test != "missing":
             raise RecipeError(
                 f"`rows` can't choose by `{each.column}`, which identifies people", "choose rows by other columns"
@@ -217,7 +217,7 @@ def _require_kinds(columns: ByName[Column], roles: Roles) -> None:
         if column.kind in ("text", "key", "ignore") and not column.is_empty:
             raise DataError(
                 f"`predictors` lists `{column.name}`, which holds {HOLDS[column.kind]}",
-                "remove it, or " + to_write('kind = "category" or kind = "number"', column.name, "site.toml"),
+                "remove it, or " + setting_hint('kind = "category" or kind = "number"', column.name, "site.toml"),
             )
     if not roles.time:
         return
@@ -230,5 +230,5 @@ def _require_kinds(columns: ByName[Column], roles: Roles) -> None:
     if negative := int((time.values < 0).sum()):
         raise DataError(
             f"`time` can't be negative, but `{time.name}` is negative in {negative:,} rows",
-            "correct them, or " + to_write('missing = ["-1"]', time.name, "site.toml"),
+            "correct them, or " + setting_hint('missing = ["-1"]', time.name, "site.toml"),
         )

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns.encoding import Feature, targets
-from quorate.tasks.data.held_out import divided
+from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.stratified import Splitter
 from quorate.tasks.records import Integers
 from quorate.tasks.tabular.people import number_people, warn_of_repeated_ids
@@ -58,12 +58,12 @@ def find_parts(
         person, notes = number_people(both, roles, separate_owners and same_owners)
     if person is None:
         notes += warn_of_repeated_ids(rows, tested, roles)
-    whole = _find_known(rows, target, None if person is None else person[: len(rows)])
+    whole = _rows_with_target(rows, target, None if person is None else person[: len(rows)])
     if not len(whole.rows):
         raise DataError(f"no row has a value of `{target.name}`", "name another `target`")
     if tested is None:
         return whole, None, notes
-    test = _find_known(tested, target, None if person is None else person[len(rows) :])
+    test = _rows_with_target(tested, target, None if person is None else person[len(rows) :])
     if test.person is None or whole.person is None or not (is_known := np.isin(test.person, whole.person)).any():
         return whole, test, notes
     if is_known.all():
@@ -75,7 +75,7 @@ def find_parts(
     return whole, test.select(np.flatnonzero(~is_known)), notes
 
 
-def _find_known(rows: Selection, target: Feature, person: Integers | None) -> Part:
+def _rows_with_target(rows: Selection, target: Feature, person: Integers | None) -> Part:
     """Return the selection's rows that have a target value, as a `Part`."""
     y, known = targets(rows.columns, target)
     return Part(rows, known.numpy(), y, None if person is None else person[known.numpy()])
@@ -88,7 +88,7 @@ def split_part(whole: Part, share: float, splitter: Splitter | None) -> tuple[Pa
         splitter: None for the split of old runs, which depends only on the number of rows.
     """
     if splitter is None and share:
-        kept, held = (each.numpy() for each in divided(len(whole.rows), share))
+        kept, held = (each.numpy() for each in split_indices(len(whole.rows), share))
         return whole.select(kept), whole.select(held)
     is_held = np.zeros(len(whole.rows), dtype=np.bool_)
     if splitter is not None and share:

@@ -95,7 +95,7 @@ def keep(parameter: Tensor, dim: int, *ranges: range) -> nn.Parameter:
     return kept
 
 
-def entries_of(parameter: Tensor) -> Entries | None:
+def shard_entries(parameter: Tensor) -> Entries | None:
     """Return which slices of the whole parameter a sharded parameter holds; None if it is not sharded."""
     return getattr(parameter, "entries", None)
 

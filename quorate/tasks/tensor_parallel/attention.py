@@ -8,7 +8,7 @@ from torch.nn import functional
 
 from quorate.core.errors import RecipeError
 from quorate.tasks.tensor_parallel import Share, keep, keep_inputs
-from quorate.tasks.tensor_parallel.layers import kept_by_dropout
+from quorate.tasks.tensor_parallel.layers import draw_dropout_mask
 
 
 class HeadsOfAttention(nn.Module):
@@ -60,26 +60,26 @@ class HeadsOfAttention(nn.Module):
             functional.linear(x, weight, bias).unflatten(-1, (-1, self.width)).transpose(1, 2)
             for x, weight, bias in zip(given, weights, biases, strict=True)
         )  # (n, heads, length, width)
-        mask = self._mask(key_padding_mask, attn_mask, q)
+        mask = self._combine_masks(key_padding_mask, attn_mask, q)
         found = attention_of_heads(q, k, v, mask, self.dropout if self.training else 0.0, self.heads, self.mine)
         output = self.out_proj(found.transpose(1, 2).flatten(-2))
         if not batched:
             return output.squeeze(0), None
         return output if self.batch_first else output.transpose(0, 1), None
 
-    def _mask(self, padding: Tensor | None, mask: Tensor | None, like: Tensor) -> Tensor | None:
+    def _combine_masks(self, padding: Tensor | None, mask: Tensor | None, like: Tensor) -> Tensor | None:
         """Merge padding and attention masks into an additive mask for this worker's heads, (n or 1, heads or 1, length,
         length).
         """
         found = None
         if mask is not None:
-            found = _added(mask, like)
+            found = _to_additive_mask(mask, like)
             if mask.dim() == 3:  # one for each head
                 found = found.unflatten(0, (-1, self.heads))[:, self.mine.start : self.mine.stop]
             else:
                 found = found[None, None]
         if padding is not None:
-            hidden = _added(padding, like).reshape(-1, 1, 1, padding.shape[-1])
+            hidden = _to_additive_mask(padding, like).reshape(-1, 1, 1, padding.shape[-1])
             found = hidden if found is None else found + hidden
         return found
 
@@ -99,12 +99,12 @@ def attention_of_heads(
         return functional.scaled_dot_product_attention(query, key, value, attn_mask=mask)
     scores = query @ key.transpose(-2, -1) / query.shape[-1] ** 0.5
     weights = (scores if mask is None else scores + mask).softmax(dim=-1)
-    kept = kept_by_dropout(dropout, (len(weights), heads, *weights.shape[-2:]), weights)
+    kept = draw_dropout_mask(dropout, (len(weights), heads, *weights.shape[-2:]), weights)
     found: Tensor = weights * kept[:, mine.start : mine.stop] @ value
     return found
 
 
-def _added(mask: Tensor, like: Tensor) -> Tensor:
+def _to_additive_mask(mask: Tensor, like: Tensor) -> Tensor:
     """Convert a mask to additive form in the dtype of `like`; True in a boolean mask becomes -inf."""
     if mask.dtype != torch.bool:
         return mask.to(like.dtype)

@@ -60,10 +60,10 @@ class DropoutOfShare(nn.Module):
         """Apply this worker's slice of the full dropout mask to x (..., shard width)."""
         if not self.training or not self.p:
             return x
-        return x * kept_by_dropout(self.p, (*x.shape[:-1], self.width), x)[..., self.mine.start : self.mine.stop]
+        return x * draw_dropout_mask(self.p, (*x.shape[:-1], self.width), x)[..., self.mine.start : self.mine.stop]
 
 
-def kept_by_dropout(p: float, shape: tuple[int, ...], like: Tensor) -> Tensor:
+def draw_dropout_mask(p: float, shape: tuple[int, ...], like: Tensor) -> Tensor:
     """Draw the scaled dropout mask that `nn.Dropout` would draw for a tensor of this shape."""
     kept = torch.empty(shape, dtype=like.dtype, device=like.device).bernoulli_(1 - p)
     return kept if p == 1 else kept.div_(1 - p)

@@ -36,7 +36,7 @@ class Units:
 
     def __call__(self) -> nn.Module:
         """Build the whole model."""
-        model = named(self.build(self.builders))
+        model = build_chain(self.build(self.builders))
         for alias, original in self.tied.items():
             tie(model, alias, original)
         return model
@@ -79,7 +79,7 @@ class FoundUnits(Protocol):
         """Return the layers and parameters that some units use."""
 
 
-def named(units: Mapping[str, nn.Module]) -> Chain:
+def build_chain(units: Mapping[str, nn.Module]) -> Chain:
     """Return a `Chain` that holds the units under their names, which may have dots, and applies them in order."""
     chain = Chain(units)
     for name, unit in units.items():

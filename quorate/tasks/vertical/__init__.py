@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.core.prng import Rand
-from quorate.tasks.data import Data, digest_of, digest_stride
+from quorate.tasks.data import Data, hash_tensors, digest_stride
 from quorate.tasks.data_gate.people import select_origins
 from quorate.tasks.vertical.binned import Inputs
 
@@ -26,7 +26,7 @@ _AT_ONCE = 1 << 14  # rows that are encoded together
 _USUAL_SHARE = 0.5  # of a party's keys that others have, too
 
 
-def _plain(key: str) -> str:
+def _fold_key(key: str) -> str:
     """Return a key without capitals, accents and spaces."""
     letters = unicodedata.normalize("NFKD", key.casefold())
     return "".join(each for each in letters if not unicodedata.combining(each) and not each.isspace())
@@ -121,7 +121,7 @@ class PartyTables:
         """The inputs (m, all inputs) and labels (m,) of the rows that all parties have; see `y`."""
         return self.inputs(torch.arange(len(self.y))), self.y
 
-    def question_matches(self, name: str, common: int) -> None:
+    def warn_if_few_matches(self, name: str, common: int) -> None:
         """Warn if the `common` rows are under half of a party's rows, which suggests that keys are spelled
         differently.
         """
@@ -130,7 +130,7 @@ class PartyTables:
             return
         text = f"{common} of {len(keys)} keys of `{name}` are in the tables of all parties"
         with suppress(DataError):  # the tables of others may be elsewhere
-            alike = set.intersection(*({_plain(key) for key in self[each].keys or ()} for each in self.names))
+            alike = set.intersection(*({_fold_key(key) for key in self[each].keys or ()} for each in self.names))
             if len(alike) > common:
                 text += f"; with capitals, accents and spaces written alike, it would be {len(alike)}"
         warnings.warn(QuorateWarning(text), stacklevel=2)
@@ -235,7 +235,7 @@ class PartyData(Data):
             return None
         (inputs,) = self.tables.inputs(self._rows[:1]).shape[1:]
         every = digest_stride(4 * inputs * len(self._rows))
-        return digest_of(self.tables.inputs(self._rows[::every]), self.y)
+        return hash_tensors(self.tables.inputs(self._rows[::every]), self.y)
 
 
 def common_rows(keys: Sequence[Sequence[str] | None], count: int) -> list[Tensor]:

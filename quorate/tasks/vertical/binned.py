@@ -26,7 +26,7 @@ class BinnedColumns:
     bins: int
 
     @classmethod
-    def of(cls, columns: Sequence[tuple[Tensor, Tensor, bool]], rows: int, bins: int) -> BinnedColumns:
+    def from_columns(cls, columns: Sequence[tuple[Tensor, Tensor, bool]], rows: int, bins: int) -> BinnedColumns:
         """Stack encoded columns of `rows` rows, each given as (`place` (n,), `share` (n,), `filled`)."""
         place, share = torch.empty(rows, len(columns), dtype=torch.int16), torch.empty(rows, len(columns))
         for number, (own, part, _) in enumerate(columns):
@@ -48,7 +48,7 @@ class BinnedColumns:
         below = (steps < place) & self.filled[:, None]
         return torch.where(steps == place, share, below.to(share.dtype)).flatten(1)
 
-    def part(self, rows: Tensor) -> BinnedColumns:
+    def select_rows(self, rows: Tensor) -> BinnedColumns:
         """Return the selected rows, still in compact form."""
         return BinnedColumns(self.place[rows], self.share[rows], self.filled, self.bins)
 
@@ -65,6 +65,6 @@ class BinnedColumns:
 Inputs = Tensor | BinnedColumns
 
 
-def rows_of(inputs: Inputs, rows: Tensor) -> Inputs:
+def select_input_rows(inputs: Inputs, rows: Tensor) -> Inputs:
     """Return the selected rows of dense or binned inputs, in the same form."""
-    return inputs[rows] if isinstance(inputs, Tensor) else inputs.part(rows)
+    return inputs[rows] if isinstance(inputs, Tensor) else inputs.select_rows(rows)

@@ -21,10 +21,10 @@ import torch
 from torch import Tensor
 
 from quorate.tasks.columns import MISSING, ByName, Cells, Table
-from quorate.tasks.columns.encoding import as_text, places_of
-from quorate.tasks.columns.kinds import Column, decided
+from quorate.tasks.columns.encoding import as_text, lookup_indices
+from quorate.tasks.columns.kinds import Column, parse_columns
 from quorate.tasks.columns.settings import ColumnSettings, Kind
-from quorate.tasks.columns.tables import SITE, chosen
+from quorate.tasks.columns.tables import SITE, keys_as_numbers
 from quorate.tasks.readers.old_reading import is_old_reading
 from quorate.tasks.vertical.binned import BinnedColumns
 
@@ -57,12 +57,12 @@ class Encoding:
         if self.edges is None:
             texts = as_text(column.with_categories(self.entries) if self.kind == "category" else column)
             if self.kind == "category":
-                places = places_of(texts, self.entries, self.others)
+                places = lookup_indices(texts, self.entries, self.others)
             else:  # of codes, each character counts
                 places = texts.replace_strict(self.entries, default=self.others, return_dtype=pl.Int64)
                 places = places.set(texts.is_null(), None)
-            return _tensor(places.fill_null(-1)), torch.ones(()), False
-        numbers = _tensor(column.values.cast(pl.Float64).fill_null(float("nan")))
+            return _series_to_tensor(places.fill_null(-1)), torch.ones(()), False
+        numbers = _series_to_tensor(column.values.cast(pl.Float64).fill_null(float("nan")))
         place = torch.bucketize(numbers, self.edges, right=True) - 1
         if len(self.edges) == 1:
             return place.clamp_(0), torch.zeros(()), True
@@ -73,11 +73,11 @@ class Encoding:
         return place.clamp_(0).masked_fill_(missing, -1), share.clamp_(0, 1).masked_fill_(missing, 0), True
 
 
-def encoding_of(column: Column, bins: int) -> Encoding:
+def fit_encoding(column: Column, bins: int) -> Encoding:
     """Fit a column's encoding, i.e. its bin edges or frequent texts, on all rows of the party's own table."""
     present = column.values.drop_nulls()
     if column.kind in ("number", "date"):
-        ordered = _tensor(present).unique()
+        ordered = _series_to_tensor(present).unique()
         places = torch.linspace(0, len(ordered) - 1, bins + 1).round().long()
         return Encoding(bins, column.kind, ordered[places].unique())
     counts = present.rename("text").value_counts(name="count").sort("count", "text", descending=[True, False])
@@ -88,7 +88,7 @@ def encoding_of(column: Column, bins: int) -> Encoding:
     )
 
 
-def encoded(path: Path, column: str, lines: Sequence[int], cells: Sequence[str], bins: int, is_text: bool) -> Tensor:
+def encode_cells(path: Path, column: str, lines: Sequence[int], cells: Sequence[str], bins: int, is_text: bool) -> Tensor:
     """Parse a column of text cells, fit an encoding on it, and return the encoded inputs (n, bins), float32.
 
     Args:
@@ -99,9 +99,9 @@ def encoded(path: Path, column: str, lines: Sequence[int], cells: Sequence[str],
     text = pl.Series(column, cells, dtype=pl.String).str.strip_chars()
     text = text.set(text.str.contains(MISSING), None)
     settings = {column: ColumnSettings(kind="text")} if is_text else {}
-    found = chosen(decided(Table(path, ByName({column: Cells(text)}), lines.__getitem__), settings, SITE)[column])
-    return BinnedColumns.of([encoding_of(found, bins)(found)], len(cells), bins)[:]
+    found = keys_as_numbers(parse_columns(Table(path, ByName({column: Cells(text)}), lines.__getitem__), settings, SITE)[column])
+    return BinnedColumns.from_columns([fit_encoding(found, bins)(found)], len(cells), bins)[:]
 
 
-def _tensor(values: pl.Series) -> Tensor:
+def _series_to_tensor(values: pl.Series) -> Tensor:
     return torch.from_numpy(values.to_numpy().copy())

@@ -100,8 +100,8 @@ def decode_shallow(image: Image.Image, mode: str) -> Image.Image:
 def is_deep(image: Image.Image) -> bool:
     """Return, without decoding it, whether an image's values are anything other than unsigned 8-bit integers."""
     if image.mode in ("RGB", "RGBA"):
-        return _tag(image, _BITS) == 16 or (image.format == "PNG" and ";16" in _raw_mode(image))
-    return image.mode.startswith(("I", "F")) or (image.mode == "L" and _tag(image, _SAMPLE_FORMAT) == 2)
+        return _tiff_tag(image, _BITS) == 16 or (image.format == "PNG" and ";16" in _raw_mode(image))
+    return image.mode.startswith(("I", "F")) or (image.mode == "L" and _tiff_tag(image, _SAMPLE_FORMAT) == 2)
 
 
 def decode_deep(path: Path, image: Image.Image) -> DeepImage:
@@ -124,7 +124,7 @@ def decode_deep(path: Path, image: Image.Image) -> DeepImage:
 
 def _decode_grey(image: Image.Image) -> np.ndarray:
     """Return the values (height, width) of an image with one channel."""
-    bits, is_signed, is_inverted = _tag(image, _BITS), _tag(image, _SAMPLE_FORMAT) == 2, _tag(image, _PHOTOMETRIC) == 0
+    bits, is_signed, is_inverted = _tiff_tag(image, _BITS), _tiff_tag(image, _SAMPLE_FORMAT) == 2, _tiff_tag(image, _PHOTOMETRIC) == 0
     is_compressed = any(each[0] == "libtiff" for each in getattr(image, "tile", ()))
     values = _decode_as(image, _NATIVE.get(_raw_mode(image)) if is_compressed else None)
     if image.mode == "L":
@@ -143,7 +143,7 @@ def _decode_colour(path: Path, image: Image.Image) -> np.ndarray:
     raw_mode = _raw_mode(image)
     if raw_mode == "LA;16B":
         return np.ascontiguousarray(_decode_as(image, "RGBA")).view(">u2").astype(np.uint16)
-    if _tag(image, _PLANAR) == 2 or raw_mode.startswith("RGBa"):
+    if _tiff_tag(image, _PLANAR) == 2 or raw_mode.startswith("RGBa"):
         raise Unusable(UNSUPPORTED)
     order = sys.byteorder[0].upper() if raw_mode.endswith("N") else raw_mode[-1]
     with Image.open(path) as again:
@@ -169,7 +169,7 @@ def _raw_mode(image: Any) -> str:
     return str(arguments if isinstance(arguments, str) else arguments[0])
 
 
-def _tag(image: Image.Image, number: int) -> int | None:
+def _tiff_tag(image: Image.Image, number: int) -> int | None:
     """Return the first value of a TIFF file's tag; None if it has none."""
     value = getattr(image, "tag_v2", {}).get(number)
     return value[0] if isinstance(value, tuple) else value

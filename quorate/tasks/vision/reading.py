@@ -28,7 +28,7 @@ from quorate.tasks.vision.pixel_range import (
     scale_deep,
     survey_image,
 )
-from quorate.tasks.vision.transforms import Processed, Transform, mode_of
+from quorate.tasks.vision.transforms import Processed, Transform, pillow_mode
 
 _SHOWN = 3  # files in a note
 
@@ -60,8 +60,8 @@ class Reader(NamedTuple):
         channels = self.transform.shape[0]
         used = 1 if self.is_grey else channels
         if self.is_old or not is_deep(image):
-            shallow = decode_shallow(_cut_to_bytes(image) if self.is_old else image, mode_of(used))
-            return self.transform(shallow if used == channels else shallow.convert(mode_of(channels)))
+            shallow = decode_shallow(_cut_to_bytes(image) if self.is_old else image, pillow_mode(used))
+            return self.transform(shallow if used == channels else shallow.convert(pillow_mode(channels)))
         if self.pixel_range is None:
             raise DataError(f"`{path}` has more than 8 bits, unlike the training images", HINT)
         scaled = scale_deep(decode_deep(path, image), self.pixel_range, used)
@@ -103,7 +103,7 @@ def read_images(paths: Sequence[Path], reader: Reader, *, chooses_range: bool) -
     x, lost, kept = torch.empty(len(paths), channels, height, width), dict[str, list[Path]](), dict[int, Survey]()
     # The threads change the filters of warnings, and may restore them in the wrong order.
     with warnings.catch_warnings(action="ignore"), ThreadPoolExecutor(torch.get_num_threads()) as pool:
-        surveys = list(pool.map(partial(read_with, read=_count_frames if reader.is_old else survey_image), paths))
+        surveys = list(pool.map(partial(read_with, read=_survey_frames_only if reader.is_old else survey_image), paths))
         if chooses_range and reader.pixel_range is None:
             reader = reader._replace(pixel_range=choose_range([each for each in surveys if isinstance(each, Survey)]))
         found = pool.map(lambda path, survey: survey if isinstance(survey, str) else reader.read(path), paths, surveys)
@@ -119,7 +119,7 @@ def read_images(paths: Sequence[Path], reader: Reader, *, chooses_range: bool) -
             f"none of {len(paths)} images can be read: {'; '.join(notes)}", "`folder` is where the files are"
         )
     if stacks := [paths[place] for place, survey in kept.items() if survey.has_frames]:
-        notes.append(f"only the first frame is used of {_count(stacks, '')} with several: {_list_names(stacks)}")
+        notes.append(f"only the first frame is used of {_format_image_count(stacks, '')} with several: {_list_names(stacks)}")
     if reader.pixel_range is not None:
         notes += describe_range(list(kept.values()), reader.pixel_range)
         if isinstance(reader.transform, Processed) and not reader.transform.keeps_depth:
@@ -127,7 +127,7 @@ def read_images(paths: Sequence[Path], reader: Reader, *, chooses_range: bool) -
     return Images(x[: len(kept)], torch.tensor(list(kept)), notes, reader)
 
 
-def _count_frames(path: Path, image: Image.Image) -> Survey:
+def _survey_frames_only(path: Path, image: Image.Image) -> Survey:
     """Return a `Survey` that only says whether the image has several frames, without decoding it."""
     return Survey(has_frames(image))
 
@@ -144,13 +144,13 @@ def _cut_to_bytes(image: Image.Image) -> Image.Image:
 
 def _describe_lost(reason: str, paths: Sequence[Path]) -> str:
     """Return a note that names the images left out for one reason."""
-    note = f"left out {_count(paths, f'{reason} ')}: {_list_names(paths)}"
+    note = f"left out {_format_image_count(paths, f'{reason} ')}: {_list_names(paths)}"
     if reason == UNSUPPORTED:
         note += "; a TIFF file must be whole, and grey with up to 32 bits or interleaved RGB with 8 or 16"
     return note
 
 
-def _count(paths: Sequence[Path], adjective: str) -> str:
+def _format_image_count(paths: Sequence[Path], adjective: str) -> str:
     return f"{len(paths)} {adjective}image{'s' * (len(paths) > 1)}"
 
 

@@ -34,7 +34,7 @@ class Transform(Protocol):
         """Convert an 8-bit image, or a float32 array (channels, height, width) in [0, 255], to a model input."""
 
 
-def mode_of(channels: int) -> str:
+def pillow_mode(channels: int) -> str:
     """Return Pillow's mode of 8-bit images with 1 or 3 channels."""
     return "L" if channels == 1 else "RGB"
 
@@ -44,11 +44,11 @@ class Squares:
 
     def __init__(self, size: int, channels: int) -> None:
         self.shape: tuple[int, ...] = (channels, size, size)
-        self.draft: tuple[str, int] | None = (mode_of(channels), 2 * size)
+        self.draft: tuple[str, int] | None = (pillow_mode(channels), 2 * size)
 
     def __call__(self, image: Image.Image | np.ndarray) -> Tensor:
         """See `Transform`."""
-        x = torch.from_numpy(_to_array(_fit(image, self.shape[1])).copy()).float() / 255
+        x = torch.from_numpy(_to_array(_crop_to_square(image, self.shape[1])).copy()).float() / 255
         mean, deviation = (torch.tensor(each)[: len(x), None, None] for each in (MEAN, DEVIATION))
         return (x - mean) / deviation
 
@@ -72,21 +72,21 @@ class Processed:
         self.square: int | None = None
         """The size of the squares that are cut first, if the processor's outputs would differ in shape."""
         try:
-            wide, high = (self._probe(*each).shape for each in ((48, 64), (64, 48)))
+            wide, high = (self._process_uniform_image(*each).shape for each in ((48, 64), (64, 48)))
             if wide != high:
                 resizes = getattr(processor, "do_resize", False)
                 self.square = min(wide[1:]) if resizes and size is None else size or 64
                 self._processor.do_resize = False
             elif size is not None and wide[1:] != (size, size):
                 self._set_size(size, size / min(wide[1:]))
-            self.shape: tuple[int, ...] = tuple(self._probe(48, 64).shape)
+            self.shape: tuple[int, ...] = tuple(self._process_uniform_image(48, 64).shape)
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise RecipeError(
                 f"the model's image processor fails: {short(error)}", "correct its preprocessor_config.json"
             ) from error
         if len(self.shape) != 3 or (size is not None and self.shape[1:] != (size, size)):
             raise RecipeError(f"the model's image processor makes inputs of shape {self.shape}", "leave out `size`")
-        self._unrounded = self._without_rounding()
+        self._unrounded = self._make_unrounded_processor()
 
     @property
     def keeps_depth(self) -> bool:
@@ -106,13 +106,13 @@ class Processed:
 
     def _apply(self, processor: Any, image: Image.Image | np.ndarray) -> Tensor:
         """Run an image processor on an image, after cropping it to a square if needed, and return the pixel values."""
-        image = image if self.square is None else _fit(image, self.square)
+        image = image if self.square is None else _crop_to_square(image, self.square)
         options: dict[str, Any] = {}
         if isinstance(image, np.ndarray) or self._channels == 1:
             image, options = _to_array(image), {"do_convert_rgb": False, "input_data_format": "channels_first"}
         return torch.as_tensor(np.ascontiguousarray(processor(image, **options)["pixel_values"][0], np.float32))
 
-    def _probe(self, height: int, width: int, value: int = 0) -> Tensor:
+    def _process_uniform_image(self, height: int, width: int, value: int = 0) -> Tensor:
         """Return the processor's output for a test image whose pixels all equal `value`."""
         return self._apply(self._processor, _to_image(np.full((self._channels, height, width), value, np.uint8)))
 
@@ -125,7 +125,7 @@ class Processed:
         if crops:
             processor.crop_size = type(own)(height=size, width=size)
 
-    def _without_rounding(self) -> Any:
+    def _make_unrounded_processor(self) -> Any:
         """Return a copy of the processor that resizes without rounding to 8 bits; None if it can't be patched so."""
         from transformers.image_processing_backends import PilBackend
 
@@ -145,7 +145,7 @@ class Processed:
         processor, kind = copy.copy(self._processor), type(self._processor)
         # It comes between the model's class, which decides on sizes and crops, and the backend's.
         processor.__class__ = type(kind.__name__, (kind, type("Unrounded", (PilBackend,), {"resize": resize})), {})
-        darker, lighter = self._probe(48, 64, 100), self._probe(48, 64, 101)
+        darker, lighter = self._process_uniform_image(48, 64, 100), self._process_uniform_image(48, 64, 101)
         try:
             between = self._apply(processor, np.full((self._channels, 48, 64), 100.5, np.float32))
         except (ValueError, TypeError):
@@ -154,11 +154,11 @@ class Processed:
         return processor if torch.allclose(between, (darker + lighter) / 2, rtol=0, atol=tolerance) else None
 
 
-def _fit(image: Image.Image | np.ndarray, size: int) -> Image.Image | np.ndarray:
+def _crop_to_square(image: Image.Image | np.ndarray, size: int) -> Image.Image | np.ndarray:
     """Crop the centre square of an image and resize it to `size` x `size` pixels."""
     if isinstance(image, Image.Image):
         return ImageOps.fit(image, (size, size), Image.Resampling.BILINEAR)
-    return np.stack([np.asarray(_fit(Image.fromarray(each), size)) for each in image])
+    return np.stack([np.asarray(_crop_to_square(Image.fromarray(each), size)) for each in image])
 
 
 def _to_array(image: Image.Image | np.ndarray) -> np.ndarray:

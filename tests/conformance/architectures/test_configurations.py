@@ -9,7 +9,7 @@ from safetensors.torch import load_file, save_file
 from torch.func import functional_call, grad, vmap
 
 from quorate.core.errors import QuorateWarning, RecipeError
-from quorate.tasks.language.generation import OneMachine, Sampling, text_after
+from quorate.tasks.language.generation import OneMachine, Sampling, generate_text
 from quorate.tasks.language.pretrained import Lora, PretrainedModel
 from tests.conformance.architectures.comparison import compare, generate, gradient, make_task, write
 from tests.conformance.architectures.tiny import save_tiny
@@ -125,7 +125,7 @@ def test_a_second_end_token_stops_a_text_and_unused_settings_are_named(tmp_path)
     folder = save_tiny(tmp_path, "llama")
     first = generate(load_both(folder)[1], PROMPT)[0]
     model, _ = load_both(folder, eos_token_id=[0, first], do_sample=True, top_k=20)
-    assert list(text_after(model, PROMPT, Sampling(temperature=0))) == [("", 1, "stop")]
+    assert list(generate_text(model, PROMPT, Sampling(temperature=0))) == [("", 1, "stop")]
     assert model.generation_notes == ["ignored settings of the model's generation_config: top_k = 20"]
 
 

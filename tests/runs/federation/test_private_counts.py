@@ -15,9 +15,9 @@ from quorate.runs.federation.expected_privacy import epsilon_of_examples
 from quorate.runs.federation.private_counts import charges, deviation, noisy, told
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns.encoding import input_of
+from quorate.tasks.columns.encoding import fit_input_feature
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.shared import counts, features, merged, refined, shared
+from quorate.tasks.columns.shared import count_rows, features, merge_schemas, refine_bins, disclose_columns
 
 
 def recipe(folder, task=None, **privacy):
@@ -49,9 +49,9 @@ def site(rows, seed=0):
 
 def test_a_row_moves_the_counts_of_k_columns_by_the_root_of_k(tmp_path):
     columns = site(500)
-    agreed, _ = merged([shared(columns, "sick")], noisy=True)
+    agreed, _ = merge_schemas([disclose_columns(columns, "sick")], noisy=True)
     without = ByName({name: each.take(pl.Series(range(499))) for name, each in columns.items()})
-    moved = np.linalg.norm(counts(columns, agreed) - counts(without, agreed))
+    moved = np.linalg.norm(count_rows(columns, agreed) - count_rows(without, agreed))
     assert moved == pytest.approx(sqrt(6))
     assert deviation(recipe(tmp_path), 6) == pytest.approx(8.0 * moved)
     noise = noisy(np.zeros(20_000), 8.0 * moved)
@@ -76,20 +76,20 @@ def test_names_of_rare_categories_leave_no_site_unless_the_recipe_has_them(tmp_p
     found = {each.name: each.categories for each in told(known, site(30), "sick")}
     assert (found["ward"], found["sick"]) == (("a", "b", "rare"), ())
     with pytest.raises(DataError, match="`sick` can't be predicted: fewer than two of its classes"):
-        merged([told(known, site(30), "sick")] * 2)
+        merge_schemas([told(known, site(30), "sick")] * 2)
 
 
 def agreed_with_noise(sites, multiplier=8.0):
     """Go through the exchange of all sites, with noise from a seed."""
     generator = np.random.default_rng(1)
-    columns, _ = merged([shared(each, "sick") for each in sites], noisy=True)
+    columns, _ = merge_schemas([disclose_columns(each, "sick") for each in sites], noisy=True)
 
     def total():
         one = multiplier * sqrt(len(columns))
         noise = sum(generator.normal(0, one, sum(each.size for each in columns)) for _ in sites)
-        return sum(counts(each, columns) for each in sites) + noise, one * sqrt(len(sites))
+        return sum(count_rows(each, columns) for each in sites) + noise, one * sqrt(len(sites))
 
-    columns = refined(columns, *total())
+    columns = refine_bins(columns, *total())
     return features(columns, *total())
 
 
@@ -99,7 +99,7 @@ def test_sites_with_a_thousand_rows_find_center_and_scale_in_spite_of_noise():
     assert list(found) == ["age", "change", "day", "income", "ward", "sick"]
     for name in ("age", "change", "day", "income"):
         pooled = pl.concat([each[name].values for each in sites])
-        exact = input_of(Column(name, found[name].kind, pooled))
+        exact = fit_input_feature(Column(name, found[name].kind, pooled))
         assert found[name].center == pytest.approx(exact.center, abs=0.35 * exact.scale)
         assert 0.6 < found[name].scale / exact.scale < 1.7
         assert not found[name].missing

@@ -5,7 +5,7 @@ import torch
 
 from quorate.core.errors import RunError
 from quorate.serving.generation.batches import Batches
-from quorate.tasks.language.generation import OneMachine, Sampling, tokens_after
+from quorate.tasks.language.generation import OneMachine, Sampling, generate_tokens
 from quorate.tasks.language.model import Gpt
 
 
@@ -37,7 +37,7 @@ def test_texts_of_all_lengths_share_steps_and_are_what_each_would_be_alone(model
     asked = [([97], Sampling(40, temperature=0)), ([98] * 50, Sampling(9, seed=1)), ([], Sampling(20, seed=2))]
     tokens = [batches.generate(*each) for each in asked]
     computer.begin.set()
-    assert [list(each) for each in tokens] == [list(tokens_after(model, *each)) for each in asked]
+    assert [list(each) for each in tokens] == [list(generate_tokens(model, *each)) for each in asked]
     assert max(computer.shared) == 3
     batches.close()
 
@@ -62,7 +62,7 @@ def test_a_text_that_fails_in_a_shared_step_fails_alone(model, bad):
     computer.begin.set()
     with pytest.raises(RunError, match="the model failed"):
         list(failing)
-    assert list(good) == list(tokens_after(model, *asked))
+    assert list(good) == list(generate_tokens(model, *asked))
     assert max(computer.shared) == 2
     batches.close()
 

@@ -12,7 +12,7 @@ from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.serving.generation.chain import Chain, Stage
 from quorate.serving.generation.port import LeaderPort
 from quorate.serving.generation.worker import Worker
-from quorate.tasks.language.generation import Continuation, Sampling, tokens_after
+from quorate.tasks.language.generation import Continuation, Sampling, generate_tokens
 from quorate.tasks.language.model import Gpt
 from tests.commands import until
 
@@ -94,7 +94,7 @@ def test_three_machines_write_what_one_does(net):
         made.start("desk")
         made.start("attic")
         sampling = Sampling(70, seed=3)  # more than the model sees at once
-        assert written(made.chain, sampling) == list(tokens_after(model(), [97, 98], sampling))
+        assert written(made.chain, sampling) == list(generate_tokens(model(), [97, 98], sampling))
 
 
 def test_a_text_goes_on_with_the_same_tokens_whichever_machine_is_lost_and_when_it_comes_back(net):
@@ -111,7 +111,7 @@ def test_a_text_goes_on_with_the_same_tokens_whichever_machine_is_lost_and_when_
         }
         sampling = Sampling(60, seed=3)
         found = written(made.chain, sampling, lambda count: events.get(count, lambda: None)())
-        assert found == list(tokens_after(model(), [97, 98], sampling))
+        assert found == list(generate_tokens(model(), [97, 98], sampling))
 
 
 def test_a_text_waits_for_a_machine_that_nobody_can_replace(net):
@@ -124,7 +124,7 @@ def test_a_text_waits_for_a_machine_that_nobody_can_replace(net):
                 threading.Timer(0.2, made.start, ["desk"]).start()
 
         sampling = Sampling(20, seed=3)
-        assert written(made.chain, sampling, off_and_on) == list(tokens_after(model(), [97, 98], sampling))
+        assert written(made.chain, sampling, off_and_on) == list(generate_tokens(model(), [97, 98], sampling))
 
 
 def test_a_machine_that_comes_back_says_how_far_it_is_behind():

@@ -18,7 +18,7 @@ from quorate.serving.language.client import stream_from_server
 from quorate.serving.language.placement import Division, to_placement
 from quorate.serving.placement import plan
 from quorate.serving.tiers.batching import BatchSettings
-from quorate.tasks.language.generation import Sampling, text_after
+from quorate.tasks.language.generation import Sampling, generate_text
 from tests import emulated_gpu
 from tests.commands import until
 from tests.tasks.language.models import trained
@@ -56,7 +56,7 @@ def test_a_worker_computes_blocks_of_the_texts_that_the_leader_writes(run, tmp_p
         thread.join()
     whole = model.load(run)
     assert scores[1:] == pytest.approx((-whole.forward_plain(torch.tensor([list(b"abcdefg")]))[0]).tolist(), abs=1e-5)
-    expected = list(text_after(whole, whole.tokens.encode("abc"), sampling))
+    expected = list(generate_text(whole, whole.tokens.encode("abc"), sampling))
     assert "".join(each.text for each in found) == "".join(each.text for each in expected)
     assert (found[-1].tokens, found[-1].finish) == (expected[-1].tokens, expected[-1].finish)
 

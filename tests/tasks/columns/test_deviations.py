@@ -3,10 +3,10 @@ import polars as pl
 import pytest
 
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns.deviations import deviations, list_suspect_columns, mixed, summed
+from quorate.tasks.columns.deviations import deviations, list_suspect_columns, find_mixed_kind_columns, suppress_small_counts
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.shared import counts, merged, shared
+from quorate.tasks.columns.shared import count_rows, merge_schemas, disclose_columns
 
 
 def site(seed, rows=300, **changes):
@@ -29,8 +29,8 @@ def site(seed, rows=300, **changes):
 def found(own, others=2):
     """Return what the first site learns, compared with others like it."""
     sites = [own, *(site(seed) for seed in range(1, others + 1))]
-    columns, _ = merged([shared(each, "sick") for each in sites])
-    return deviations(own, summed(columns, sum(counts(each, columns) for each in sites)), "site.toml")
+    columns, _ = merge_schemas([disclose_columns(each, "sick") for each in sites])
+    return deviations(own, suppress_small_counts(columns, sum(count_rows(each, columns) for each in sites)), "site.toml")
 
 
 def test_similar_sites_learn_nothing():
@@ -74,15 +74,15 @@ def test_other_codes_are_named():
 def test_a_column_that_holds_something_else_than_the_others_is_named():
     own = site(0)
     own["sex"] = Column("sex", "category", own["sex"].values.replace_strict({0: "Nein", 1: "Ja"}))
-    sites = [shared(each, "sick") for each in (own, site(1), site(2))]
-    assert mixed(sites) == {"sex": {"category": 1, "number": 2}}
-    columns, _ = merged(sites)
-    total = summed(columns, sum(counts(each, columns) for each in (own, site(1), site(2))))
-    (each,) = deviations(own, total, "site.toml", mixed(sites))
+    sites = [disclose_columns(each, "sick") for each in (own, site(1), site(2))]
+    assert find_mixed_kind_columns(sites) == {"sex": {"category": 1, "number": 2}}
+    columns, _ = merge_schemas(sites)
+    total = suppress_small_counts(columns, sum(count_rows(each, columns) for each in (own, site(1), site(2))))
+    (each,) = deviations(own, total, "site.toml", find_mixed_kind_columns(sites))
     assert each.how == "unlikely"
     assert each.problem == "your `sex` holds `Ja`, `Nein`; the others' holds numbers"
     assert each.hint == 'write values = {Ja = "1", Nein = "0"} below [columns.sex] in site.toml'
-    assert deviations(site(1), total, "site.toml", mixed(sites)) == []
+    assert deviations(site(1), total, "site.toml", find_mixed_kind_columns(sites)) == []
 
 
 def test_another_share_of_missing_values_is_named():
@@ -92,8 +92,8 @@ def test_another_share_of_missing_values_is_named():
 
 def test_no_site_learns_of_few_rows():
     sites = [site(seed, 50) for seed in range(3)]
-    columns, _ = merged([shared(each, "sick") for each in sites])
-    total = summed(columns, sum(counts(each, columns) for each in sites))["total"]
+    columns, _ = merge_schemas([disclose_columns(each, "sick") for each in sites])
+    total = suppress_small_counts(columns, sum(count_rows(each, columns) for each in sites))["total"]
     assert min(each for each in total if each) >= 5
     assert sum(total) > 0.95 * 50 * 3 * 6
 
@@ -127,4 +127,4 @@ def test_without_a_comparison_a_site_still_sees_its_own_constant_column():
 def test_an_empty_column_is_of_no_other_kind():
     empty = site(1)
     empty["sex"] = Column("sex", "ignore", pl.Series([None] * 300, dtype=pl.String), note="empty")
-    assert mixed([shared(each, "sick") for each in (site(0), empty, empty)]) == {}
+    assert find_mixed_kind_columns([disclose_columns(each, "sick") for each in (site(0), empty, empty)]) == {}

@@ -5,7 +5,7 @@ import pytest
 from quorate.core.errors import DataError
 from quorate.tasks.columns import files
 from quorate.tasks.columns.files import read
-from quorate.tasks.columns.kinds import decided
+from quorate.tasks.columns.kinds import parse_columns
 from quorate.tasks.columns.settings import ColumnSettings
 
 
@@ -14,7 +14,7 @@ def columns(folder, cells, **settings):
     rows = [";".join(row) for row in zip(*cells.values(), strict=True)]
     (folder / "table.csv").write_text("\n".join([";".join(cells), *rows]))
     known = {name: ColumnSettings(**each) for name, each in settings.items()}
-    return decided(read(folder / "table.csv"), known, "site.toml")
+    return parse_columns(read(folder / "table.csv"), known, "site.toml")
 
 
 def repeated(*cells, rows=60):

@@ -2,7 +2,7 @@ import pytest
 import torch
 from sklearn import metrics
 
-from quorate.tasks.columns.measures import auc, calibration_error, f1, of_classes, r2
+from quorate.tasks.columns.measures import auc, calibration_error, f1, classification_metrics, r2
 
 
 @pytest.mark.parametrize("classes", [2, 4])
@@ -17,7 +17,7 @@ def test_measures_equal_those_of_scikit_learn(classes):
         assert auc(output, y) == pytest.approx(metrics.roc_auc_score(y, sure, multi_class="ovr"), abs=1e-3)
         assert f1(output, y) == pytest.approx(metrics.f1_score(y, guess, average="macro"))
         each = metrics.f1_score(y, guess, average=None)
-        measures = of_classes([str(place) for place in range(classes)])
+        measures = classification_metrics([str(place) for place in range(classes)])
         assert [measures[f"f1 {place}"](output, y) for place in range(classes)] == pytest.approx(each)
 
 

@@ -5,15 +5,15 @@ from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.omissions import list_merged_categories, list_omissions, require_named_columns
-from quorate.tasks.columns.shared import counts, features, merged, shared
+from quorate.tasks.columns.shared import count_rows, features, merge_schemas, disclose_columns
 
 
 def agree(**values):
     """Return the columns of a site, and what two such sites agree on and count."""
     kinds = {name: "category" if isinstance(each[0], str) else "number" for name, each in values.items()}
     own = ByName({name: Column(name, kinds[name], pl.Series(each)) for name, each in values.items()})
-    columns, _ = merged([shared(own, "y")] * 2)
-    return own, columns, 2 * counts(own, columns)
+    columns, _ = merge_schemas([disclose_columns(own, "y")] * 2)
+    return own, columns, 2 * count_rows(own, columns)
 
 
 def test_rare_categories_are_named_at_their_site_only_and_nothing_is_left_out_silently():

@@ -59,5 +59,5 @@ def test_a_file_beyond_a_limit_is_refused(tmp_path, monkeypatch, columns, limit,
 
 def test_nested_and_binary_columns_are_empty(tmp_path):
     pl.DataFrame({"list": [[1], [2]], "^a.*$": [3, 4], "bytes": [b"x", b"y"]}).write_parquet(tmp_path / "a.parquet")
-    found = {name: each.written().to_list() for name, each in read(tmp_path / "a.parquet").columns.items()}
+    found = {name: each.as_text().to_list() for name, each in read(tmp_path / "a.parquet").columns.items()}
     assert list(found.items()) == [("list", [None, None]), ("^a.*$", ["3", "4"]), ("bytes", [None, None])]

@@ -4,9 +4,9 @@ import pytest
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns.encoding import input_of, target_of
+from quorate.tasks.columns.encoding import fit_input_feature, fit_target_feature
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.shared import counts, features, merged, refined, shared
+from quorate.tasks.columns.shared import count_rows, features, merge_schemas, refine_bins, disclose_columns
 
 
 def owner(rows, seed, **more):
@@ -24,9 +24,9 @@ def owner(rows, seed, **more):
 
 def agreed(owners):
     """Go through the exchange of all owners, and return the features."""
-    columns, notes = merged([shared(each, "sick") for each in owners])
-    columns = refined(columns, sum(counts(each, columns) for each in owners))
-    return features(columns, sum(counts(each, columns) for each in owners)), notes
+    columns, notes = merge_schemas([disclose_columns(each, "sick") for each in owners])
+    columns = refine_bins(columns, sum(count_rows(each, columns) for each in owners))
+    return features(columns, sum(count_rows(each, columns) for each in owners)), notes
 
 
 def test_owners_agree_on_the_features_of_the_pooled_table():
@@ -36,16 +36,16 @@ def test_owners_agree_on_the_features_of_the_pooled_table():
     assert [each.name for each in found] == ["age", "day", "salt", "ward", "sick"]
     for feature in found[:3]:
         pooled = pl.concat([each[feature.name].values for each in owners])
-        expected = input_of(Column(feature.name, feature.kind, pooled))
+        expected = fit_input_feature(Column(feature.name, feature.kind, pooled))
         assert feature.center == pytest.approx(expected.center, abs=0.02 * expected.scale)
         assert feature.scale == pytest.approx(expected.scale, rel=0.04)
     assert found[3].categories == ("a", "b", "c")
-    assert found[4] == target_of(owners[0]["sick"])
+    assert found[4] == fit_target_feature(owners[0]["sick"])
 
 
 def test_rare_categories_are_not_named():
     ward = Column("ward", "category", pl.Series(["a"] * 50 + ["secret"] * 4 + ["b"] * 46))
-    (found,) = [each for each in shared(owner(100, 0, ward=ward), "sick") if each.name == "ward"]
+    (found,) = [each for each in disclose_columns(owner(100, 0, ward=ward), "sick") if each.name == "ward"]
     assert found.categories == ("a", "b")
 
 
@@ -54,12 +54,12 @@ def test_owners_may_write_a_category_in_other_letters():
         return owner(100, 0, ward=Column("ward", "category", pl.Series(names * (100 // len(names)))))
 
     owners = [with_ward(["icu", "er"]), with_ward(["ICU", "ER"]), with_ward(["icu", "er"])]
-    columns, _ = merged([shared(each, "sick") for each in owners])
+    columns, _ = merge_schemas([disclose_columns(each, "sick") for each in owners])
     (ward,) = [each for each in columns if each.name == "ward"]
     assert ward.categories == ("er", "icu")
-    assert counts(owners[1], [ward]).tolist() == [50, 50, 0, 0]
+    assert count_rows(owners[1], [ward]).tolist() == [50, 50, 0, 0]
     codes = with_ward(["a", "A"])
-    (ward,) = [each for each in merged([shared(codes, "sick")] * 2)[0] if each.name == "ward"]
+    (ward,) = [each for each in merge_schemas([disclose_columns(codes, "sick")] * 2)[0] if each.name == "ward"]
     assert ward.categories == ("A", "a")
 
 
@@ -81,17 +81,17 @@ def test_columns_that_not_all_have_are_left_out_with_a_note():
 def test_a_listed_predictor_is_never_left_out():
     other = ByName({name: each for name, each in owner(100, 1).items() if name != "salt"})
     other["age"] = Column("age", "category", pl.Series(["old"] * 100))
-    owners = [shared(each, "sick") for each in (owner(100, 0), other)]
+    owners = [disclose_columns(each, "sick") for each in (owner(100, 0), other)]
     for name, why in (("Salt", "1 of 2 sites have it"), ("age", "it holds categories or"), ("x", "0 of 2 sites")):
         with pytest.raises(DataError, match=f"`predictors` lists `{name.lower()}`, but {why}"):
-            merged(owners, predictors=[name])
+            merge_schemas(owners, predictors=[name])
 
 
 @pytest.mark.parametrize("event", ["yes", "No"])
 def test_the_event_is_a_class_even_if_no_site_has_enough_rows_to_name_it(event):
-    owners = [shared(owner(100, 0, sick=Column("sick", "category", pl.Series(["no"] * 97 + ["yes"] * 3))), "sick")] * 2
+    owners = [disclose_columns(owner(100, 0, sick=Column("sick", "category", pl.Series(["no"] * 97 + ["yes"] * 3))), "sick")] * 2
     if event == "yes":
-        assert merged(owners, event=event)[0][-1].categories == ("no", "yes")
+        assert merge_schemas(owners, event=event)[0][-1].categories == ("no", "yes")
     else:
         with pytest.raises(DataError, match="fewer than two of its classes"):
-            merged(owners, event=event)
+            merge_schemas(owners, event=event)

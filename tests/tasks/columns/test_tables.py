@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from quorate.tasks.columns.tables import files_of
+from quorate.tasks.columns.tables import find_files
 from quorate.tasks.readers import recorded_files
 
 
@@ -9,5 +9,5 @@ def test_files_that_a_pattern_stands_for_are_recorded_as_others(tmp_path):
         (tmp_path / name).write_text("x\n1\n")
     (tmp_path / "folder.csv").mkdir()
     with recorded_files() as files:
-        assert files_of(tmp_path, ["*.csv", "c.txt"]) == [tmp_path / name for name in ("a.csv", "b.csv", "c.txt")]
+        assert find_files(tmp_path, ["*.csv", "c.txt"]) == [tmp_path / name for name in ("a.csv", "b.csv", "c.txt")]
     assert files == {str(tmp_path / name) for name in ("a.csv", "b.csv", "c.txt")}

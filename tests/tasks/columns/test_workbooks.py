@@ -29,7 +29,7 @@ def test_a_cell_far_from_the_table_is_refused(tmp_path, column):
 
 def test_rows_keep_their_numbers_after_empty_ones(tmp_path):
     table = read(workbook(tmp_path / "a.xlsx", (9999, 0, 4), (9999, 1, "b")))
-    assert table.columns["age"].written().to_list() == ["1", "2", "3", "4"]
+    assert table.columns["age"].as_text().to_list() == ["1", "2", "3", "4"]
     assert [table.place(row) for row in range(4)] == [2, 3, 4, 10_000]
 
 

@@ -3,7 +3,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.tasks.columns.files import cleaned
+from quorate.tasks.columns.files import clean_texts
 from quorate.tasks.columns.written import looks_like_number, read_dates, read_numbers, unambiguous_numbers
 
 
@@ -69,10 +69,10 @@ def test_numbers_of_programs_are_read_at_once_as_they_are_with_care(cells):
     text = pl.Series(cells)
     found = unambiguous_numbers(text)
     if found is not None:
-        careful = read_numbers(cleaned(text))
+        careful = read_numbers(clean_texts(text))
         assert found.to_list() == careful.values.to_list()
         assert careful.unclear is None
-        assert not cleaned(text).str.contains(r"^0\d").any()
+        assert not clean_texts(text).str.contains(r"^0\d").any()
 
 
 @given(

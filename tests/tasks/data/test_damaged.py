@@ -19,7 +19,7 @@ from quorate.runs.report.run_record import load
 from quorate.runs.result import Run
 from quorate.tasks import Data, Task
 from quorate.tasks.data import damaged, readable
-from quorate.tasks.data.damaged import find, settled
+from quorate.tasks.data.damaged import find, apply_skip_setting
 from quorate.tasks.data.samples import Samples
 from tests.tiny import randn
 
@@ -83,7 +83,7 @@ def test_samples_that_no_batch_can_hold_are_found(workers):
         41: "its shape is ((1,), ()), not ((4,), ())",
     }
     assert (found.tried, found.samples) == (60, 60)
-    left = settled(task_of(data), True).train
+    left = apply_skip_setting(task_of(data), True).train
     assert len(left) == 56
     assert torch.equal(left.take(torch.arange(56), Rand(0))[1], Y[[i not in WRONG for i in range(60)]])
 
@@ -108,7 +108,7 @@ def test_data_sets_that_take_lists_of_positions_are_tried_one_by_one():
             return X[indices], Y[indices]
 
     sampler = BatchSampler(SequentialSampler(X), 8, False)
-    left = settled(task_of(DataLoader(Table(), batch_size=None, sampler=sampler)), True).train
+    left = apply_skip_setting(task_of(DataLoader(Table(), batch_size=None, sampler=sampler)), True).train
     assert list(left.damage.reasons) == [9]
     assert torch.equal(left.take(torch.tensor([8, 9]), Rand(0))[0], X[[8, 10]])
 
@@ -116,7 +116,7 @@ def test_data_sets_that_take_lists_of_positions_are_tried_one_by_one():
 def test_rows_with_missing_values_are_left_out_with_their_owners():
     x = X.clone()
     x[5, 2], x[9, 0] = torch.nan, torch.inf
-    left = settled(task_of(Data(x, Y, torch.arange(60), torch.ones(60))), True).train
+    left = apply_skip_setting(task_of(Data(x, Y, torch.arange(60), torch.ones(60))), True).train
     assert left.damage.reasons == {5: "nan in column 3", 9: "inf in column 1"}
     assert left.key.tolist() == [i for i in range(60) if i not in (5, 9)]
     assert len(left.sampling_weights) == 58
@@ -125,7 +125,7 @@ def test_rows_with_missing_values_are_left_out_with_their_owners():
 def test_without_skip_samples_are_tried_for_some_seconds(monkeypatch):
     monkeypatch.setattr(damaged, "_SECONDS", 0.0)
     with readable(), pytest.raises(DataError, match="1 of 1 that were tried of 60 training samples can't be read"):
-        settled(task_of(Samples(Files(dict.fromkeys(range(60), CUT)))), False)
+        apply_skip_setting(task_of(Samples(Files(dict.fromkeys(range(60), CUT)))), False)
 
 
 def test_damaged_samples_are_listed_before_the_start(tmp_path):
@@ -141,7 +141,7 @@ def test_damaged_samples_are_listed_before_the_start(tmp_path):
 def test_damaged_test_samples_cost_the_measures_only():
     task = Task(lambda: None, torch.nn.functional.cross_entropy, Data(X, Y), Files({3: CUT}))
     with readable(), pytest.warns(QuorateWarning, match="1 of 60 test samples can't be read: 3"):
-        settled(task, False)
+        apply_skip_setting(task, False)
 
 
 @pytest.mark.usefixtures("without_reports")
@@ -173,6 +173,6 @@ def test_batches_are_the_same_on_every_engine(tmp_path, program):
 
 def test_a_wrong_number_is_refused(tmp_path):
     with pytest.raises(DataError, match="`skip` names sample 60, but there are 60"):
-        settled(task_of(Data(np.zeros((60, 4)), Y)), {"train": [60]})
+        apply_skip_setting(task_of(Data(np.zeros((60, 4)), Y)), {"train": [60]})
     with pytest.raises(RecipeError, match="skip"):
         runs.simulate(recipe_of(tmp_path, skip="yes"), 3, tmp_path / "run")

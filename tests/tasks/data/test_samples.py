@@ -26,8 +26,8 @@ from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.prng import Rand
 from quorate.core.registry import attribute
 from quorate.tasks import Data, Task, accuracy, accuracy_of_probabilities
-from quorate.tasks.data.samples import Samples, data_of
-from quorate.tasks.partitions import class_of
+from quorate.tasks.data.samples import Samples, convert_to_data
+from quorate.tasks.partitions import class_indices
 from tests.tiny import randn, training
 
 X, Y = randn(40, 6), torch.arange(40) % 3
@@ -149,7 +149,7 @@ def test_labels_are_found_without_reading_the_images():
         def __getitem__(self, index):
             raise AssertionError("read")
 
-    assert torch.equal(class_of(Samples(Subset(Images(), range(10, 40))), "dirichlet"), Y[10:])
+    assert torch.equal(class_indices(Samples(Subset(Images(), range(10, 40))), "dirichlet"), Y[10:])
 
 
 @pytest.mark.parametrize(
@@ -254,7 +254,7 @@ loader = DataLoader(Images(), num_workers=1)
 def test_background_processes_import_the_script_of_a_data_set(tmp_path):
     (tmp_path / "beside.py").write_text("import torch\n\n\ndef pixel(index):\n    return torch.tensor([index + 0.5])\n")
     (tmp_path / "own.py").write_text(IMPORTED)
-    samples = data_of(attribute("task", "own.py:loader", tmp_path), "train")
+    samples = convert_to_data(attribute("task", "own.py:loader", tmp_path), "train")
     samples.expect(torch.tensor([3, 1]), Rand(0), ("x",))
     expected, (x, y) = samples._loader.take(torch.tensor([3, 1]), Rand(0).seed, ("x",))
     assert expected
@@ -262,7 +262,7 @@ def test_background_processes_import_the_script_of_a_data_set(tmp_path):
 
 
 def test_samples_that_cannot_be_copied_are_read_here():
-    samples = data_of(DataLoader(TensorDataset(X, Y), collate_fn=lambda batch: (X, Y), num_workers=1), "train")
+    samples = convert_to_data(DataLoader(TensorDataset(X, Y), collate_fn=lambda batch: (X, Y), num_workers=1), "train")
     with pytest.warns(UserWarning, match="read without background processes.*lambda"):
         samples.expect(torch.tensor([0]), Rand(0), ())
     assert samples.take(torch.tensor([0]), Rand(0))[0] is X
@@ -270,7 +270,7 @@ def test_samples_that_cannot_be_copied_are_read_here():
 
 @pytest.mark.parametrize("wrapped", [TensorDataset(X, Y), Subset(TensorDataset(X, Y), range(40))])
 def test_a_loader_of_some_samples_gives_these_only(wrapped):
-    chosen = data_of(DataLoader(wrapped, sampler=SubsetRandomSampler([5, 3, 8])), "test")
+    chosen = convert_to_data(DataLoader(wrapped, sampler=SubsetRandomSampler([5, 3, 8])), "test")
     assert len(chosen) == 3
     assert torch.equal(next(iter(chosen.batches(3)))[0], X[[5, 3, 8]])
 
@@ -290,12 +290,12 @@ def test_a_sampler_of_ones_own_is_named():
 
     loader = DataLoader(TensorDataset(X, Y), sampler=Backwards(X))
     with pytest.warns(QuorateWarning, match="the Backwards of `train` is not used"):
-        assert torch.equal(data_of(loader, "train").x, X)
+        assert torch.equal(convert_to_data(loader, "train").x, X)
 
 
 def test_images_without_targets_are_their_own_targets():
     for given in (TensorDataset(X), DataLoader(TensorDataset(X), collate_fn=default_collate), list(X)):
-        x, y = data_of(given, "train").take(torch.tensor([4, 2]), Rand(0))
+        x, y = convert_to_data(given, "train").take(torch.tensor([4, 2]), Rand(0))
         assert torch.equal(x, X[[4, 2]])
         assert torch.equal(x, y)
 
@@ -305,9 +305,9 @@ def test_samples_that_a_loader_mixes_are_divided_by_their_own_labels():
         x, y = default_collate(batch)
         return (x + x.flip(0)) / 2, (nn.functional.one_hot(y, 3) + nn.functional.one_hot(y.flip(0), 3)) / 2
 
-    samples = data_of(DataLoader(TensorDataset(X, Y), collate_fn=mixup), "train")
+    samples = convert_to_data(DataLoader(TensorDataset(X, Y), collate_fn=mixup), "train")
     assert samples.take(torch.arange(4), Rand(0))[1].shape == (4, 3)
-    assert torch.equal(class_of(samples, "dirichlet"), Y)
+    assert torch.equal(class_indices(samples, "dirichlet"), Y)
 
 
 class Rows(Dataset):
@@ -339,7 +339,7 @@ def test_a_loader_gives_the_samples_that_torch_takes(own, chosen):
     in_batches = BatchSampler(SubsetRandomSampler(chosen), 2, False)
     loaders = [DataLoader(own, sampler=chosen), DataLoader(own, batch_sampler=in_batches)]
     for loader in [*loaders, DataLoader(own, batch_size=None, sampler=in_batches)]:
-        samples = data_of(loader, "train")
+        samples = convert_to_data(loader, "train")
         assert len(samples) == 3
         x, y = samples.take(torch.tensor([2, 0]), Rand(0))
         assert torch.equal(x, X[[chosen[2], chosen[0]]])
@@ -348,10 +348,10 @@ def test_a_loader_gives_the_samples_that_torch_takes(own, chosen):
 
 def test_batches_that_a_data_set_makes_are_divided():
     with pytest.warns(QuorateWarning, match="items of `train` are taken as batches, of up to 8 samples"):
-        samples = data_of(DataLoader(Streamed(), batch_size=None), "train")
+        samples = convert_to_data(DataLoader(Streamed(), batch_size=None), "train")
     assert len(samples) == len(X)
     x, y = samples.take(torch.tensor([9, 2]), Rand(0))
     assert torch.equal(x, X[[9, 2]])
     assert torch.equal(y, Y[[9, 2]])
-    single = data_of(DataLoader(Rows(), batch_size=None, collate_fn=lambda sample: (2 * sample[0], sample[1])), "train")
+    single = convert_to_data(DataLoader(Rows(), batch_size=None, collate_fn=lambda sample: (2 * sample[0], sample[1])), "train")
     assert torch.equal(single.take(torch.tensor([9, 2]), Rand(0))[0], 2 * X[[9, 2]])

@@ -7,7 +7,7 @@ import torch
 
 from quorate.core.errors import RecipeError
 from quorate.runs.recipe.given import recipe_of
-from quorate.tasks.data.validation import on_training_data
+from quorate.tasks.data.validation import evaluate_on_held_out
 from tests.tiny import classes
 
 
@@ -23,9 +23,9 @@ def test_each_training_sample_is_learnt_from_or_evaluated_and_no_test_sample_is(
 @pytest.mark.parametrize("share", [0, 1, 2.5])
 def test_a_share_that_leaves_nothing_is_refused(share):
     with pytest.raises(RecipeError, match="`validation` must be a fraction"):
-        on_training_data(classes(), share)
+        evaluate_on_held_out(classes(), share)
 
 
 def test_data_without_rows_are_refused():
     with pytest.raises(RecipeError, match="leave out `validation`"):
-        on_training_data("a table of embeddings", 0.2)
+        evaluate_on_held_out("a table of embeddings", 0.2)

@@ -13,7 +13,7 @@ from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.tasks.data_gate import DataGate, DataRefused, DataRules
 from quorate.tasks.data_gate.guard import guard_data
-from quorate.tasks.models.pretrained import options_of
+from quorate.tasks.models.pretrained import pretrained_options
 from tests.tasks.data_gate.sites import load, table, ward, write
 
 ROOT = Path(quorate.__file__).parent
@@ -161,7 +161,7 @@ def test_no_model_may_bring_its_own_code():
         if name in ("from_pretrained", "from_config")
     ]
     assert calls
-    assert options_of("a/model") == {"trust_remote_code": False}  # and the revision, if a run has stored one
+    assert pretrained_options("a/model") == {"trust_remote_code": False}  # and the revision, if a run has stored one
     for file, node in calls:
         needed = "**options_of(" if node.func.attr == "from_pretrained" else "trust_remote_code=False"
         assert needed in ast.unparse(node), file

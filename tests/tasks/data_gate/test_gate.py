@@ -12,7 +12,7 @@ from quorate.core.prng import Rand
 from quorate.tasks.data.samples import Samples
 from quorate.tasks.data_gate import DataRefused, DataRules, get_gate, list_pretrained_models
 from quorate.tasks.data_gate.guard import guard_data
-from quorate.tasks.models.pretrained import tokenizer
+from quorate.tasks.models.pretrained import load_tokenizer
 from tests.tasks.data_gate.sites import load_guarded, table, ward, write
 from tests.tasks.language.models import tiny
 
@@ -172,7 +172,7 @@ def test_models_are_admitted_by_their_names_and_local_ones_by_their_place(
             gate.admit_model(name)
         else:
             with pytest.raises(DataRefused, match=r"^`models` does not allow"):
-                tokenizer(name)
+                load_tokenizer(name)
     assert gate.models == ((name,) if is_allowed else ())
 
 
@@ -192,7 +192,7 @@ def test_a_model_loads_from_the_data_folder_and_adapters_need_an_allowed_base(tm
         made.model()
         assert (gate.models, gate.files) == ((str(model),), {})
         with pytest.raises(DataRefused, match="`models` does not allow the base model"):
-            tokenizer(str(adapters))
+            load_tokenizer(str(adapters))
 
 
 @pytest.mark.parametrize(

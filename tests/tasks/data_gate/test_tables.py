@@ -8,7 +8,7 @@ import torch
 import xlsxwriter
 
 from quorate.core.errors import DataError
-from quorate.tasks.columns.permission import is_permitted, restricted
+from quorate.tasks.columns.permission import is_permitted, restrict_columns
 from quorate.tasks.columns.tables import read_rows
 from quorate.tasks.data_gate import DataRefused, DataRules
 from quorate.tasks.data_gate.guard import guard_data
@@ -225,10 +225,10 @@ def test_an_invalid_mapping_is_explained_to_the_site_only(tmp_path):
 
 def test_restricted_withholds_columns_by_the_gate_and_lifts_no_guard(tmp_path):
     write(tmp_path, {"ward.csv": ward(heading="HIV-Status"), "site.toml": MAPPED})
-    with restricted((), ("hiv", "nmae")) as unknown:
+    with restrict_columns((), ("hiv", "nmae")) as unknown:
         assert list(read_rows(tmp_path, "ward.csv").columns) == ["age", "sick"]
         assert (unknown(), is_permitted("age"), is_permitted("x", "HIV")) == (["nmae"], True, False)
-        with restricted((), ()):
+        with restrict_columns((), ()):
             assert "hiv" in read_rows(tmp_path, "ward.csv").columns
-    with guard_data(DataRules(tmp_path, **NEVER)), restricted((), ()):
+    with guard_data(DataRules(tmp_path, **NEVER)), restrict_columns((), ()):
         assert "hiv" not in read_rows(tmp_path, "ward.csv").columns

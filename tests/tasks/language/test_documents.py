@@ -12,11 +12,11 @@ from quorate.core.errors import DataError
 from quorate.core.normalizer import compute_normalizer
 from quorate.core.prng import Rand
 from quorate.tasks import language_model as module
-from quorate.tasks.data.validation import on_training_data
+from quorate.tasks.data.validation import evaluate_on_held_out
 from quorate.tasks.data_gate import DataRefused
 from quorate.tasks.language import documents
 from quorate.tasks.language.formats import Selection
-from quorate.tasks.language.packing import opened
+from quorate.tasks.language.packing import unpack
 from quorate.tasks.language.preview import preview_file
 from quorate.tasks.language.tokens import Bytes, Pretrained
 from quorate.tasks.language_model import language_model
@@ -68,7 +68,7 @@ def save(path, records):
 
 def show(data):
     """Return the first sequence without its padding, with brackets around what is learnt."""
-    tokens, learnt, text = opened(data.x)[0][0].tolist(), [False, *(data.y[0] > 0).tolist(), False], ""
+    tokens, learnt, text = unpack(data.x)[0][0].tolist(), [False, *(data.y[0] > 0).tolist(), False], ""
     for place in range(1 + int((data.x[0, 1:] >= 0).sum())):
         text += "[" * (learnt[place] and not learnt[place - 1]) + Bytes().spell(tokens[place : place + 1])
         text += "]" * (learnt[place] and not learnt[place + 1])
@@ -183,7 +183,7 @@ def test_a_large_corpus_is_stored_compactly_with_the_same_batches(tmp_path, monk
     for batch in (task.train.to("cpu").take(torch.arange(len(task.train)), Rand(0)), next(task.train.batches(999))):
         torch.testing.assert_close(batch, (wide.train.x, wide.train.y), rtol=0, atol=0)
     assert torch.equal(task.guess(task.test.x), wide.guess(wide.test.x))
-    kept = [on_training_data(each, 0.2).train.take(torch.arange(3), Rand(0)) for each in (task, wide)]
+    kept = [evaluate_on_held_out(each, 0.2).train.take(torch.arange(3), Rand(0)) for each in (task, wide)]
     torch.testing.assert_close(*kept, rtol=0, atol=0)
 
 

@@ -1,9 +1,9 @@
 import pytest
 import torch
 
-from quorate.tasks.language.generation import Sampling, text_after, tokens_after
+from quorate.tasks.language.generation import Sampling, generate_text, generate_tokens
 from quorate.tasks.language.model import Gpt
-from quorate.tasks.language.packing import opened
+from quorate.tasks.language.packing import unpack
 from tests.tasks.language.models import tiny
 
 
@@ -18,27 +18,27 @@ def model():
 
 def test_kept_keys_and_values_give_the_tokens_of_the_whole_text(model):
     written = model.tokens.encode("abc")
-    for token in tokens_after(model, written, Sampling(20, temperature=0)):
-        x, positions, sees = opened(torch.tensor([[-1 - written[0], *written[1:]]]))
+    for token in generate_tokens(model, written, Sampling(20, temperature=0)):
+        x, positions, sees = unpack(torch.tensor([[-1 - written[0], *written[1:]]]))
         assert token == int(model.logits(x, positions, sees)[0, -1].argmax())
         written.append(token)
 
 
 def test_texts_may_be_longer_than_the_model_sees(model):
     prompt = model.tokens.encode("abcdefgh" * 20)
-    found = list(tokens_after(model, prompt, Sampling(70, seed=1)))
+    found = list(generate_tokens(model, prompt, Sampling(70, seed=1)))
     assert len(found) == 70 or found[-1] == model.tokens.end
 
 
 def test_long_prompts_are_seen_in_parts(model, monkeypatch):
     prompt = model.tokens.encode("abcdefghijklm")
-    found = list(tokens_after(model, prompt, Sampling(9, temperature=0)))
+    found = list(generate_tokens(model, prompt, Sampling(9, temperature=0)))
     monkeypatch.setattr("quorate.tasks.language.generation._AT_ONCE", 5)
-    assert list(tokens_after(model, prompt, Sampling(9, temperature=0))) == found
+    assert list(generate_tokens(model, prompt, Sampling(9, temperature=0))) == found
 
 
 def test_one_seed_gives_one_text(model):
-    texts = [[each.text for each in text_after(model, [97], Sampling(16, seed=seed))] for seed in (1, 1, 2)]
+    texts = [[each.text for each in generate_text(model, [97], Sampling(16, seed=seed))] for seed in (1, 1, 2)]
     assert texts[0] == texts[1] != texts[2]
 
 
@@ -56,25 +56,25 @@ class Says(Gpt):
 
 
 def test_a_character_of_several_bytes_comes_whole():
-    pieces = [each.text for each in text_after(Says("aé€b"), [97], Sampling(20, temperature=0))]
+    pieces = [each.text for each in generate_text(Says("aé€b"), [97], Sampling(20, temperature=0))]
     assert pieces == ["a", "", "é", "", "", "€", "b", ""]
 
 
 def test_a_text_ends_before_a_stop_text_of_which_no_part_is_given_out():
-    found = list(text_after(Says("one END two"), [97], Sampling(20, temperature=0, stop=["END"])))
+    found = list(generate_text(Says("one END two"), [97], Sampling(20, temperature=0, stop=["END"])))
     assert "".join(each.text for each in found) == "one "
     assert found[-1].finish == "stop"
-    found = list(text_after(Says("one EN"), [97], Sampling(20, temperature=0, stop=["END"])))
+    found = list(generate_text(Says("one EN"), [97], Sampling(20, temperature=0, stop=["END"])))
     assert "".join(each.text for each in found) == "one EN"
 
 
 def test_a_text_that_is_cut_says_so():
-    assert list(text_after(Says("abcdef"), [97], Sampling(3, temperature=0)))[-1].finish == "length"
+    assert list(generate_text(Says("abcdef"), [97], Sampling(3, temperature=0)))[-1].finish == "length"
 
 
 def test_only_likely_tokens_are_chosen(model):
     narrow = Sampling(12, temperature=1.0, top_p=1e-6)
-    assert list(tokens_after(model, [97], narrow)) == list(tokens_after(model, [97], Sampling(12, temperature=0)))
+    assert list(generate_tokens(model, [97], narrow)) == list(generate_tokens(model, [97], Sampling(12, temperature=0)))
 
 
 def test_a_pretrained_model_writes_what_transformers_writes(tmp_path):
@@ -86,4 +86,4 @@ def test_a_pretrained_model_writes_what_transformers_writes(tmp_path):
     theirs = own.model.generate(
         torch.tensor([prompt]), attention_mask=torch.ones(1, 5), max_new_tokens=20, do_sample=False, pad_token_id=0
     )
-    assert list(tokens_after(own, prompt, Sampling(20, temperature=0))) == theirs[0, 5:].tolist()
+    assert list(generate_tokens(own, prompt, Sampling(20, temperature=0))) == theirs[0, 5:].tolist()

@@ -7,7 +7,7 @@ from safetensors.torch import load_file
 import quorate
 from quorate.core.errors import RecipeError, RunError
 from quorate.runs import final_model
-from quorate.tasks.language.packing import packed
+from quorate.tasks.language.packing import pack_documents
 from quorate.tasks.language.pretrained import Lora, PretrainedModel
 from quorate.tasks.language.rows import Cache, Part
 from quorate.tasks.language.tokens import Piece
@@ -24,7 +24,7 @@ RECIPE = {
 def test_a_document_is_as_surprising_beside_others_as_alone(tmp_path, kind):
     model = PretrainedModel(str(tiny(tmp_path, kind)), 16, None).eval()
     documents = [model.tokens.encode(text) for text in ("hello there", "you")]
-    found = packed([[Piece(each, True)] for each in documents], 16, model.tokens.end)
+    found = pack_documents([[Piece(each, True)] for each in documents], 16, model.tokens.end)
     together = model(found.x)[0][found.y[0] > 0]
     alone = []
     for each in documents:

@@ -7,7 +7,7 @@ import torch
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions.dirichlet import _proportions, dirichlet
+from quorate.tasks.partitions.dirichlet import _sample_dirichlet, dirichlet
 
 Y = torch.arange(4).repeat(250)
 
@@ -30,7 +30,7 @@ def test_a_small_alpha_gives_each_class_to_one_worker(alpha):
 @pytest.mark.parametrize("alpha", [0.05, 0.5, 3.0])
 def test_proportions_have_the_moments_of_the_distribution(alpha):
     chance, k = np.random.default_rng(0), 4
-    drawn = np.stack([_proportions(chance, k, alpha) for _ in range(20_000)])
+    drawn = np.stack([_sample_dirichlet(chance, k, alpha) for _ in range(20_000)])
     assert np.allclose(drawn.sum(axis=1), 1)
     assert np.allclose(drawn.mean(axis=0), 1 / k, atol=0.015)
     assert np.allclose(drawn.var(axis=0), (1 / k) * (1 - 1 / k) / (k * alpha + 1), rtol=0.05)

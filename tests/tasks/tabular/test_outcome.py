@@ -48,9 +48,9 @@ def test_sites_agree_on_the_weights_and_scales_of_a_simulation(tmp_path):
     settings = {"class_weights": "balanced", "model": "linear", "predictors": ["age"]}
     simulated, task = load(tmp_path, frame, **settings).settled, build_recipe(tmp_path, **settings).tables["task"]
     columns, target = counting.own_columns(task, tmp_path, tmp_path)
-    agreed, _ = shared.merged([shared.shared(columns, target)])
-    total = shared.counts(columns, agreed).astype(np.float64)
-    found = complete_settings(counting.settled(agreed, total), task, agreed, total, noisy=False)
+    agreed, _ = shared.merge_schemas([shared.disclose_columns(columns, target)])
+    total = shared.count_rows(columns, agreed).astype(np.float64)
+    found = complete_settings(counting.derive_task_settings(agreed, total), task, agreed, total, noisy=False)
     assert (found["l2"], found["class_weights"]) == (simulated["l2"], simulated["class_weights"])
     assert found["features"][0]["scale"] == pytest.approx(simulated["features"][0]["scale"], rel=0.1)
 

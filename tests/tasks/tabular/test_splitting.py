@@ -12,7 +12,7 @@ from quorate.federated.statistics.records import find_test_rows
 from quorate.proofs.procedure import make_job
 from quorate.runs.federation.ranks import shard_of
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
-from quorate.tasks.data.held_out import divided
+from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.stratified import Splitter
 from tests.tasks.data_gate.sites import load_guarded, table
 from tests.tasks.tabular.tables import build_recipe, draw_patients, list_marks, list_warnings, load
@@ -137,7 +137,7 @@ def test_an_old_run_keeps_its_rows_its_scales_and_its_limits(tmp_path):
     frame = draw_patients()
     frame.write_csv(tmp_path / "t.csv")
     task = replace(build_recipe(tmp_path, {"seed": 5}, model="linear"), old_splits=True).task(tmp_path)
-    assert list_marks(task.records.test) == frame["mark"].gather(divided(100, 0.2)[1].tolist()).to_list()
+    assert list_marks(task.records.test) == frame["mark"].gather(split_indices(100, 0.2)[1].tolist()).to_list()
     assert (task.settled["features"][0]["center"], task.l2) == (pytest.approx(frame["mark"].median()), 5 / 80)
     assert task.read_rows.find_limited_inputs().all()
     assert task.read_rows.decision is None

@@ -10,7 +10,7 @@ from quorate.core.errors import RecipeError
 from quorate.tasks.tensor_parallel import (
     Divisible,
     Share,
-    entries_of,
+    shard_entries,
     keep,
     keep_inputs,
     keep_outputs,
@@ -32,8 +32,8 @@ def test_a_parameter_knows_which_entries_it_has():
     whole = nn.Parameter(torch.arange(12.0).view(3, 4), requires_grad=False)
     kept = keep(whole, 1, range(1), range(2, 4))
     assert kept.tolist() == [[0, 2, 3], [4, 6, 7], [8, 10, 11]]
-    assert entries_of(kept) == (1, ((0, 1), (2, 4)), 4)
-    assert entries_of(whole) is None
+    assert shard_entries(kept) == (1, ((0, 1), (2, 4)), 4)
+    assert shard_entries(whole) is None
     assert not kept.requires_grad
 
 

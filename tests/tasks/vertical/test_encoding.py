@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from quorate.core.errors import DataError
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.vertical.binned import BinnedColumns
-from quorate.tasks.vertical.encoding import encoded, encoding_of
+from quorate.tasks.vertical.encoding import encode_cells, fit_encoding
 
 PATH = Path("bank.csv")
 
 
 def columns(cells, bins=4, *, is_text=False):
-    return encoded(PATH, "age", range(2, len(cells) + 2), cells, bins, is_text)
+    return encode_cells(PATH, "age", range(2, len(cells) + 2), cells, bins, is_text)
 
 
 @settings(max_examples=30, deadline=None)
@@ -62,16 +62,16 @@ def test_a_stray_text_among_numbers_is_refused_with_its_line():
 
 def encode(encoding, *values):
     column = Column("", encoding.kind, pl.Series(values, dtype=pl.Float64 if encoding.edges is not None else None))
-    return BinnedColumns.of([encoding(column)], len(values), encoding.bins)[:].tolist()
+    return BinnedColumns.from_columns([encoding(column)], len(values), encoding.bins)[:].tolist()
 
 
 def test_new_rows_are_encoded_as_the_training_data():
-    ages = encoding_of(Column("age", "number", pl.Series([0.0, 10.0, 20.0, 30.0, 40.0])), 4)
+    ages = fit_encoding(Column("age", "number", pl.Series([0.0, 10.0, 20.0, 30.0, 40.0])), 4)
     assert encode(ages, 25.0, 100.0, None) == [[1, 1, 0.5, 0], [1, 1, 1, 1], [0, 0, 0, 0]]
-    cities = encoding_of(Column("city", "category", pl.Series(["Ulm", "Bonn"])), 2)
+    cities = fit_encoding(Column("city", "category", pl.Series(["Ulm", "Bonn"])), 2)
     assert encode(cities, "ULM", "Kiel", None) == [[0, 1], [0, 0], [0, 0]]
 
 
 def test_of_codes_each_character_counts():
-    codes = encoding_of(Column("code", "text", pl.Series(["a1", "a1", "A1", "1.10", "1.1"])), 4)
+    codes = fit_encoding(Column("code", "text", pl.Series(["a1", "a1", "A1", "1.10", "1.1"])), 4)
     assert encode(codes, "a1", "A1", "1.1", "1.10") == torch.eye(4)[[0, 3, 1, 2]].tolist()

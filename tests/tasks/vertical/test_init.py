@@ -57,8 +57,8 @@ def test_keys_that_few_have_in_common_are_questioned():
     keys = {"bank": ["Zoë Lee", "José", "ann", "bob"], "shop": ["ZOE  LEE", "jose", "ann", "eve"]}
     made = PartyTables(["bank", "shop"], lambda name: PartyTable(torch.ones(4, 1), torch.ones(4), keys[name]))
     with pytest.warns(QuorateWarning, match=r"1 of 4 keys of `bank` are .* written alike, it would be 3"):
-        made.question_matches("bank", 1)
-    made.question_matches("shop", 2)  # no warning, which would be an error
+        made.warn_if_few_matches("bank", 1)
+    made.warn_if_few_matches("shop", 2)  # no warning, which would be an error
 
 
 def test_each_party_s_columns_reach_its_own_layers_only():

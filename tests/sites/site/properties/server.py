@@ -17,7 +17,7 @@ from quorate.engines.grpc import protocol
 from quorate.engines.grpc.questions import Answer
 from quorate.privacy.secure_aggregation._vaults import simulated_participants
 from quorate.tasks import Data
-from quorate.tasks.columns.deviations import summed
+from quorate.tasks.columns.deviations import suppress_small_counts
 from quorate.tasks.columns.shared import SharedColumn
 from quorate.tasks.data.description import describe
 from tests.sites.site.properties import product
@@ -85,7 +85,7 @@ class Server:
             return Answer(state="count", task={"columns": counted, "attempt": self._counted})
         if script.compares and not question.get("comparison"):
             total = np.full(sum(each.size for each in columns), 50.0)
-            return Answer(state="wait", task={"comparison": 1, "mixed": {}, **summed(columns, total)})
+            return Answer(state="wait", task={"comparison": 1, "mixed": {}, **suppress_small_counts(columns, total)})
         return Answer(state="settled", task={"features": features, "l2": 0.01, **script.settled})
 
     # The stream
