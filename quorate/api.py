@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any, Never
 
 from quorate.core.errors import RecipeError
 from quorate.runs import run_folder
-from quorate.runs.progress import in_notebook, progress_bar, shown, write_line
-from quorate.runs.recipe.given import OF_A_MODEL, Described, source_of
+from quorate.runs.progress import in_notebook, progress_bar, is_interactive, write_line
+from quorate.runs.recipe.given import OF_A_MODEL, Described, build_recipe_source
 from quorate.runs.recipe.keywords import expand_keys
 from quorate.runs.result import Run
 from quorate.runs.run import resume as resume_run
-from quorate.runs.run import sort_places
+from quorate.runs.run import separate_tables_and_paths
 from quorate.runs.run import start as run
 from quorate.runs.trackers.selection import Track, use_trackers
 
@@ -92,7 +92,7 @@ def compare(
             raise RecipeError("a finished run has one seed, and can't be repeated with others", "give its recipe")
         chosen, tables, metric = _experiment(seeds or 5, options)
         log = cache(write_line)  # shows each distinct note once
-        sources = [source_of(each, tables, log, expand_keys(tune or {})) for each in what if not isinstance(each, Run)]
+        sources = [build_recipe_source(each, tables, log, expand_keys(tune or {})) for each in what if not isinstance(each, Run)]
         with use_trackers(track, "compare"), _show_runs(chosen) as chosen:
             found = commands.compare(sources, chosen, tune and expand_keys(tune), parse_metric_options(target, metric, mode))
         return Results.from_experiment(found, "Comparison", Path(out))
@@ -120,7 +120,7 @@ def _require_direction(target: Target, what: Sequence[Described], options: Mappi
     from quorate.studies.experiments.measure import Until, require_direction
 
     tables = {key: table for key, table in options.items() if key in OF_A_MODEL or key not in signature(run).parameters}
-    recipes = (resolve(*source_of(each, tables)) for each in what)
+    recipes = (resolve(*build_recipe_source(each, tables)) for each in what)
     require_direction(Until(target, "steps"), recipes, Path(options["data"]) if options.get("data") else None)
 
 
@@ -164,7 +164,7 @@ def sweep(
             'quorate.sweep(model, {"optimizer.lr": [0.01, 0.1]}, train_data=train_data)',
         )
     chosen, tables, metric = _experiment(seeds, options)
-    source = source_of(what, tables, write_line, expand_keys(values))
+    source = build_recipe_source(what, tables, write_line, expand_keys(values))
     with use_trackers(track, "sweep"), _show_runs(chosen) as chosen:
         found = commands.sweep(source, expand_keys(values), chosen, parse_metric_options(target, metric, mode))
     return Results.from_experiment(found, f"Sweep of {', '.join(values)}", Path(out))
@@ -189,7 +189,7 @@ def _experiment(seeds: int, given: Mapping[str, Any]) -> tuple[Options, dict[str
             "`on_evaluation` is for single runs: those of an experiment run in other processes, or are reused",
             'leave it out; the column "run" of `frame()` has the folder of each: quorate.load(folder).metrics',
         )
-    rest, cluster, data = sort_places(given)
+    rest, cluster, data = separate_tables_and_paths(given)
     first, workers, processes = (rest.pop(name, None) for name in ("seed", "simulate", "processes"))
     if rest.get("train_data") is not None and workers is not None:
         rest["workers"] = workers  # some defaults depend on it
@@ -224,9 +224,9 @@ def resume(
         device: the device to continue on, as in `run`; None for the same device as before.
         threads: the number of PyTorch's threads from now on; None for as many as before.
     """
-    recipe = run_folder.recipe_of(Path(folder))
+    recipe = run_folder.read_run_recipe(Path(folder))
     with use_trackers(track), progress_bar(recipe.steps) as progress:
-        files, show = None if data is None else Path(data), shown() and not in_notebook()
+        files, show = None if data is None else Path(data), is_interactive() and not in_notebook()
         named = None if device is None else str(device)
         result = resume_run(Path(folder), files, progress, show=show, device=named, threads=threads)
         if in_notebook() and "steps" in result:  # real processes don't move the bar

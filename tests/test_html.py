@@ -17,7 +17,7 @@ from plotly.offline import get_plotlyjs
 import quorate
 from quorate.runs.report.figures import Picture
 from quorate.runs.report.markup import render
-from quorate.runs.report.page import document, section
+from quorate.runs.report.page import document, render_figure
 from quorate.sites.officer import page as officer
 from tests.pages import PAGES
 
@@ -91,7 +91,7 @@ def test_a_missing_variable_is_an_error():
 
 def test_callers_can_combine_parts_with_their_own_html():
     own = "<i>mine</i>"
-    assert own in document("a", own + section(Picture("a", None, "b"), itertools.count()), charts=False)
+    assert own in document("a", own + render_figure(Picture("a", None, "b"), itertools.count()), charts=False)
     assert "<title>a &amp; b</title>" in document("a &amp; b", "", charts=False)
     parts = [officer.section("a", own + officer.paragraph("b")), officer.listed([own + officer.escaped("b")])]
     assert officer.page("a", "b", parts, annex=own).count(own) == 3

@@ -23,7 +23,7 @@ import torch
 
 from benchmarks.support.figures import data_folder, figure, run, skip
 from benchmarks.support.paths import RESULTS, ROOT
-from quorate.runs.recipe.given import source_of
+from quorate.runs.recipe.given import build_recipe_source
 from quorate.studies.experiments.experiment import Options, Row, run_variants
 from quorate.studies.experiments.measure import Measure, parse_metric_options
 from quorate.studies.experiments.statistics import interval
@@ -146,7 +146,7 @@ def main() -> None:
 
 def reproduced(result: Result, options: Options) -> list[float]:
     """Run recipes, and return the result of each seed; [] if one has none."""
-    variants = [Variant(name, source_of(RECIPES / f"{name}.toml", {})) for name in result.recipes]
+    variants = [Variant(name, build_recipe_source(RECIPES / f"{name}.toml", {})) for name in result.recipes]
     rows = [Row(variant, each) for variant, each in zip(variants, run_variants(variants, options), strict=True)]
     measure = Measure.from_outcomes(parse_metric_options(result.target, result.metric), [each for row in rows for each in row.outcomes.values()])
     first, *others = (row.values(measure) for row in rows)

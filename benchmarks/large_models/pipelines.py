@@ -21,7 +21,7 @@ from torch.nn import functional
 
 from benchmarks.support.figures import figure, run
 from quorate.runs import run as runs
-from quorate.runs.recipe.given import recipe_of
+from quorate.runs.recipe.given import build_recipe
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task
 
@@ -49,7 +49,7 @@ def recipe(cut: str, cluster: dict[str, Any]) -> Recipe:
         "cluster": cluster,
         "record": {"metrics": 1, "evaluate": 1000},
     }
-    return recipe_of(equal_layers, tables)
+    return build_recipe(equal_layers, tables)
 
 
 def step_seconds(chosen: Recipe) -> float:

@@ -21,7 +21,7 @@ sys.path += [str(Path(__file__).resolve().parents[2]), os.environ["QUORATE_PACKA
 import hivemind
 import torch
 
-from quorate.runs.federation.handshake import training_of
+from quorate.runs.federation.handshake import load_federated_training
 from quorate.runs.recipe import recipe as recipes
 from quorate.training.optimizers.lamb import Lamb
 
@@ -32,7 +32,7 @@ def main() -> None:
     torch.set_num_threads(1)
     recipe = recipes.load(path)
     program = recipe.tables["program"]
-    training = training_of(recipe, Path(os.environ["QUORATE_DATA"]))
+    training = load_federated_training(recipe, Path(os.environ["QUORATE_DATA"]))
     task, batch = training.task, program["micro_batch"]
     torch.manual_seed(recipe.seed)
     model = task.model()

@@ -45,7 +45,7 @@ from quorate.exchange.aggregators import runtime_arguments
 from quorate.exchange.pre_aggregators.nearest_neighbor_mixing import nearest_neighbor_mixing
 from quorate.exchange.redundancy_codes.cyclic import Cyclic
 from quorate.exchange.redundancy_codes.repetition import Repetition
-from quorate.runs.recipe.given import recipe_of
+from quorate.runs.recipe.given import build_recipe
 from quorate.runs.recipe.recipe import Recipe
 from quorate.studies.experiments.trials import Outcome, run_trials
 from quorate.tasks import Data, Task
@@ -200,7 +200,7 @@ class Job:
             tables |= {"training": {"objective": "workers"}, "simulator": {"batching": "vectorised"}}
         if self.attack:
             tables |= {"attack": ATTACKS[self.attack], "adversary": {"f": F}}
-        return replace(recipe_of(tables, {}), name="defence")
+        return replace(build_recipe(tables, {}), name="defence")
 
 
 def main() -> None:

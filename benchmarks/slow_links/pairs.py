@@ -56,7 +56,7 @@ from quorate.programs._ways import CHOICE, Way
 from quorate.programs.auto import auto
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
-from quorate.runs.recorder import parameters_of
+from quorate.runs.recorder import committed_parameters
 from quorate.tasks import Data, Task
 from quorate.tasks.mnist import mnist
 from quorate.tasks.partitions.iid import iid
@@ -115,7 +115,7 @@ class Curve(NullRecorder):
         if CHOICE in shared:
             self.way = str(Way.from_state(branch(shared, CHOICE)))
         if step % EVERY == 0:
-            parameters = parameters_of(shared, own)
+            parameters = committed_parameters(shared, own)
             assert parameters is not None
             self.points.append((now, parameters.clone()))
 

@@ -39,7 +39,7 @@ from benchmarks.support.figures import figure, quartiles, run, skip
 from benchmarks.support.paths import python_command
 from quorate.engines.processes.process_group import group
 from quorate.runs.forecast import forecast_step
-from quorate.runs.open_run import program_of
+from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.run import simulate
 
@@ -149,7 +149,7 @@ def worker(codec: str, periods: int, repeats: int) -> None:
 
         steps = periods * SELDOM
         training = recipe("hierarchical averaging", codec, steps).training(6, None)
-        programs = {way: program_of(recipe(way, codec, steps), 6, training) for way in WAYS}
+        programs = {way: build_program(recipe(way, codec, steps), 6, training) for way in WAYS}
         computing, taken = [seconds(_gradients(training, steps)) for _ in range(2)][1], dict[str, list[float]]()
         for turn in range(repeats + 1):
             for way, program in programs.items():

@@ -13,7 +13,7 @@ from quorate.engines import NullRecorder
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.exchange import Exchange
 from quorate.programs._ways import CHOICE, Way
-from quorate.runs.recorder import parameters_of
+from quorate.runs.recorder import committed_parameters
 from quorate.runs.returned_model import model_at_step
 from quorate.training.training import Training
 
@@ -51,7 +51,7 @@ class Curve(NullRecorder):
         if len(commits) == self._training.size:
             now, shared, own = self._commits.pop(step)[0]
             states = {rank: state for rank, (_, _, state) in commits.items()}
-            parameters = parameters_of(shared, own) if self._model is None else self._model(step, shared, states)
+            parameters = committed_parameters(shared, own) if self._model is None else self._model(step, shared, states)
             assert parameters is not None
             self.points.append((now, self._training.evaluate(parameters)))
 

@@ -95,7 +95,7 @@ def _role(kind: str) -> str:
     if kind != _page_of(kind):
         for name in registry.in_recipes("program"):
             program = registry.find("program", name)
-            argument = next((each for each, its in schema.parts_of(program).items() if its == kind), None)
+            argument = next((each for each, its in schema.component_arguments(program).items() if its == kind), None)
             found = {each.name: each.text for each in registry.describe_settings(program)}.get(argument or "")
             if found:
                 return found
@@ -174,7 +174,7 @@ def _kind_page(kind: str) -> str:
 def _fields(kind: str, name: str) -> list[Field]:
     """Return the settings of a part; tables that a program uses have their name as the hint."""
     part = registry.find(kind, name)
-    tables = schema.parts_of(part) if kind == "program" else {}
+    tables = schema.component_arguments(part) if kind == "program" else {}
     accepted = inspect.signature(part).parameters
     hints = get_type_hints(registry._annotation_owner(part), include_extras=True)
     inherited = docstrings.arguments(part)

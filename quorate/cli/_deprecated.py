@@ -42,4 +42,4 @@ def refuse(recipe: Path, how: str) -> None:
 
 def inform_clients(run: Path) -> None:
     """Tell the clients that wait for a run that it is finished."""
-    engines.of("federation").inform(run)
+    engines.create_engine("federation").notify_finished(run)

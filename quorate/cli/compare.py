@@ -105,11 +105,11 @@ def compare(
         what = "--leakage compares" if leakage else "folders of runs are compared"
         raise RecipeError(f"{what} single runs, without --seeds and --tune", "name recipes, or leave these out")
     with _experiment(seeds, seed, simulate, cluster, data, processes, fresh) as options:
-        from quorate.runs.recipe.given import source_of
+        from quorate.runs.recipe.given import build_recipe_source
         from quorate.studies.experiments import commands, variants
         from quorate.studies.experiments.measure import parse_metric_options
 
-        sources = [source_of(path, {}) for path in recipes]
+        sources = [build_recipe_source(path, {}) for path in recipes]
         grid = variants.parse(tune or [])
         found = commands.compare(sources, options, grid, parse_metric_options(target, metric, mode), tuning_seeds)
     names = ", ".join(row.name for row in found.rows)
@@ -145,11 +145,11 @@ def sweep(
     """Run a recipe with each combination of some settings' values, and several seeds."""
     _require_files(out, table)
     with _experiment(seeds, seed, simulate, cluster, data, processes, fresh) as options:
-        from quorate.runs.recipe.given import source_of
+        from quorate.runs.recipe.given import build_recipe_source
         from quorate.studies.experiments import commands, variants
         from quorate.studies.experiments.measure import parse_metric_options
 
-        found = commands.sweep(source_of(recipe, {}), variants.parse(values), options, parse_metric_options(target, metric, mode))
+        found = commands.sweep(build_recipe_source(recipe, {}), variants.parse(values), options, parse_metric_options(target, metric, mode))
     _show(found, f"{recipe.stem} by {', '.join(found.rows[0].variant.settings)}", out, table, as_json)
 
 

@@ -46,7 +46,7 @@ def diagnose(
         raise RunError("the experiments were not confirmed, and nothing was changed")
 
     found = diagnose_folder(run, data, confirm, print_event)
-    for line in result.diagnosis({"diagnosis": found}):
+    for line in result.diagnosis_lines({"diagnosis": found}):
         out_console.print(escape_line(line), markup=False)
     if as_json:
         print(json.dumps(found))

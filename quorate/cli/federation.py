@@ -47,7 +47,7 @@ from quorate.cli.options import (
     err_console,
     out_console,
     print_result,
-    shown,
+    is_interactive,
 )
 from quorate.core.devices import describe_unused_gpu
 from quorate.core.errors import QuorateError, RecipeError
@@ -150,8 +150,8 @@ def serve(
             "give a queue folder instead of a recipe",
         )
     chosen = runs.load_recipe(recipe, seed, None)
-    own, where = ServerIdentity.load(identity), out or run_folder.fresh(chosen.name)
-    with stoppable(), workloads.progress(chosen, shown(), _log) as progress:
+    own, where = ServerIdentity.load(identity), out or run_folder.unused_folder_path(chosen.name)
+    with stoppable(), workloads.progress(chosen, is_interactive(), _log) as progress:
         result = roles.serve(chosen, own, where, data, Ports(address, control), progress, _log)
         print_result(result, run_folder.read(where), as_json)
 
@@ -322,7 +322,7 @@ def member(where: Path, number: int, private: Path, show: Annotated[bool, typer.
     die_with_parent()
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
-        with workloads.progress(run_folder.recipe_of(where), show) as progress:
+        with workloads.progress(run_folder.read_run_recipe(where), show) as progress:
             local.run_local_process(where, number, private, progress)
     except QuorateError as error:
         report_error(number, error)

@@ -243,7 +243,7 @@ def list_clients(
     from quorate.runs.federation import ended
 
     registry = client_registry.read(folder)
-    took_part = [] if runs is None else ended.participations(runs, folder)
+    took_part = [] if runs is None else ended.list_participations(runs, folder)
     if as_json:
         listed = registry.model_dump(mode="json")
         print(to_json(listed if runs is None else listed | {"runs": took_part}))

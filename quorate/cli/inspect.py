@@ -32,7 +32,7 @@ def check(
     """Check a recipe without running it: what is sent, who can read it, its time and memory, or why it can't work."""
     from quorate.runs import forecast, workloads
     from quorate.runs import run as runs
-    from quorate.runs.recipe.summary import collective_name, essential, summary
+    from quorate.runs.recipe.summary import collective_name, essential_lines, summary
 
     chosen = runs.load_recipe(recipe, None, workers, cluster)
     notes = []
@@ -40,12 +40,12 @@ def check(
         from quorate.cli.proof_arguments import require_provable
 
         notes = require_provable(chosen, data)
-    found = workloads.of(chosen, chosen.workers).details(chosen, data)
+    found = workloads.workload_for_recipe(chosen, chosen.workers).details(chosen, data)
     lines = [*summary(chosen), *found.lines]
     checked = forecast.check_run(chosen, data)
     lines[2:2] = checked.describe(details)  # after the program and the workers
     table = Table(show_header=False, box=None, pad_edge=False)
-    for label, text in lines if details else essential(lines):
+    for label, text in lines if details else essential_lines(lines):
         table.add_row(label, text)
     out_console.print(f"{recipe}: {'ok' if checked.refusal is None else 'too large'}", markup=False)
     out_console.print(table)
@@ -57,7 +57,7 @@ def check(
         if details:
             from quorate.runs import codec_selection
 
-            out_console.print(codec_selection.table(chosen, chosen.workers))
+            out_console.print(codec_selection.tabulate_choices(chosen, chosen.workers))
     elif chosen.plan(chosen.workers).collective and found.exchanging:
         from quorate.exchange.cost_model import predict_cost_tables
 

@@ -15,7 +15,7 @@ from quorate.core.log import print_event
 from quorate.runs.console import TextConsole
 from quorate.runs.progress import err_console as err_console
 from quorate.runs.progress import progress_bar as progress_bar
-from quorate.runs.progress import shown as shown
+from quorate.runs.progress import is_interactive as is_interactive
 from quorate.runs.trackers import VARIABLE
 
 INTERRUPTED = 130

@@ -124,16 +124,16 @@ def predict(
             f"`{run}` has no test data to predict", f"name a file of inputs: quorate predict {quote_path(run)} FILE"
         )
     if rows is None:
-        found = final_model.predicted(final, final_model.outputs_on_test_data(final), keep=out is not None)
+        found = final_model.collect_predictions(final, final_model.outputs_on_test_data(final), keep=out is not None)
     else:
-        found = final_model.predicted(final, [(final_model.outputs(final, rows.x), rows.y)], keep=True)
+        found = final_model.collect_predictions(final, [(final_model.outputs(final, rows.x), rows.y)], keep=True)
     each = [sample for piece in found.predictions for sample in piece]
     table = prediction_files.as_table(rows, each, found.outputs) if rows is not None and rows.is_table else None
     if out is not None and table is not None and out.suffix in prediction_files.TABLES:
         prediction_files.write_table(out, table)
         err_console.print(f"written: {out}", markup=False)
     elif out is not None:
-        prediction_files.write(out, *final_model.in_one_piece(found))
+        prediction_files.write(out, *final_model.concatenate_predictions(found))
         err_console.print(f"written: {out}", markup=False)
     if found.measures:
         text = ", ".join(f"{name} {value:.4f}" for name, value in found.measures.items())

@@ -18,7 +18,7 @@ from quorate.cli.options import (
     out_console,
     print_result,
     progress_bar,
-    shown,
+    is_interactive,
 )
 from quorate.cli.proof_arguments import (
     claim_in,
@@ -119,13 +119,13 @@ def record(
     disk_limit = None if room is None else int(room * 1e6)
     if workers is not None:
         recorder.require_cpu(chosen)
-    chosen, more = recorder.settings(chosen, chosen.workers, data, nonce, every, disk_limit, differences)
+    chosen, more = recorder.enable_proof(chosen, chosen.workers, data, nonce, every, disk_limit, differences)
     for note in recorder.describe_conditions(chosen):
         err_console.print(note, markup=False)
-    where = out or run_folder.fresh(chosen.name)
+    where = out or run_folder.unused_folder_path(chosen.name)
     try:
         if workers is not None:
-            result = run.processes(chosen, workers, where, data, shown(), more)
+            result = run.processes(chosen, workers, where, data, is_interactive(), more)
         else:
             with progress_bar(chosen.steps) as progress:
                 result = run.simulate(chosen, chosen.workers, where, data, progress, more=more)

@@ -28,7 +28,7 @@ from quorate.cli.options import (
     out_console,
     print_result,
     progress_bar,
-    shown,
+    is_interactive,
 )
 from quorate.core.errors import QuorateError, RecipeError, Stopped
 from quorate.core.log import print_event
@@ -103,7 +103,7 @@ def run(
     from quorate.runs.devices import suggest_gpu
     from quorate.runs.recipe.recipe import load
 
-    launched = engines.launched()
+    launched = engines.launcher_world_size()
     if simulate is not None and workers is not None:
         raise RecipeError("--simulate and --workers exclude each other", "give one of them")
     if launched is not None and (simulate is not None or workers is not None):
@@ -123,14 +123,14 @@ def run(
     where = "simulator" if workers is None and launched is None else "processes"
     where = engine or ("elastic" if elastic else where)
     loaded, size = load(recipe), launched or (workers if workers is not None else simulate)
-    workloads.of(loaded, loaded.workers).engine(loaded, where)
-    chosen = runs.configured(loaded, seed, size, cluster)
-    asked = engines.of(where).with_options(minimum=minimum, respawn=respawn or None, host=host, hosts=hosts)
+    workloads.workload_for_recipe(loaded, loaded.workers).engine(loaded, where)
+    chosen = runs.apply_overrides(loaded, seed, size, cluster)
+    asked = engines.create_engine(where).with_options(minimum=minimum, respawn=respawn or None, host=host, hosts=hosts)
     for hint in suggest_gpu(chosen, device) if hosts is None and not elastic else ():
         log(hint)
-    with workloads.progress(chosen, shown() and asked.shows_progress) as progress:
+    with workloads.progress(chosen, is_interactive() and asked.shows_progress) as progress:
         result = runs.begin(
-            chosen, asked, chosen.workers, out, data, progress, log, show=shown(), device=device, threads=threads
+            chosen, asked, chosen.workers, out, data, progress, log, show=is_interactive(), device=device, threads=threads
         )
     if result:  # on a cluster, only the first process has a result
         print_result(result, run_folder.read(Path(result["run"])), as_json)
@@ -147,8 +147,8 @@ def worker(
 
     die_with_parent()
     try:
-        with progress_bar(run_folder.recipe_of(where).steps, show) as progress:
-            workers.local(where, rank, size, store, progress if rank == 0 else None)
+        with progress_bar(run_folder.read_run_recipe(where).steps, show) as progress:
+            workers.run_local_rank(where, rank, size, store, progress if rank == 0 else None)
     except QuorateError as error:
         report_error(rank, error)
         raise typer.Exit(1) from error
@@ -177,7 +177,7 @@ def hosted(where: Path, data: Data = None) -> None:
         return
     engine, size = Processes(), int(os.environ["WORLD_SIZE"])
     engine.own_folder = where
-    recipe = runs.configured(parse(asked["recipe"], asked["name"], Path(asked["folder"])), None, size)
+    recipe = runs.apply_overrides(parse(asked["recipe"], asked["name"], Path(asked["folder"])), None, size)
     runs.begin(recipe, engine, size, where, data, log=log)
 
 
@@ -204,7 +204,7 @@ def resume(
     from quorate.runs import engines, run_folder, workloads
     from quorate.runs import run as runs
 
-    if engines.launched() is not None:
+    if engines.launcher_world_size() is not None:
         if workers is not None or hosts is not None:
             option = "--workers" if hosts is None else "--hosts"
             raise RecipeError("under torchrun, the number of workers is set by torchrun", f"leave out {option}")
@@ -216,7 +216,7 @@ def resume(
         print_result(result, run_folder.read(run), as_json)
         return
     facts = run_folder.read(run)
-    engine = engines.of(facts["engine"])
+    engine = engines.create_engine(facts["engine"])
     if run_folder.is_over(run):
         result = runs.resume(run)  # sends any missing records to the trackers
         out_console.print(f"`{run}` is finished already", markup=False)
@@ -225,11 +225,11 @@ def resume(
                 f'to train its model further, set `weights = "{run}"` in [task] of another recipe', markup=False
             )
         print_result(result, facts, as_json, again=True)
-        engine.inform(run)
+        engine.notify_finished(run)
         return
-    chosen = run_folder.recipe_of(run)
-    show = shown() and engine.shows_progress and not facts.get("here")
+    chosen = run_folder.read_run_recipe(run)
+    show = is_interactive() and engine.shows_progress and not facts.get("here")
     with workloads.progress(chosen, show) as progress:
-        result = runs.resume(run, data, progress, show=shown(), size=workers, log=log, device=device, threads=threads)
+        result = runs.resume(run, data, progress, show=is_interactive(), size=workers, log=log, device=device, threads=threads)
     if result:
         print_result(result, run_folder.read(run), as_json)

@@ -14,7 +14,7 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.federation_identity import require_installed
-from quorate.cli.options import AllowHost, Data, RunFolder, err_console, out_console, shown
+from quorate.cli.options import AllowHost, Data, RunFolder, err_console, out_console, is_interactive
 from quorate.core.errors import RecipeError
 from quorate.core.terminal import escape_line
 
@@ -189,7 +189,7 @@ def serve(
     with _stopped_by_ctrl_c(), ExitStack() as stack:
         served = stack.enter_context(running(asked))
         _announce(stack, served, address, allow_host or (), access)
-        if shown():
+        if is_interactive():
             from quorate.cli import serving_table
 
             stack.enter_context(serving_table.live(served, err_console))

@@ -12,7 +12,7 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.federation import stoppable
 from quorate.cli.federation_identity import require_installed
-from quorate.cli.options import Data, Json, RecipeFile, Seed, Track, err_console, out_console, print_result, shown
+from quorate.cli.options import Data, Json, RecipeFile, Seed, Track, err_console, out_console, print_result, is_interactive
 from quorate.core.errors import RecipeError
 from quorate.core.log import Problem, format_log_line
 from quorate.core.terminal import escape_line
@@ -74,8 +74,8 @@ def serve(
 
     held = _seconds(hold)
     chosen = runs.load_recipe(recipe, seed, None)
-    where = out or run_folder.fresh(chosen.name)
-    with stoppable(), workloads.progress(chosen, shown(), _log) as progress:
+    where = out or run_folder.unused_folder_path(chosen.name)
+    with stoppable(), workloads.progress(chosen, is_interactive(), _log) as progress:
         result = server.serve(
             chosen, where, data, host or (), port, share=share, hold=held, progress=progress, log=_log
         )

@@ -33,4 +33,4 @@ def require_divisible(recipe: Recipe, training: PreparedTask) -> None:
 
 def recorded_end(where: Path, data: Path | None) -> AbstractContextManager[None]:
     """Lock the run folder while a server runs, and record the run's status there: running, stopped or failed."""
-    return run_folder.held(where, {"data": str(data.resolve()) if data else None})
+    return run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None})

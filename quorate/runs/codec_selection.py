@@ -45,7 +45,7 @@ _REPEATS, _PATIENCE = 5, 0.5  # gradients that are timed at most, and for how ma
 _STEPS = 8  # of which the mean speed counts, if it varies
 
 
-def adaptive_of(recipe: Recipe, size: int) -> Adaptive | None:
+def find_adaptive_codec(recipe: Recipe, size: int) -> Adaptive | None:
     """Return the codec `adaptive` of a recipe; None if it has another codec, or `adaptive` is disabled.
 
     Raises:
@@ -69,7 +69,7 @@ def adaptive_of(recipe: Recipe, size: int) -> Adaptive | None:
     return codec
 
 
-def resolved(recipe: Recipe, facts: Mapping[str, Any]) -> Exchange:
+def resolve_exchange(recipe: Recipe, facts: Mapping[str, Any]) -> Exchange:
     """Return the recipe's exchange, with an `adaptive` codec replaced by the choice stored in run.json.
 
     Args:
@@ -88,7 +88,7 @@ def resolved(recipe: Recipe, facts: Mapping[str, Any]) -> Exchange:
     return replace(exchange, codec=build_candidate(choice.name), collective=collective)
 
 
-def for_described(recipe: Recipe, size: int, training: PreparedTask) -> dict[str, Any]:
+def choose_for_cluster(recipe: Recipe, size: int, training: PreparedTask) -> dict[str, Any]:
     """Choose the codec for the cluster that the recipe describes; deterministic unless its speed is "measured".
 
     Returns:
@@ -97,23 +97,23 @@ def for_described(recipe: Recipe, size: int, training: PreparedTask) -> dict[str
     Raises:
         QuorateError: if no candidate can be used; see `adaptive_of`.
     """
-    adaptive = adaptive_of(recipe, size)
+    adaptive = find_adaptive_codec(recipe, size)
     if adaptive is None or not isinstance(training, Training):
         return {}
     layout = training.layout
     update = torch.randn(layout.numel, generator=Rand(recipe.seed).fold(KEY).generator(), dtype=layout.dtype)
-    compute = _described_seconds(recipe, size, training)
-    costs = _costs(recipe, size, update, layout, coding=_coding(recipe, size))
-    return {KEY: choose(costs, _described_link(recipe.cluster, size), compute, adaptive.fraction).facts()}
+    compute = _estimate_compute_seconds(recipe, size, training)
+    costs = _candidate_costs(recipe, size, update, layout, coding=_make_coding_timer(recipe, size))
+    return {KEY: choose(costs, _cluster_link_model(recipe.cluster, size), compute, adaptive.fraction).facts()}
 
 
-def tell(facts: Mapping[str, Any], log: Callable[[str], None]) -> None:
+def log_choice(facts: Mapping[str, Any], log: Callable[[str], None]) -> None:
     """Log the codec that `adaptive` chose and the reasons, if run.json contains a choice."""
     if KEY in facts:
         log(str(Choice.from_facts(facts[KEY])))
 
 
-def for_measured(recipe: Recipe, node: ProcessNode, training: PreparedTask, recorded: Any) -> Choice:
+def choose_by_measurement(recipe: Recipe, node: ProcessNode, training: PreparedTask, recorded: Any) -> Choice:
     """Measure link and compute times and choose the codec; all workers must call this, and rank 0 decides.
 
     Args:
@@ -122,11 +122,11 @@ def for_measured(recipe: Recipe, node: ProcessNode, training: PreparedTask, reco
     Raises:
         QuorateError: see `for_described`; PeerError if a worker does not participate.
     """
-    adaptive = adaptive_of(recipe, node.size)
+    adaptive = find_adaptive_codec(recipe, node.size)
     assert adaptive is not None
     assert isinstance(training, Training)
     mine = Choice.from_facts(recorded) if recorded is not None else None
-    known = _agreed(node, adaptive, mine)
+    known = _broadcast_choice(node, adaptive, mine)
     if known is not None:
         return known
     link = measure_link(node)
@@ -137,14 +137,14 @@ def for_measured(recipe: Recipe, node: ProcessNode, training: PreparedTask, reco
         began = mark(node.device)
         _, gradient = training.gradient(parameters, samples)
         taken.append(seconds_between(began, mark(node.device)))
-    compute = _steps_between(recipe) * all_reduce_max(node, min(taken))
-    costs = _costs(recipe, node.size, gradient, training.layout)
-    found = _agreed(node, adaptive, choose(costs, link, compute, adaptive.fraction))
+    compute = _steps_until_sync(recipe) * all_reduce_max(node, min(taken))
+    costs = _candidate_costs(recipe, node.size, gradient, training.layout)
+    found = _broadcast_choice(node, adaptive, choose(costs, link, compute, adaptive.fraction))
     assert found is not None
     return found
 
 
-def _agreed(node: ProcessNode, adaptive: Adaptive, mine: Choice | None) -> Choice | None:
+def _broadcast_choice(node: ProcessNode, adaptive: Adaptive, mine: Choice | None) -> Choice | None:
     """Broadcast rank 0's codec choice, or None if it has none; only rank 0 keeps the reasons."""
     ways: tuple[Way, ...] = get_args(Way)
     numbers = torch.tensor([-1, -1])
@@ -158,7 +158,7 @@ def _agreed(node: ProcessNode, adaptive: Adaptive, mine: Choice | None) -> Choic
     return mine if node.rank == 0 else Choice(adaptive.candidates[place], ways[way], "chosen by rank 0")
 
 
-def _costs(
+def _candidate_costs(
     recipe: Recipe,
     size: int,
     update: Tensor,
@@ -189,7 +189,7 @@ def _costs(
     return costs
 
 
-def _coding(recipe: Recipe, size: int) -> Callable[[str, Exchange, int], float]:
+def _make_coding_timer(recipe: Recipe, size: int) -> Callable[[str, Exchange, int], float]:
     """Return a function that estimates a codec's encode and decode time, from the cluster or else from `adaptive`."""
     adaptive, cluster = recipe.exchange.codec, recipe.cluster
     assert isinstance(adaptive, Adaptive)
@@ -198,11 +198,11 @@ def _coding(recipe: Recipe, size: int) -> Callable[[str, Exchange, int], float]:
     return lambda name, exchange, entries: 0.0 if name == DENSE else adaptive.coding * entries
 
 
-def _described_link(cluster: Cluster, size: int) -> LinkModel:
+def _cluster_link_model(cluster: Cluster, size: int) -> LinkModel:
     return LinkModel.from_description(size, *equal_links(cluster, size), cluster.transport)
 
 
-def _described_seconds(recipe: Recipe, size: int, training: Training | None) -> float:
+def _estimate_compute_seconds(recipe: Recipe, size: int, training: Training | None) -> float:
     """Estimate the slowest worker's compute seconds between two synchronisations; 0 if that needs absent data."""
     batch, rand, cluster = recipe.tables["program"].get("batch", _BATCH), Rand(recipe.seed), recipe.cluster
     if training is None and not isinstance(batch, int):
@@ -213,15 +213,15 @@ def _described_seconds(recipe: Recipe, size: int, training: Training | None) -> 
         speed = cluster.speed(rank, rand)
         slowest = max(slowest, sum(speed(step, 0) for step in range(_STEPS)) / _STEPS)
     if isfinite(slowest):
-        return _steps_between(recipe) * slowest * samples
+        return _steps_until_sync(recipe) * slowest * samples
     if training is None:
         return 0.0
     began = time.perf_counter()
     training.gradient(training.initial(), training.batch(0, 0, batch))
-    return _steps_between(recipe) * (time.perf_counter() - began) * cluster.measured_factor
+    return _steps_until_sync(recipe) * (time.perf_counter() - began) * cluster.measured_factor
 
 
-def _steps_between(recipe: Recipe) -> int:
+def _steps_until_sync(recipe: Recipe) -> int:
     """Return the number of steps until the first synchronisation."""
     period = getattr(recipe.program, "keywords", {}).get("period")
     if period is None:
@@ -231,15 +231,15 @@ def _steps_between(recipe: Recipe) -> int:
     return next((step for step in range(1, _LONGEST_PERIOD) if when.due(start, step)), 1)
 
 
-def table(recipe: Recipe, size: int) -> Table | None:
+def tabulate_choices(recipe: Recipe, size: int) -> Table | None:
     """Tabulate each `adaptive` candidate's time by update size on the recipe's cluster; None without `adaptive`.
 
     No data is read: if the time of computing depends on it, it is not counted.
     """
-    adaptive = adaptive_of(recipe, size)
+    adaptive = find_adaptive_codec(recipe, size)
     if adaptive is None:
         return None
-    link, compute = _described_link(recipe.cluster, size), _described_seconds(recipe, size, None)
+    link, compute = _cluster_link_model(recipe.cluster, size), _estimate_compute_seconds(recipe, size, None)
     beside = f"{units.seconds(compute)} compute time" if compute else "compute time not counted"
     shown = Table(box=None, pad_edge=False)
     shown.add_column(f"adaptive (* chosen), {beside}", no_wrap=True)
@@ -247,7 +247,7 @@ def table(recipe: Recipe, size: int) -> Table | None:
     for bytes in SIZES:
         shown.add_column(units.size(bytes), justify="right", no_wrap=True)
         update = torch.randn(int(bytes) // 4, generator=Rand(recipe.seed).fold(KEY).generator())
-        costs = _costs(recipe, size, update, None, coding=_coding(recipe, size))
+        costs = _candidate_costs(recipe, size, update, None, coding=_make_coding_timer(recipe, size))
         columns.append(choose(costs, link, compute, adaptive.fraction))
     for place, name in enumerate(adaptive.candidates):
         rows = [choice.rows[place] for choice in columns]

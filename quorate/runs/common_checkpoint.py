@@ -22,7 +22,7 @@ from quorate.core.files import write_atomically
 from quorate.core.trees import Tree, flatten, nest
 from quorate.engines.processes.json_gathering import gather_json
 from quorate.runs import run_folder
-from quorate.runs.lost_checkpoints import last_complete, lost_writers, replace_lost
+from quorate.runs.lost_checkpoints import last_complete_step, lost_writers, replace_lost
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.resizing import resize
 
@@ -39,12 +39,12 @@ def common_checkpoint(where: Path, recipe: Recipe, rank: int, size: int) -> Chec
     Raises:
         RunError: on all ranks, if missing files held state that exists nowhere else.
     """
-    files = _gathered(where, recipe, size)
-    step = last_complete(set().union(*files), size)
+    files = _gather_file_lists(where, recipe, size)
+    step = last_complete_step(set().union(*files), size)
     if step is None:
         return None
-    _distribute(where, recipe, size, step, {each: [each] for each in range(size)}, files)
-    _remove_those_of_others(where, rank, size)
+    _send_missing_files(where, recipe, size, step, {each: [each] for each in range(size)}, files)
+    _remove_stale_rank_files(where, rank, size)
     saved = checkpoint.read(where / "checkpoints", step, size, only=rank)
     held, own, facts = flatten(saved.shared) if rank == 0 else {}, saved.own, saved.facts
     del saved  # on another machine than rank 0's, with its own copy of the shared state
@@ -84,18 +84,18 @@ def resize_together(where: Path, recipe: Recipe, rank: int, size: int, log: Call
         RunError: on all ranks, if the program can't continue with `size` workers.
     """
     before = int(run_folder.read(where)["workers"])
-    files = _gathered(where, recipe, before, replace=False)
-    step = last_complete(set().union(*files), before)
+    files = _gather_file_lists(where, recipe, before, replace=False)
+    step = last_complete_step(set().union(*files), before)
     if step is None:  # those of lost machines are missing
         step = max((step for step, _ in set().union(*files)), default=0)
     held = [writer for writer in range(before) if any((step, writer) in each for each in files)]
-    _distribute(where, recipe, before, step, {0: held}, files)
+    _send_missing_files(where, recipe, before, step, {0: held}, files)
 
     def resize_here() -> None:
         for lost in resize(where, size):
             log(f"changing to {size} workers discards: {lost}")
 
-    _on_one_rank(0, resize_here)
+    _run_on_one_rank(0, resize_here)
     text = (where / "recipe.toml").read_text(encoding="utf-8")
     decided = gather_json(text if rank == 0 else "", "the recipe")[0]
     if rank == int(run_folder.read(where).get("rank", 0)) and rank:
@@ -104,7 +104,7 @@ def resize_together(where: Path, recipe: Recipe, rank: int, size: int, log: Call
     gather_json(None, "nothing")  # before anybody reads them
 
 
-def _on_one_rank(chosen: int, act: Callable[[], None]) -> None:
+def _run_on_one_rank(chosen: int, act: Callable[[], None]) -> None:
     """Call `act` on the chosen rank only; every rank must call this.
 
     Raises:
@@ -120,7 +120,7 @@ def _on_one_rank(chosen: int, act: Callable[[], None]) -> None:
         raise RunError(*found)
 
 
-def _gathered(where: Path, recipe: Recipe, size: int, replace: bool = True) -> Files:
+def _gather_file_lists(where: Path, recipe: Recipe, size: int, replace: bool = True) -> Files:
     """Gather from each rank the list of checkpoint files in its folder.
 
     Args:
@@ -135,12 +135,12 @@ def _gathered(where: Path, recipe: Recipe, size: int, replace: bool = True) -> F
     lost = lost_writers(set().union(*files), size)
     if lost and replace:
         first = next(rank for rank, each in enumerate(files) if each)
-        _on_one_rank(first, lambda: replace_lost(where, recipe, size, lost))
+        _run_on_one_rank(first, lambda: replace_lost(where, recipe, size, lost))
         return gather()
     return files
 
 
-def _distribute(
+def _send_missing_files(
     where: Path, recipe: Recipe, size: int, step: int, needed: Mapping[int, Collection[int]], files: Files
 ) -> None:
     """Send the files of a checkpoint to the ranks that lack them, each from the first rank that has it.
@@ -192,7 +192,7 @@ def _require_bounded(length: int, what: str) -> None:
         raise RunError(f"another rank announced {length} bytes {what}; the allowed range is 1 to {_MAX_BYTES}")
 
 
-def _remove_those_of_others(where: Path, rank: int, size: int) -> None:
+def _remove_stale_rank_files(where: Path, rank: int, size: int) -> None:
     """Delete checkpoint files of ranks that now write to another folder, so that this folder does not look outdated."""
     holder = int(run_folder.read(where).get("rank", 0))
     holders = gather_json(holder, "the holder of a folder")

@@ -21,7 +21,7 @@ from quorate.core.trees import Tree
 from quorate.engines.trace import resize_trace_state
 from quorate.programs.pipeline import divide_model
 from quorate.runs import run_folder
-from quorate.runs.lost_checkpoints import lacking, lost_writers
+from quorate.runs.lost_checkpoints import missing_checkpoints_error, lost_writers
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.training.divided_training import DividedTraining
 
@@ -40,7 +40,7 @@ def resize_divided(where: Path, recipe: Recipe, size: int, one_process: bool) ->
     folder = where / "checkpoints"
     saved = checkpoint.latest(folder, 1 if one_process else before)
     if missing := [] if one_process else lost_writers(checkpoint.files(folder, before), before):
-        raise lacking(where, missing)
+        raise missing_checkpoints_error(where, missing)
     if saved is not None:
         names, copies = _names_by_rank(changed, size, facts), recipe.plan(before).trainers
         stages, own = size // copies, dict[int, Tree]()
@@ -48,7 +48,7 @@ def resize_divided(where: Path, recipe: Recipe, size: int, one_process: bool) ->
             whole: dict[str, Any] = {}
             for each in range(rank // stages * (before // copies), (rank // stages + 1) * (before // copies)):
                 _merge(whole, saved.own[each])
-            own[rank] = _selected(whole, names[rank])
+            own[rank] = _filter_state(whole, names[rank])
         writers = 1 if one_process else size
         for writer in range(writers):
             held = saved.facts[writer % len(saved.facts)]
@@ -106,7 +106,7 @@ def _merge(whole: dict[str, Any], part: Tree) -> None:
             whole[name] = each
 
 
-def _selected(tree: Mapping[str, Any], names: Collection[str], prefix: str | None = None) -> dict[str, Any]:
+def _filter_state(tree: Mapping[str, Any], names: Collection[str], prefix: str | None = None) -> dict[str, Any]:
     """Return a nested state in which the entries below "model" are restricted to the parameters in `names`."""
     found = dict[str, Any]()
     for name, each in tree.items():
@@ -115,6 +115,6 @@ def _selected(tree: Mapping[str, Any], names: Collection[str], prefix: str | Non
         if isinstance(each, Tensor):
             if not inside or path in names:
                 found[name] = each
-        elif kept := _selected(each, names, path if inside else None):
+        elif kept := _filter_state(each, names, path if inside else None):
             found[name] = kept
     return found

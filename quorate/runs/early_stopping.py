@@ -173,7 +173,7 @@ class BestModel:
         assert self.parameters is not None
         if self._saved != self.step:
             folder.mkdir(parents=True, exist_ok=True)
-            path, self._saved = _path_of(folder, self.step), self.step
+            path, self._saved = _best_model_path(folder, self.step), self.step
             write_atomically(path, save({"parameters": self.parameters.detach().cpu().contiguous()}))
             for old in sorted(each for each in folder.glob("best-*.safetensors") if each <= path)[:-_KEPT]:
                 old.unlink()
@@ -183,7 +183,7 @@ class BestModel:
         """Restore the best model from the state that `save` returned; if its file is unreadable, warn and start
         afresh.
         """
-        path = _path_of(folder, int(saved["step"]))
+        path = _best_model_path(folder, int(saved["step"]))
         try:
             self.parameters = load(path.read_bytes())["parameters"]
         except (OSError, SafetensorError, KeyError):
@@ -226,5 +226,5 @@ class BestModel:
             )
 
 
-def _path_of(folder: Path, step: int) -> Path:
+def _best_model_path(folder: Path, step: int) -> Path:
     return folder / f"best-{step:08d}.safetensors"

@@ -66,7 +66,7 @@ class Options:
     progress: Progress | None = None
 
 
-def quorum_of(size: int, minimum: int | None) -> int:
+def resolve_quorum(size: int, minimum: int | None) -> int:
     """Return the quorum of a run that starts with `size` workers.
 
     Raises:
@@ -94,7 +94,7 @@ def coordinate(where: Path, size: int, minimum: int, options: Options) -> dict[s
     Raises:
         QuorateError: the cause, if no worker is left.
     """
-    with _exclusive(where), tempfile.TemporaryDirectory(prefix="quorate-") as private:
+    with _wait_for_old_workers(where), tempfile.TemporaryDirectory(prefix="quorate-") as private:
         coordinator = Coordinator(options.host, minimum)
         run_folder.update(where, {"address": coordinator.address})
         texts = {name: (where / name).read_text() for name in ("run.json", "recipe.toml")}
@@ -111,20 +111,20 @@ def coordinate(where: Path, size: int, minimum: int, options: Options) -> dict[s
         facts = run_folder.read(where)
         if facts["status"] != "finished":
             raise workers.root_cause()
-    epochs = [each for each in events(where) if "epoch" in each]
-    stalls = [each["stall"] for each in events(where) if "stall" in each]
+    epochs = [each for each in read_events(where) if "epoch" in each]
+    stalls = [each["stall"] for each in read_events(where) if "stall" in each]
     result = dict(facts["result"]) | {"epochs": len(epochs), "stalls": stalls}
     run_folder.update(where, {"result": result})
     return result
 
 
-def events(where: Path) -> list[dict[str, Any]]:
+def read_events(where: Path) -> list[dict[str, Any]]:
     """Return the log of a run's membership epochs."""
     return read_lines(where / "events.jsonl")
 
 
 @contextmanager
-def _exclusive(where: Path) -> Iterator[None]:
+def _wait_for_old_workers(where: Path) -> Iterator[None]:
     """Wait until workers of an earlier attempt, which may have lost their coordinator, have ended.
 
     Raises:
@@ -203,7 +203,7 @@ class _Workers:
         while store.check([f"event/{self.read + 1}"]):
             self.read += 1
             event = json.loads(store.get(f"event/{self.read}"))
-            if self._relevant(event):
+            if self._process_event(event):
                 append_line(self.where / "events.jsonl", json.dumps(event | {"time": time.time()}))
         if self.options.progress is not None and store.check(["step"]):
             self.options.progress(int(store.get("step")), {})
@@ -219,7 +219,7 @@ class _Workers:
             self.heartbeats = heartbeats, now
         return bool(keys) and now - self.heartbeats[1] < _GRACE
 
-    def _relevant(self, event: dict[str, Any]) -> bool:
+    def _process_event(self, event: dict[str, Any]) -> bool:
         """Track an event, report membership changes to the user, and return whether the event belongs in the log."""
         if "epoch" in event:
             before, now = self.epoch.get("members", event["members"]), event["members"]

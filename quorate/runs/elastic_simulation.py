@@ -28,14 +28,14 @@ from quorate.engines.simulator.node import SimulatedNode
 from quorate.engines.trace import Trace
 from quorate.runs import run_folder
 from quorate.runs.early_stopping import make_best_model
-from quorate.runs.open_run import Log, OpenRun, exchange_of
+from quorate.runs.open_run import Log, OpenRun, build_run_exchange
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.recorder import RunRecorder, restored
+from quorate.runs.recorder import RunRecorder, restore_rank_state
 from quorate.runs.returned_model import model_at_step
 from quorate.training.elastic_sampler import ElasticTraining
 
 
-def possible_schedule(recipe: Recipe, size: int) -> FaultSchedule:
+def build_fault_schedule(recipe: Recipe, size: int) -> FaultSchedule:
     """Build the fault schedule from the recipe's cluster events, and check that the program can survive it.
 
     Raises:
@@ -91,7 +91,7 @@ class MembershipRecorder:
         self.restore, self.commit = record.restore, record.commit
         self.should_checkpoint, self.evaluates = record.should_checkpoint, record.evaluates
         events = [each for each in read_lines(where / "events.jsonl") if each["step"] <= record.steps]
-        _write(where, events)
+        _write_events(where, events)
         self._recorded = [each["left"] for each in events]
 
     def leave(self, rank: int, now: float) -> None:
@@ -101,7 +101,7 @@ class MembershipRecorder:
         left = [f"rank {rank}"]
         if left not in self._recorded:
             step = self._record.steps
-            _append(self._where, {"step": step, "clock": now, "left": left, "joined": []})
+            _append_event(self._where, {"step": step, "clock": now, "left": left, "joined": []})
             self._log(f"step {step}: {left[0]} left; {self._present} workers continue")
 
 
@@ -124,7 +124,7 @@ class _EpochRecorder:
             "on_scores": lambda scores: self.record.judge(scores),
         }
         if resumed is None:
-            _write(run.where, [])
+            _write_events(run.where, [])
         else:
             self._drop_events_after(*resumed)
 
@@ -133,8 +133,8 @@ class _EpochRecorder:
         events = read_lines(self._where / "events.jsonl")
         epochs = [each for each in events if "epoch" in each and int(each["epoch"]) <= epoch.number]
         stalls = [each for each in events if "stall" in each and each["step"] <= saved.step]
-        self._changes = _changes(epochs[-1]) if epochs else ""
-        _write(self._where, sorted(epochs + stalls, key=lambda each: int(each.get("epoch", each.get("in", 0)))))
+        self._changes = _describe_changes(epochs[-1]) if epochs else ""
+        _write_events(self._where, sorted(epochs + stalls, key=lambda each: int(each.get("epoch", each.get("in", 0)))))
 
     def begin_epoch(self, epoch: EpochState) -> Recorder:
         """Close the previous membership epoch's recorder, and return a new one for this epoch."""
@@ -148,7 +148,7 @@ class _EpochRecorder:
             saved = Checkpoint(epoch.step, shared, own, [facts])
         members, began = epoch.members, list(self._trace.began)
         recipe, training = self._run.recipe, self._run.training
-        model = model_at_step(recipe.program, training, exchange_of(recipe, None, training, self._run.facts))
+        model = model_at_step(recipe.program, training, build_run_exchange(recipe, None, training, self._run.facts))
         self._record = self._run.recorder(members, len(members), self._trace, saved, best=self._best, model=model)
         if not resuming:
             self._trace.began = began
@@ -164,19 +164,19 @@ class _EpochRecorder:
             "step": epoch.step,
             "clock": epoch.since,
             "position": epoch.position,
-            "members": _named(epoch.members),
+            "members": _rank_names(epoch.members),
             "batches": [0] * len(epoch.members),
-            "left": _named(rank for rank in before if rank not in epoch.members),
-            "joined": _named(rank for rank in epoch.members if rank not in before),
-            "stayed": _named(rank for rank in epoch.members if rank in before),
+            "left": _rank_names(rank for rank in before if rank not in epoch.members),
+            "joined": _rank_names(rank for rank in epoch.members if rank not in before),
+            "stayed": _rank_names(rank for rank in epoch.members if rank in before),
         }
-        self._changes = _changes(event)
-        _append(self._where, event)
+        self._changes = _describe_changes(event)
+        _append_event(self._where, event)
 
     def first_step(self, epoch: EpochState, stall: float, step: int) -> None:
         """Record and log the first step of an epoch."""
         name = f"rank {epoch.members[0]}"
-        _append(self._where, {"stall": stall, "step": step, "name": name, "in": str(epoch.number)})
+        _append_event(self._where, {"stall": stall, "step": step, "name": name, "in": str(epoch.number)})
         self._log(f"step {step}: {self._changes}; {len(epoch.members)} workers continue after {stall:.2f} s")
 
     def is_complete(self, step: int) -> bool:
@@ -240,16 +240,16 @@ def simulate(run: OpenRun, schedule: FaultSchedule, batching: Batching) -> dict[
     run.members_change, training = True, run.training
     assert isinstance(training, ElasticTraining)
     epochs = _EpochRecorder(run, trace, (resumed, epoch) if resumed is not None and epoch is not None else None)
-    with run.recorded(epochs, range(schedule.size)) as records:
+    with run.open_records(epochs, range(schedule.size)) as records:
         records.train(
-            lambda program: play(run.recipe, schedule, training, program, epochs, trace, batching, epoch=epoch)
+            lambda program: simulate_program(run.recipe, schedule, training, program, epochs, trace, batching, epoch=epoch)
         )
     if batching.reasons:
         run_folder.update(run.where, {"one_by_one_because": list(batching.reasons)})
     return records.result(trace.summary())
 
 
-def play(
+def simulate_program(
     recipe: Recipe,
     schedule: FaultSchedule,
     training: ElasticTraining,
@@ -316,7 +316,7 @@ class RecordedEpochs(NullRecorder):
             return 0, shared, own
         states = {machine: each.own for machine, each in epoch.committed.items()}
         saved = Checkpoint(epoch.step, epoch.committed[epoch.members[0]].shared, states, [])
-        return restored(saved, rank, shared, own, self._layout)
+        return restore_rank_state(saved, rank, shared, own, self._layout)
 
     def commit(
         self,
@@ -344,20 +344,20 @@ class DividedSamples:
         self._training.divide(step, position, [0] * self._recipe.plan(size).trainers)
 
 
-def _named(ranks: Iterable[int]) -> list[str]:
+def _rank_names(ranks: Iterable[int]) -> list[str]:
     return [f"rank {rank}" for rank in ranks]
 
 
-def _changes(event: Mapping[str, Any]) -> str:
+def _describe_changes(event: Mapping[str, Any]) -> str:
     """Describe which workers left or joined in a membership event."""
     changes = [f"{', '.join(event[what])} {what}" for what in ("left", "joined") if event[what]]
     return " and ".join(changes) or "the same workers restarted"
 
 
-def _append(where: Path, event: Mapping[str, Any]) -> None:
+def _append_event(where: Path, event: Mapping[str, Any]) -> None:
     append_line(where / "events.jsonl", to_json(event))
 
 
-def _write(where: Path, events: list[dict[str, Any]]) -> None:
+def _write_events(where: Path, events: list[dict[str, Any]]) -> None:
     if events or (where / "events.jsonl").exists():
         write_lines(where / "events.jsonl", events)

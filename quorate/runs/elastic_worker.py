@@ -31,7 +31,7 @@ from quorate.engines.processes.trace_gathering import gather_trace
 from quorate.engines.trace import Trace
 from quorate.exchange.outlier_scores import OutlierScores
 from quorate.runs import run_folder
-from quorate.runs.open_run import OpenRun, Records, exchange_of, program_of
+from quorate.runs.open_run import OpenRun, Records, build_run_exchange, build_program
 from quorate.runs.recipe.recipe import Recipe, parse
 from quorate.training.elastic_sampler import ElasticTraining
 from quorate.training.prepared import PreparedTask
@@ -63,7 +63,7 @@ def require_elastic(recipe: Recipe, size: int) -> None:
         )
 
 
-def training_of(recipe: Recipe, data: Path | None) -> ElasticTraining:
+def load_elastic_training(recipe: Recipe, data: Path | None) -> ElasticTraining:
     """Load a recipe's task for elastic workers."""
     return ElasticTraining(recipe.task(data), Rand(recipe.seed), recipe.tables["program"].get("batch", 32))
 
@@ -94,18 +94,18 @@ class ElasticMember:
             run = json.loads(store.get("run"))
             self.where, facts, text = Path(run["folder"]), json.loads(run["run.json"]), str(run["recipe.toml"])
             self.recipe = parse(text, str(facts["recipe"]), Path(facts["recipe_folder"]))
-            self.recipe = run_folder.as_begun(self.recipe, self.where, facts)
+            self.recipe = run_folder.with_original_loading(self.recipe, self.where, facts)
             data = data or (Path(facts["data"]) if facts["data"] else None)
             initial, self._token = bool(run["first"]), facts["token"]
         except (RuntimeError, ValueError, KeyError, TypeError) as error:
             raise RunError(f"the coordinator at {address} sent an invalid description of its run: {error}") from error
         self._facts, self._text, self._trace = facts, text, Trace(1)
-        self.writes = self._same_folder()
+        self.writes = self._can_access_folder()
         torch.set_num_threads(self.recipe.processes.threads)
         interface = interface_towards(address.rpartition(":")[0])
         if interface is not None:
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
-        self.training = training_of(self.recipe, data)
+        self.training = load_elastic_training(self.recipe, data)
         self._records: Records | None = None
         size = self.training.layout.numel * self.training.initial().element_size()
         settings = Settings(
@@ -119,16 +119,16 @@ class ElasticMember:
             initial_wait=_INITIAL_WAIT if initial else 0.0,
             own_terminal=own_terminal,
         )
-        self._engine = ElasticWorker(settings, self, self._checkpoint() if initial else nothing_committed(), self)
+        self._engine = ElasticWorker(settings, self, self._load_checkpoint() if initial else nothing_committed(), self)
 
-    def _same_folder(self) -> bool:
+    def _can_access_folder(self) -> bool:
         """Return whether this process has access to the run's folder, which may be on another machine."""
         try:
             return bool(run_folder.read(self.where).get("token") == self._token)
         except RunError:
             return False
 
-    def _checkpoint(self) -> CommittedState:
+    def _load_checkpoint(self) -> CommittedState:
         """Load the state of the run's last checkpoint, or return an empty state if there is none."""
         saved = checkpoint.latest(self.where / "checkpoints", 1) if self.writes else None
         if saved is None:
@@ -145,23 +145,23 @@ class ElasticMember:
         Raises:
             RunError: if this worker can't continue.
         """
-        exchange = exchange_of(self.recipe, None, self.training, self._facts)
-        callbacks: dict[str, Any] = {"on_update": self._updated, "on_scores": self._scored}
+        exchange = build_run_exchange(self.recipe, None, self.training, self._facts)
+        callbacks: dict[str, Any] = {"on_update": self._record_update, "on_scores": self._record_scores}
         old_rules = run_folder.has_old_rules(self._facts)
-        program = program_of(self.recipe, None, self.training, exchange, old_rules=old_rules, **callbacks)
-        with handle_signals(), self._registered():
+        program = build_program(self.recipe, None, self.training, exchange, old_rules=old_rules, **callbacks)
+        with handle_signals(), self._hold_member_lock():
             self._engine.run(program)
 
-    def _updated(self, update: Tensor, at: StepContext) -> None:
+    def _record_update(self, update: Tensor, at: StepContext) -> None:
         if self._records is not None:
             self._records.record.watch(update, at)
 
-    def _scored(self, scores: OutlierScores) -> None:
+    def _record_scores(self, scores: OutlierScores) -> None:
         if self._records is not None:
             self._records.record.judge(scores)
 
     @contextmanager
-    def _registered(self) -> Iterator[None]:
+    def _hold_member_lock(self) -> Iterator[None]:
         """Hold a shared lock in the run folder, so that the coordinator of a resumed run waits for this worker to
         end.
         """
@@ -193,9 +193,9 @@ class ElasticMember:
         if not self.writes:
             self._make_folder()
         step = committed.version.step
-        resumed = Checkpoint(step, committed.shared, {0: committed.own}, [self._facts_now()]) if step else None
+        resumed = Checkpoint(step, committed.shared, {0: committed.own}, [self._checkpoint_metadata()]) if step else None
         run = OpenRun(self.where, self.recipe, epoch.size, lambda: self.training, members_change=True)
-        with run.recorded(run.recorder(range(1), 1, trace, resumed, best=None), range(1)) as self._records:
+        with run.open_records(run.recorder(range(1), 1, trace, resumed, best=None), range(1)) as self._records:
             yield self._records.recorder
 
     def _make_folder(self) -> None:
@@ -204,7 +204,7 @@ class ElasticMember:
         write_atomically(self.where / "recipe.toml", self._text.encode())
         write_atomically(self.where / "run.json", json.dumps(self._facts).encode())
 
-    def _facts_now(self) -> dict[str, Any]:
+    def _checkpoint_metadata(self) -> dict[str, Any]:
         """Return the current trace and wall time, as stored with a checkpoint."""
         return {"trace": self._trace.state(), "wall_seconds": self._trace.seconds, "interval": []}
 
@@ -222,7 +222,7 @@ class ElasticMember:
         if self.writes and step:
             shared: Tree = {**committed.shared, "cursor": torch.tensor([committed.position])}
             own = split(committed.own, self.training.layout)
-            checkpoint.write(self.where / "checkpoints", step, 0, 1, shared, {0: own}, self._facts_now())
+            checkpoint.write(self.where / "checkpoints", step, 0, 1, shared, {0: own}, self._checkpoint_metadata())
 
     def log(self, text: str) -> None:
         """Write to standard error."""
@@ -232,4 +232,4 @@ class ElasticMember:
 def record_failure(member: ElasticMember, error: QuorateError) -> None:
     """Mark the run as failed in its folder, on behalf of a coordinator that has already exited."""
     if member.writes and run_folder.read(member.where)["status"] == "running":
-        run_folder.failed(member.where, error)
+        run_folder.record_failed(member.where, error)

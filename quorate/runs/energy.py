@@ -47,7 +47,7 @@ def energy(cluster: Cluster, trace: Mapping[str, Any]) -> Energy:
             used, and its host's `measured_joules` if all workers report them.
     """
     workers: Sequence[Mapping[str, Any]] = trace["workers"]
-    measured = _shares_of_hosts(workers)
+    measured = _measured_joules_per_worker(workers)
     described = {key: values_by_machine(cluster, len(workers), key) for key in energy_settings.KEYS}
     machines = network = money = grams = 0.0
     for rank, worker in enumerate(workers):
@@ -78,13 +78,13 @@ def is_known(trace: Mapping[str, Any]) -> bool:
     return any(worker["computing_seconds"] or worker["samples"] for worker in trace["workers"])
 
 
-def in_words(used: Energy) -> str:
+def format_energy(used: Energy) -> str:
     """Return the energy with its CO2, and its price if one is known, e.g. "347 J, 45.8 mg CO2, modelled"."""
     money = "" if used["money"] is None else f", price {units.money(used['money'], used['currency'])}"
     return f"{units.joules(used['joules'])}, {units.grams(used['grams'])} CO2{money}, {used['source']}"
 
 
-def _shares_of_hosts(workers: Sequence[Mapping[str, Any]]) -> list[float] | None:
+def _measured_joules_per_worker(workers: Sequence[Mapping[str, Any]]) -> list[float] | None:
     """Return each worker's share of its host's measured joules; None if some host has not measured them.
 
     All workers of a host read the same counters.

@@ -27,8 +27,8 @@ class EnergyCounters:
         self._ranges: dict[Path, int] = {}
         try:
             for zone in _zones(folder):
-                self._last[zone] = _number(zone / "energy_uj")
-                self._ranges[zone] = _number(zone / "max_energy_range_uj")
+                self._last[zone] = _read_integer(zone / "energy_uj")
+                self._ranges[zone] = _read_integer(zone / "max_energy_range_uj")
         except (OSError, ValueError):
             self._joules = None
         if not self._last:
@@ -50,7 +50,7 @@ class EnergyCounters:
         self._read = time.monotonic()
         try:
             for zone, last in self._last.items():
-                now = _number(zone / "energy_uj")
+                now = _read_integer(zone / "energy_uj")
                 self._joules += (now - last if now >= last else now - last + self._ranges[zone]) / 1e6
                 self._last[zone] = now
         except (OSError, ValueError):
@@ -67,5 +67,5 @@ def _zones(folder: Path) -> list[Path]:
     ]
 
 
-def _number(path: Path) -> int:
+def _read_integer(path: Path) -> int:
     return int(path.read_text())

@@ -87,7 +87,7 @@ def load_for_inputs(run: Path, data: Path | None = None, client: int | None = No
             return _load(run, facts, data, client)
         final = _load(run, facts, None, client)  # its texts have changed, or only an earlier version accepts them
         return final._replace(task=replace(final.task, test=Data(final.task.train.x, final.task.train.y)))
-    recipe = run_folder.recipe_of(run) if facts["task"] == "table" else None
+    recipe = run_folder.read_run_recipe(run) if facts["task"] == "table" else None
     if recipe is None or not recipe.tables["task"].get("features"):
         return _with_shapes(_load(run, facts, data, client))
     tables = {kind: table for kind, table in recipe.tables.items() if kind != "attack"}
@@ -113,13 +113,13 @@ def _load(
 ) -> Final:
     """Return the trained model of a run, built by its own recipe unless another is given."""
     if facts["status"] != "finished":
-        return _newest(run, facts, data, client, recipe)
+        return _load_latest_model(run, facts, data, client, recipe)
     run_folder.recorded_result(run)
     if facts["engine"] == "federation" and not (run / "parameters.safetensors").exists():
         raise RunError(
             f"`{run}` is a server's run folder, and only the clients have the model", "name a client's run folder"
         )
-    recipe, size = recipe or run_folder.recipe_of(run), int(facts["workers"])
+    recipe, size = recipe or run_folder.read_run_recipe(run), int(facts["workers"])
     if recipe.base_model is not None and recipe.base_model.frozen_stored:  # they are read from the run below
         recipe = replace(recipe, base_model=None)
     training = recipe.training(size, data)
@@ -129,23 +129,23 @@ def _load(
             "read its `parameters.safetensors` with safetensors",
         )
     parameters = flat_parameters(run / "parameters.safetensors", training)
-    parameters = workloads.of(recipe, size).trained(run, recipe, training, parameters, client)
+    parameters = workloads.workload_for_recipe(recipe, size).trained_parameters(run, recipe, training, parameters, client)
     training.gradient.adopt(parameters)
     module = training.gradient.objective.model
-    held = _read(run / "parameters.safetensors")
+    held = _read_safetensors(run / "parameters.safetensors")
     untrained = {name: held[name] for name in training.untrained_state(parameters) if name in held}
     module.load_state_dict(untrained, strict=False)
     return Final(module.eval(), training.task, run, client)
 
 
-def _newest(run: Path, facts: Mapping[str, Any], data: Path | None, client: int | None, recipe: Recipe | None) -> Final:
+def _load_latest_model(run: Path, facts: Mapping[str, Any], data: Path | None, client: int | None, recipe: Recipe | None) -> Final:
     """Return the last model of a run that has not finished, if its server has stored one; see `load`."""
-    found = None if client is not None else workloads.of_run(facts).newest(run)
+    found = None if client is not None else workloads.workload_for_run(facts).latest_parameters(run)
     if found is None:
         raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {quote_path(run)}")
     steps, parameters = found
     warnings.warn(QuorateWarning(f"`{run}` has not finished: this is its model after {steps} rounds"), stacklevel=3)
-    training = (recipe or run_folder.recipe_of(run)).training(int(facts["workers"]), data)
+    training = (recipe or run_folder.read_run_recipe(run)).training(int(facts["workers"]), data)
     assert isinstance(training, Training)
     training.gradient.adopt(parameters)
     return Final(training.gradient.objective.model.eval(), training.task, run, None)
@@ -167,14 +167,14 @@ def flat_parameters(path: Path, training: Training) -> Tensor:
     Raises:
         DataError: if the file does not fit the task's model.
     """
-    flat, held = training.initial().clone(), _read(path)
+    flat, held = training.initial().clone(), _read_safetensors(path)
     for name, view in training.layout.views(flat).items():
         given = held.pop(name.removeprefix("model."), None)
         if given is None or given.shape != view.shape or given.dtype != view.dtype:
-            found = "missing" if given is None else _described(given)
+            found = "missing" if given is None else _describe_tensor(given)
             raise DataError(
                 f"`{path}` does not fit the task's model: `{name.removeprefix('model.')}` is {found}, not"
-                f" {_described(view)}",
+                f" {_describe_tensor(view)}",
                 "was the task changed since the run?",
             )
         view.copy_(given)
@@ -188,7 +188,7 @@ def flat_parameters(path: Path, training: Training) -> Tensor:
     return flat
 
 
-def _read(path: Path) -> dict[str, Tensor]:
+def _read_safetensors(path: Path) -> dict[str, Tensor]:
     try:
         return load_file(path)
     except (SafetensorError, OSError) as error:
@@ -197,27 +197,27 @@ def _read(path: Path) -> dict[str, Tensor]:
         ) from error
 
 
-def checked_inputs(final: Final, x: Tensor) -> Tensor:
+def validate_inputs(final: Final, x: Tensor) -> Tensor:
     """Check inputs (n, ...) against the shape and dtype of the task's inputs, and return them in the model's dtype.
 
     Raises:
         DataError: if they don't match the task's inputs.
     """
-    like = _example(final)
+    like = _example_inputs(final)
     if not isinstance(like, Tensor):
         raise DataError("this model takes several inputs, which a file of arrays can't hold", "leave out the file")
     if x.shape[1:] != like.shape[1:] or (x.is_floating_point() and not like.is_floating_point()):
         raise DataError(
-            f"the inputs are {_described(x)}, but this model takes {like.dtype} of shape"
+            f"the inputs are {_describe_tensor(x)}, but this model takes {like.dtype} of shape"
             f" (n{''.join(f', {length}' for length in like.shape[1:])})"
         )
     if not len(x):
         raise DataError("there are no inputs to predict from")
-    _question(x, like)
+    _warn_of_suspicious_inputs(x, like)
     return x.to(like.dtype)
 
 
-def _question(x: Tensor, like: Tensor) -> None:
+def _warn_of_suspicious_inputs(x: Tensor, like: Tensor) -> None:
     """Warn about inputs that contain NaN or infinity, or integer inputs that are far larger than the task's."""
     if x.is_floating_point():
         strange = int((~x.isfinite()).reshape(len(x), -1).any(dim=1).sum())
@@ -241,7 +241,7 @@ def outputs(final: Final, x: Tensor) -> Tensor:
     Raises:
         DataError: if the inputs are not like the task's.
     """
-    x, device = checked_inputs(final, x), find_device(final.module)
+    x, device = validate_inputs(final, x), find_device(final.module)
     try:
         return torch.cat([logits(final.module(part.to(device))).cpu() for part in x.split(MOST_SAMPLES)])
     except Exception as error:
@@ -275,7 +275,7 @@ def measures(final: Final, output: Any, y: Tensor) -> dict[str, float]:
         values = {"loss": float(final.task.loss(output, y))}
         return values | {name: float(metric(output, y)) for name, metric in final.task.metrics.items()}
     except Exception as error:
-        raise DataError(f"the targets ({_described(y)}) don't match the task's: {short(error)}") from error
+        raise DataError(f"the targets ({_describe_tensor(y)}) don't match the task's: {short(error)}") from error
 
 
 class Predictions(NamedTuple):
@@ -297,7 +297,7 @@ class Predictions(NamedTuple):
         return sum(map(len, self.predictions))
 
 
-def predicted(final: Final, pieces: Iterable[tuple[Any, Tensor | None]], keep: bool = False) -> Predictions:
+def collect_predictions(final: Final, pieces: Iterable[tuple[Any, Tensor | None]], keep: bool = False) -> Predictions:
     """Collect the predictions and metrics from a sequence of batches of model outputs.
 
     Args:
@@ -330,7 +330,7 @@ def predicted(final: Final, pieces: Iterable[tuple[Any, Tensor | None]], keep: b
     return found._replace(measures={"loss" if name == LOSS else name: value for name, value in values.items()})
 
 
-def in_one_piece(found: Predictions) -> tuple[Tensor, Tensor]:
+def concatenate_predictions(found: Predictions) -> tuple[Tensor, Tensor]:
     """Concatenate the outputs and the predictions of all batches.
 
     Raises:
@@ -358,7 +358,7 @@ def to_safetensors(final: Final, where: Path) -> Path:
     unfrozen = {name: final.module.get_parameter(name) for name in first_steps(final.module, final.task.unfreeze)}
     state = unfrozen | final.module.state_dict()
     held = {name: tensor.detach().clone().contiguous() for name, tensor in state.items()}
-    return _written(where, save(held, metadata))
+    return _write_export_file(where, save(held, metadata))
 
 
 def to_pretrained(final: Final, where: Path) -> Path:
@@ -380,7 +380,7 @@ def to_pretrained(final: Final, where: Path) -> Path:
                 "--format safetensors writes all trained weights; `generate` and `serve` use them, too",
             )
     if is_exported is not None and (weights := final.task.weights) is not None:
-        for name in _read(weights / "parameters.safetensors" if weights.is_dir() else weights):
+        for name in _read_safetensors(weights / "parameters.safetensors" if weights.is_dir() else weights):
             if not is_exported(name):
                 raise RunError(
                     f"a folder for `peft` holds only adapters, but `weights` replaces `{name}` of the base model",
@@ -399,14 +399,14 @@ def to_torch_export(final: Final, where: Path) -> Path:
     Raises:
         QuorateError: if the module can't be exported, or the file not be written.
     """
-    module, args, kwargs, shapes = _exported(final)
+    module, args, kwargs, shapes = _prepare_for_export(final)
     try:
         program = torch.export.export(module, args, kwargs, dynamic_shapes=shapes)
         buffer = io.BytesIO()
         torch.export.save(program, buffer)
     except Exception as error:
         raise RunError(f"torch.export can't take this model: {short(error)}", "--format safetensors") from error
-    return _written(where, buffer.getvalue())
+    return _write_export_file(where, buffer.getvalue())
 
 
 def to_onnx(final: Final, where: Path) -> Path:
@@ -417,7 +417,7 @@ def to_onnx(final: Final, where: Path) -> Path:
     """
     if find_spec("onnx") is None or find_spec("onnxscript") is None:
         raise RunError("ONNX files need two more packages", install_command("onnx"))
-    module, args, kwargs, shapes = _exported(final)
+    module, args, kwargs, shapes = _prepare_for_export(final)
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the exporter's own
@@ -458,7 +458,7 @@ class _Logits(nn.Module):
         self.forward = forward
 
 
-def _exported(final: Final) -> tuple[nn.Module, tuple[Any, ...], dict[str, Any], Any]:
+def _prepare_for_export(final: Final) -> tuple[nn.Module, tuple[Any, ...], dict[str, Any], Any]:
     """Return an exportable copy of the model, example arguments for two samples, and their dynamic dimensions."""
     from quorate.tasks.models.frozen_weights import decode_weights
 
@@ -466,7 +466,7 @@ def _exported(final: Final) -> tuple[nn.Module, tuple[Any, ...], dict[str, Any],
     decode_weights(copied)
     for parameter in copied.parameters():
         parameter.data = parameter.data.clone()  # otherwise each would carry the flat tensor of all
-    args, kwargs, shapes = _arguments(final)
+    args, kwargs, shapes = _example_arguments(final)
     named = inspect.signature(copied.forward).bind(*args, **kwargs).arguments
     has_names = all(isinstance(each, Tensor) for each in named.values())
     with torch.no_grad():
@@ -476,14 +476,14 @@ def _exported(final: Final) -> tuple[nn.Module, tuple[Any, ...], dict[str, Any],
     return _Logits(copied, names), args, kwargs, shapes
 
 
-def _example(final: Final) -> Any:
+def _example_inputs(final: Final) -> Any:
     """Return the inputs of two test samples: one tensor, or several."""
     return next(iter(final.task.test.batches(2)))[0]
 
 
-def _arguments(final: Final) -> tuple[tuple[Any, ...], dict[str, Any], Any]:
+def _example_arguments(final: Final) -> tuple[tuple[Any, ...], dict[str, Any], Any]:
     """Return the module's args and kwargs for two samples, and their dynamic dimensions: the batch dimension."""
-    like, free = _example(final), {0: torch.export.Dim.DYNAMIC}
+    like, free = _example_inputs(final), {0: torch.export.Dim.DYNAMIC}
     if isinstance(like, Mapping):
         return (), dict(like), dict.fromkeys(like, free)
     args = tuple(each[:2].clone() for each in (like if isinstance(like, tuple) else (like,)))
@@ -508,7 +508,7 @@ def test_data(final: Final) -> tuple[Tensor, Tensor]:
     return torch.cat([x for x, _ in pairs]), torch.cat([y for _, y in pairs])
 
 
-def _written(where: Path, content: bytes) -> Path:
+def _write_export_file(where: Path, content: bytes) -> Path:
     require_replaceable(where)
     try:
         write_atomically(where, content)
@@ -517,5 +517,5 @@ def _written(where: Path, content: bytes) -> Path:
     return where
 
 
-def _described(tensor: Tensor) -> str:
+def _describe_tensor(tensor: Tensor) -> str:
     return f"{tensor.dtype} of shape {tuple(tensor.shape)}"

@@ -38,7 +38,7 @@ class Copy(NamedTuple):
     step: int
 
 
-def own_copy(where: Path) -> Copy:
+def read_local_copy(where: Path) -> Copy:
     """Summarise this machine's copy of a run folder."""
     if not (where / "run.json").exists():
         return Copy({}, "", 0)
@@ -48,7 +48,7 @@ def own_copy(where: Path) -> Copy:
     return Copy(facts, (where / "recipe.toml").read_text(encoding="utf-8"), max(steps, default=0))
 
 
-def exchanged(store: Store, rank: int, size: int, mine: Copy, timeout: float) -> list[Copy]:
+def exchange_copies(store: Store, rank: int, size: int, mine: Copy, timeout: float) -> list[Copy]:
     """Exchange the summaries of the run folder among all ranks through the store, and return them by rank.
 
     Raises:
@@ -56,7 +56,7 @@ def exchanged(store: Store, rank: int, size: int, mine: Copy, timeout: float) ->
     """
     store.set(f"copy/{rank}", json.dumps(mine))
     keys = [f"copy/{each}" for each in range(size)]
-    _wait(lambda: store.check(keys), timeout, f"rank {rank}: not all ranks have reported their copies of the run")
+    _wait_until(lambda: store.check(keys), timeout, f"rank {rank}: not all ranks have reported their copies of the run")
     copies = [Copy(*json.loads(store.get(key))) for key in keys]
     began = {str(copy.facts["started"]): other for other, copy in enumerate(copies) if copy.facts}
     if not began:
@@ -69,12 +69,12 @@ def exchanged(store: Store, rank: int, size: int, mine: Copy, timeout: float) ->
     return copies
 
 
-def newest(copies: list[Copy]) -> Copy:
+def newest_copy(copies: list[Copy]) -> Copy:
     """Return the copy with the latest checkpoint; the first one in case of a tie."""
     return max((copy for copy in copies if copy.facts), key=lambda copy: copy.step)
 
 
-def write(where: Path, copy: Copy, rank: int) -> None:
+def write_copy(where: Path, copy: Copy, rank: int) -> None:
     """Write a copy's `recipe.toml` and `run.json` to a folder, and mark the folder as belonging to `rank`."""
     where.mkdir(parents=True, exist_ok=True)
     write_atomically(where / "recipe.toml", copy.recipe.encode())
@@ -86,10 +86,10 @@ def publish(where: Path, store: Store) -> None:
     """Publish rank 0's run folder in the store, with a token by which other ranks can tell if they share it."""
     mark = token_hex(16)
     (where / "lock").write_text(mark)
-    store.set("folder", json.dumps({"folder": str(where), "copy": own_copy(where), "mark": mark}))
+    store.set("folder", json.dumps({"folder": str(where), "copy": read_local_copy(where), "mark": mark}))
 
 
-def received(
+def receive_run_folder(
     store: Store,
     rank: int,
     size: int,
@@ -104,23 +104,23 @@ def received(
         check: function that raises an error if rank 0 can't begin the run.
     """
 
-    def is_there() -> bool:
+    def is_published() -> bool:
         check()
         return bool(store.check(["folder"]))
 
-    _wait(is_there, timeout, f"rank {rank}: rank 0 has not begun the run")
+    _wait_until(is_published, timeout, f"rank {rank}: rank 0 has not begun the run")
     shown = json.loads(store.get("folder"))
     where = where or Path(shown["folder"])
     mark = where / "lock"
     if rank and not (mark.exists() and mark.read_text() == shown["mark"]):
-        write(where, Copy(*shown["copy"]), rank)
+        write_copy(where, Copy(*shown["copy"]), rank)
     store.set(f"has folder/{rank}", "")  # of the ranks with one copy, the last one to write it holds it
     keys = [f"has folder/{each}" for each in range(size)]
-    _wait(lambda: store.check(keys), timeout, f"rank {rank}: not all ranks have received the run's folder")
+    _wait_until(lambda: store.check(keys), timeout, f"rank {rank}: not all ranks have received the run's folder")
     return where
 
 
-def _wait(condition: Callable[[], bool], timeout: float, otherwise: str) -> None:
+def _wait_until(condition: Callable[[], bool], timeout: float, otherwise: str) -> None:
     """Poll until the condition holds; after `timeout` seconds, raise PeerError with the text `otherwise`."""
     until = time.monotonic() + timeout
     while not condition():

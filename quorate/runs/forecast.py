@@ -16,7 +16,7 @@ from quorate.core.errors import DataError, QuorateError, RecipeError
 from quorate.core.log import Problem
 from quorate.runs import workloads
 from quorate.runs.early_stopping import describe_selection
-from quorate.runs.energy import in_words
+from quorate.runs.energy import format_energy
 from quorate.runs.loss_notes import describe_loss
 from quorate.runs.memory.estimates import MemoryForecast
 from quorate.runs.memory.forecast import forecast_loaded, forecast_unbuilt
@@ -48,8 +48,8 @@ def forecast(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         QuorateError: if the recipe can't run, or its program has no setting for its length.
     """
     recipe = recipe.with_steps(training)
-    with _threads(recipe.simulator.threads):
-        return workloads.of(recipe, size).forecast(recipe, size, training)
+    with _use_threads(recipe.simulator.threads):
+        return workloads.workload_for_recipe(recipe, size).forecast(recipe, size, training)
 
 
 def forecast_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
@@ -63,8 +63,8 @@ def forecast_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast
     Raises:
         QuorateError: if the program can't run, or has no setting for its length.
     """
-    with _threads(recipe.simulator.threads):
-        return workloads.of(recipe, size).forecast_step(recipe, size, training)
+    with _use_threads(recipe.simulator.threads):
+        return workloads.workload_for_recipe(recipe, size).forecast_step(recipe, size, training)
 
 
 class Checked(NamedTuple):
@@ -151,11 +151,11 @@ def _identify_weights(recipe: Recipe, task: Any) -> Any:
 
 def _check_training(recipe: Recipe, training: PreparedTask, data: Path | None) -> list[tuple[str, str]]:
     """Check a loaded task as a run does, and return (label, text) lines with the forecast of time and energy."""
-    size, kind = recipe.workers, workloads.of(recipe, recipe.workers)
+    size, kind = recipe.workers, workloads.workload_for_recipe(recipe, recipe.workers)
     kind.require_possible(recipe, training)
     check_parameters(recipe, training)
     trainings = check_study(recipe, training)
-    with _threads(recipe.simulator.threads):
+    with _use_threads(recipe.simulator.threads):
         recipe, findings, is_changed = run_self_check(recipe, size, training, simulated=True)
     if is_changed:
         training = recipe.training(size, data, divided=True)
@@ -171,7 +171,7 @@ def _check_training(recipe: Recipe, training: PreparedTask, data: Path | None) -
     except NotForecast as error:
         return [*notes, ("forecast", f"not known: {error.problem}")]
     except Exception as error:  # of the recipe, or of the user's task and program
-        with _threads(recipe.simulator.threads):
+        with _use_threads(recipe.simulator.threads):
             kind.first_step(recipe, size, training)  # raises what the run would
         if isinstance(error, QuorateError) and TaskError not in (type(error), type(error.__cause__)):
             raise
@@ -185,19 +185,19 @@ def _check_training(recipe: Recipe, training: PreparedTask, data: Path | None) -
         *notes,
         ("forecast", f"{units.seconds(found.seconds)}{steps} on {where}, {units.size(found.bytes)} sent{assumed}"),
         *([("", alone)] if alone else []),
-        ("energy", in_words(found.energy)),
-        *kind.warned(recipe, training),
-        *_left_out(training),
+        ("energy", format_energy(found.energy)),
+        *kind.collect_warnings(recipe, training),
+        *_describe_skipped_samples(training),
     ]
 
 
-def _left_out(training: PreparedTask) -> list[tuple[str, str]]:
+def _describe_skipped_samples(training: PreparedTask) -> list[tuple[str, str]]:
     """Return (label, text) lines on damaged samples."""
     return [("left out", each) for each in format_skipped(skipped_facts(training.task).get("skipped", {}))]
 
 
 @contextmanager
-def _threads(count: int) -> Iterator[None]:
+def _use_threads(count: int) -> Iterator[None]:
     """Set PyTorch's number of threads while the context lasts."""
     before = torch.get_num_threads()
     torch.set_num_threads(count)

@@ -29,11 +29,11 @@ def layer_division(recipe: Recipe) -> list[tuple[str, str]]:
     layers, alike = DividedLayers(training, parts, mesh.weights), dict[str, list[str]]()
     for segment in layers.segments:
         if segment.units:
-            alike.setdefault(_held(layers, segment), []).append(" + ".join(segment.units))
-    return [("layers" if not at else "", f"{_listed(names)}: {how}") for at, (how, names) in enumerate(alike.items())]
+            alike.setdefault(_describe_segment(layers, segment), []).append(" + ".join(segment.units))
+    return [("layers" if not at else "", f"{_abbreviate_names(names)}: {how}") for at, (how, names) in enumerate(alike.items())]
 
 
-def _held(layers: DividedLayers, segment: Segment) -> str:
+def _describe_segment(layers: DividedLayers, segment: Segment) -> str:
     """Describe whether a segment of layers is split or replicated, and how many parameters each worker holds."""
     held = [sum(layers.numel(unit, share) for unit in segment.units) for share in layers.shares]
     if segment.is_divided:
@@ -41,6 +41,6 @@ def _held(layers: DividedLayers, segment: Segment) -> str:
     return f"replicated on all workers, {units.count(held[0])} parameters" if held[0] else "replicated on all workers"
 
 
-def _listed(names: list[str]) -> str:
+def _abbreviate_names(names: list[str]) -> str:
     more = len(names) - _SHOWN
     return ", ".join(names[:_SHOWN]) + (f" and {more} more" if more > 0 else "")

@@ -16,7 +16,7 @@ from quorate.engines.trace import reassign_trace_state
 from quorate.runs.recipe.recipe import Recipe
 
 
-def last_complete(files: Collection[tuple[int, int]], writers: int) -> int | None:
+def last_complete_step(files: Collection[tuple[int, int]], writers: int) -> int | None:
     """Return the last step for which all writing ranks have a checkpoint file; None if there is none.
 
     Args:
@@ -28,7 +28,7 @@ def last_complete(files: Collection[tuple[int, int]], writers: int) -> int | Non
 
 def lost_writers(files: Collection[tuple[int, int]], writers: int) -> list[int]:
     """Return the ranks that have no checkpoint file at all; [] if a checkpoint is complete or there are no files."""
-    if not files or last_complete(files, writers) is not None:
+    if not files or last_complete_step(files, writers) is not None:
         return []
     return sorted(set(range(writers)) - {writer for _, writer in files})
 
@@ -52,10 +52,10 @@ def replace_lost(where: Path, recipe: Recipe, size: int, lost: Collection[int]) 
             checkpoint.write(folder, saved.step, rank, size, saved.shared, {rank: {}}, {**facts, "trace": trace})
     elif len({step for step, _ in files}) > 1:
         own = sorted({name for tree in (saved.own.values() if saved else ()) for name in tree})
-        raise lacking(where, lost, own if alike else [])
+        raise missing_checkpoints_error(where, lost, own if alike else [])
 
 
-def lacking(where: Path, lost: Collection[int], state: Collection[str] = ()) -> RunError:
+def missing_checkpoints_error(where: Path, lost: Collection[int], state: Collection[str] = ()) -> RunError:
     """Return the error of a run that can't continue without the checkpoints of some ranks.
 
     Args:

@@ -35,11 +35,11 @@ def machine_costs(recipe: Recipe, training: PreparedTask, trace: Mapping[str, An
     held = _parameter_bytes(recipe, training)
     if held is not None and plan.divided:
         held = held * plan.trainers // len(machines)  # each copy of the model is divided among some of them
-    worker = _means(machines[:trainers]) | {"parameter_bytes": held}
-    return {"worker": worker, "server": _means(machines[trainers:]) if machines[trainers:] else None}
+    worker = _mean_costs(machines[:trainers]) | {"parameter_bytes": held}
+    return {"worker": worker, "server": _mean_costs(machines[trainers:]) if machines[trainers:] else None}
 
 
-def _means(machines: Sequence[Mapping[str, float]]) -> dict[str, float | None]:
+def _mean_costs(machines: Sequence[Mapping[str, float]]) -> dict[str, float | None]:
     """Return the number of machines, and their mean bytes, compute seconds and samples."""
     sent = {name: fmean(each[name] for each in machines) for name in ("sent_bytes", "received_bytes")}
     computed = {name: fmean(each[name] for each in machines) or None for name in ("computing_seconds", "samples")}

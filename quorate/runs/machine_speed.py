@@ -41,7 +41,7 @@ section 5.2.
 """
 
 
-def gradient_of(training: PreparedTask, rank: int, batch: int | Literal["full"]) -> Callable[[int], int]:
+def make_gradient_step(training: PreparedTask, rank: int, batch: int | Literal["full"]) -> Callable[[int], int]:
     """Return a function that computes a rank's gradient for a step, and returns the number of samples used."""
     return lambda step: training.try_gradient(rank % training.size, step, batch)
 

@@ -28,7 +28,7 @@ _ENTRIES = "entries"
 """The metadata key that says where partial tensors belong in their full tensors; see `PartOfModel`."""
 
 
-class _Place(NamedTuple):
+class _TensorLocation(NamedTuple):
     """The location of a named tensor in a safetensors file.
 
     Args:
@@ -56,11 +56,11 @@ def save_part(folder: Path, rank: int, part: PartOfModel) -> None:
     held = {name: tensor.detach().cpu().contiguous() for name, tensor in {**trained, **part.untrained}.items()}
     entries = json.dumps({name: entries for name, entries in part.entries.items() if name in held})
     write_atomically(
-        _path(folder, rank), save({name: each.clone() for name, each in held.items()}, {_ENTRIES: entries})
+        _part_path(folder, rank), save({name: each.clone() for name, each in held.items()}, {_ENTRIES: entries})
     )
 
 
-def _path(folder: Path, rank: int) -> Path:
+def _part_path(folder: Path, rank: int) -> Path:
     return folder / f"part-{rank:05d}.safetensors"
 
 
@@ -78,9 +78,9 @@ def join_parts(folder: Path, layout: Layout, tied: Mapping[str, str]) -> str:
         RunError: if a part is missing.
     """
     files = sorted(folder.glob("part-*.safetensors"))
-    places = dict[str, list[_Place]]()
+    places = dict[str, list[_TensorLocation]]()
     for path in files:
-        for name, place in _tensors(path):
+        for name, place in _list_tensors(path):
             held = places.setdefault(name, [])
             if all(place.entries != each.entries for each in held):
                 held.append(place)
@@ -106,7 +106,7 @@ def join_parts(folder: Path, layout: Layout, tied: Mapping[str, str]) -> str:
     with unfinished.open("wb") as whole:
         whole.write(_LENGTH.pack(len(text)) + text)
         for name in order:
-            for piece in _bytes(places[name]):
+            for piece in _read_tensor_bytes(places[name]):
                 whole.write(piece)
                 if name in hashed:
                     digest.update(piece)
@@ -116,27 +116,27 @@ def join_parts(folder: Path, layout: Layout, tied: Mapping[str, str]) -> str:
     return digest.hexdigest()
 
 
-def _tensors(path: Path) -> Iterator[tuple[str, _Place]]:
+def _list_tensors(path: Path) -> Iterator[tuple[str, _TensorLocation]]:
     """Yield the name and location of each tensor in a safetensors file."""
     with path.open("rb") as file:
         (length,) = _LENGTH.unpack(file.read(_LENGTH.size))
         header = json.loads(file.read(length))
     entries = json.loads(header.pop("__metadata__", {}).get(_ENTRIES, "{}"))
     for name, each in header.items():
-        yield name, _Place(path, name, _LENGTH.size + length + each["data_offsets"][0], each, entries.get(name))
+        yield name, _TensorLocation(path, name, _LENGTH.size + length + each["data_offsets"][0], each, entries.get(name))
 
 
-def _is_complete(places: Sequence[_Place]) -> bool:
+def _is_complete(places: Sequence[_TensorLocation]) -> bool:
     """Return whether the given parts of a tensor cover the whole tensor."""
     parts = [each.entries for each in places if each.entries is not None]
     return not parts or sum(stop - start for _, ranges, _ in parts for start, stop in ranges) == parts[0][2]
 
 
-def _bytes(places: Sequence[_Place]) -> Iterator[bytes]:
+def _read_tensor_bytes(places: Sequence[_TensorLocation]) -> Iterator[bytes]:
     """Yield the bytes of a tensor; if it is split across several workers' files, it is joined in memory first."""
     if places[0].entries is None:
         with places[0].path.open("rb") as file:
-            yield from _pieces(file, places[0].start, places[0].length)
+            yield from _read_chunks(file, places[0].start, places[0].length)
         return
     whole: Tensor | None = None
     for place in places:
@@ -152,7 +152,7 @@ def _bytes(places: Sequence[_Place]) -> Iterator[bytes]:
     yield whole.view(torch.uint8).numpy().tobytes()
 
 
-def _pieces(file: BinaryIO, start: int, length: int) -> Iterator[bytes]:
+def _read_chunks(file: BinaryIO, start: int, length: int) -> Iterator[bytes]:
     file.seek(start)
     while length:
         piece = file.read(min(_PIECE, length))

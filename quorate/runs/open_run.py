@@ -26,7 +26,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.runs import run_folder, workloads
 from quorate.runs.early_stopping import TrainingEnded, describe_result, make_best_model
 from quorate.runs.initial_parameters import InitialParameters
-from quorate.runs.observers import observed
+from quorate.runs.observers import attach_observers
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress, RunRecorder
 from quorate.runs.special_parameters import note_unused_parameters
@@ -59,7 +59,7 @@ class Program:
         return self.function(node, self.training, self.exchange if timed is None else timed(self.exchange))
 
 
-def program_of(
+def build_program(
     recipe: Recipe,
     size: int | None,
     training: PreparedTask,
@@ -80,12 +80,12 @@ def program_of(
     """
     if old_rules and isinstance(training, Training):
         training.old_rules = True
-    exchange = exchange_of(recipe, size, training) if exchange is None else exchange
+    exchange = build_run_exchange(recipe, size, training) if exchange is None else exchange
     exchange = note_unused_parameters(training, recipe.tables["program"]["name"], exchange)
     return Program(partial(recipe.program, **(settings or {})), training, replace(exchange, **callbacks))
 
 
-def exchange_of(
+def build_run_exchange(
     recipe: Recipe, size: int | None, training: PreparedTask, facts: Mapping[str, Any] | None = None
 ) -> Exchange:
     """Build the exchange through which a run's ranks send updates, with its codec, layout and attack.
@@ -100,8 +100,8 @@ def exchange_of(
         from quorate.runs import codec_selection
 
         if facts is None:
-            facts = codec_selection.for_described(recipe, size or recipe.workers, training)
-        exchange = codec_selection.resolved(recipe, facts)
+            facts = codec_selection.choose_for_cluster(recipe, size or recipe.workers, training)
+        exchange = codec_selection.resolve_exchange(recipe, facts)
     exchange = exchange.laid_out(training.layout)
     return exchange if size is None else recipe.attacked(exchange, size)
 
@@ -185,12 +185,12 @@ class OpenRun:
         """
         size = None if self.members_change else self.size
         if exchange is None:
-            exchange = exchange_of(self.recipe, size, self.training, self.facts)
+            exchange = build_run_exchange(self.recipe, size, self.training, self.facts)
         old_rules = run_folder.has_old_rules(run_folder.read(self.where))
-        return program_of(self.recipe, size, self.training, exchange, old_rules=old_rules, **record.callbacks)
+        return build_program(self.recipe, size, self.training, exchange, old_rules=old_rules, **record.callbacks)
 
     @contextmanager
-    def recorded(
+    def open_records(
         self, record: Any, ranks: Sequence[int], recorder: Any = None, exchange: Exchange | None = None
     ) -> Iterator[Records]:
         """Yield the `Records` with which an engine trains the given ranks; close the recorder afterwards.
@@ -203,7 +203,7 @@ class OpenRun:
         with closing(record), ExitStack() as observers:
             recorder = recorder or record
             if not self.members_change:
-                recorder = observers.enter_context(observed(recorder, self.where, ranks, self.size))
+                recorder = observers.enter_context(attach_observers(recorder, self.where, ranks, self.size))
             try:
                 with nullcontext() if self.stop is None else self.stop.deferring():
                     yield Records(self, record, ranks, recorder, exchange)
@@ -211,7 +211,7 @@ class OpenRun:
                 if not is_divergence(error):
                     raise
                 is_whole = len(ranks) == self.size or self.facts["engine"] == "simulator"
-                raise self._explained(error, is_whole) from error
+                raise self._explain_divergence(error, is_whole) from error
 
     def diagnose(
         self,
@@ -240,7 +240,7 @@ class OpenRun:
         found: Mapping[str, Any] = entry[diagnosis.ENTRY]
         return found
 
-    def _explained(self, error: QuorateError, is_whole: bool) -> QuorateError:
+    def _explain_divergence(self, error: QuorateError, is_whole: bool) -> QuorateError:
         """Return the error of a run whose loss was not finite, with the cause added if one is found.
 
         Args:
@@ -309,7 +309,7 @@ class Records:
         """
         if self.run.stop is not None:
             self.run.stop.end_training(complete=bool(returned))
-        self.parameters = self.record.best(self._workload.whole(returned) if returned else None)
+        self.parameters = self.record.best(self._workload.combine_rank_results(returned) if returned else None)
         trains = self.run.recipe.plan(self.run.size).trains
         self.measures = self.record.finish(self.parameters) if trains else self.record.finish(self.parameters, False)
         run, selected = self.run, self.record.has_selected
@@ -328,7 +328,7 @@ class Records:
             trace: the summary of all ranks.
         """
         run = self.run
-        parameters = self._workload.joined(run.where, run.size, self.parameters, run.training, self._is_whole)
+        parameters = self._workload.join_saved_parameters(run.where, run.size, self.parameters, run.training, self._is_whole)
         self.record.close()  # the report reads its files
         if parameters is not self.parameters and not isinstance(parameters, str):
             self.record.measure_again(parameters, self.measures)
@@ -348,4 +348,4 @@ class Records:
 
     @property
     def _workload(self) -> workloads.Workload:
-        return workloads.of(self.run.recipe, self.run.size)
+        return workloads.workload_for_recipe(self.run.recipe, self.run.size)

@@ -69,21 +69,21 @@ def with_budget(exchange: Exchange, recipe: Recipe, where: Path, shared: Path | 
     facts = run_folder.read(where)
     run = facts.get(_RUN) or token_hex(8)
     run_folder.update(where, {_RUN: run})
-    with Ledger(path_of(recipe, shared or where)) as ledger:
+    with Ledger(ledger_path(recipe, shared or where)) as ledger:
         clients = [str(client) for client in range(recipe.workers)]
-        budget = _budget(recipe, ledger, run, clients, repeatable=facts["engine"] == "simulator")
+        budget = _make_budget(recipe, ledger, run, clients, repeatable=facts["engine"] == "simulator")
         yield replace(exchange, privacy=replace(privacy, budget=budget))
 
 
 @contextmanager
-def copied_ledger(recipe: Recipe) -> Iterator[Ledger]:
+def open_ledger_copy(recipe: Recipe) -> Iterator[Ledger]:
     """Open a temporary copy of the `ledger` that a recipe names, for a forecast; an empty one if there is none yet.
 
     Raises:
         DataError: if it is damaged, or can't be where the recipe says.
     """
     with TemporaryDirectory() as folder:
-        copy, named = Path(folder, LEDGER), path_of(recipe, Path(folder))
+        copy, named = Path(folder, LEDGER), ledger_path(recipe, Path(folder))
         if not named.parent.is_dir():
             Ledger(named).close()  # which says why
         if named != copy and named.is_file():
@@ -97,8 +97,8 @@ def with_trial_budget(exchange: Exchange, recipe: Recipe) -> Iterator[tuple[Exch
     """Yield an exchange with a budget that a forecast may charge, and this budget."""
     privacy, clients = privacy_of(exchange), [str(client) for client in range(recipe.workers)]
     assert privacy is not None
-    with copied_ledger(recipe) as ledger:
-        budget = _budget(recipe, ledger, "forecast", clients, repeatable=True)
+    with open_ledger_copy(recipe) as ledger:
+        budget = _make_budget(recipe, ledger, "forecast", clients, repeatable=True)
         yield replace(exchange, privacy=replace(privacy, budget=budget)), budget
 
 
@@ -138,7 +138,7 @@ def charge_before(recipe: Recipe, path: Path, clients: Sequence[str], charges: S
     if charges:
         path.parent.mkdir(parents=True, exist_ok=True)
         with Ledger(path) as ledger:
-            _budget(recipe, ledger, token_hex(8), list(clients), repeatable=False).charge(0, 0, charges)
+            _make_budget(recipe, ledger, token_hex(8), list(clients), repeatable=False).charge(0, 0, charges)
 
 
 def epsilons(exchange: Exchange) -> Mapping[str, float]:
@@ -180,11 +180,11 @@ def _is_noisy(privacy: Privacy) -> bool:
     return privacy.settings.noise_multiplier > 0 or privacy.settings.example_noise_multiplier > 0
 
 
-def path_of(recipe: Recipe, folder: Path) -> Path:
+def ledger_path(recipe: Recipe, folder: Path) -> Path:
     """Return the path of the privacy ledger: the file that the recipe names, or else the default file in `folder`."""
     return folder / LEDGER if recipe.privacy.ledger is None else recipe.folder / recipe.privacy.ledger
 
 
-def _budget(recipe: Recipe, ledger: Ledger, run: str, clients: list[str], repeatable: bool) -> Budget:
+def _make_budget(recipe: Recipe, ledger: Ledger, run: str, clients: list[str], repeatable: bool) -> Budget:
     settings, rounds = recipe.privacy, int(recipe.program.keywords["rounds"])
     return Budget(ledger, run, clients, rounds, settings.delta, settings.max_epsilon, repeatable)

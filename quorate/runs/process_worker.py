@@ -35,9 +35,9 @@ from quorate.runs import codec_selection, folder_copies, run_folder
 from quorate.runs.common_checkpoint import common_checkpoint, resize_together
 from quorate.runs.early_stopping import TrainingEnded
 from quorate.runs.energy_counters import EnergyCounters
-from quorate.runs.open_run import Log, OpenRun, Program, exchange_of
+from quorate.runs.open_run import Log, OpenRun, Program, build_run_exchange
 from quorate.runs.recorder import Progress, merge
-from quorate.runs.returned_model import agreed_model
+from quorate.runs.returned_model import collective_model_at_step
 from quorate.runs.stop_checkpoint import stop_checkpoint
 from quorate.training.training import Training
 
@@ -70,7 +70,7 @@ def work(
         RunError: naming the rank, the step, and the ranks that have failed or are late.
     """
     facts = run_folder.read(where)
-    recipe = run_folder.recipe_of(where)
+    recipe = run_folder.read_run_recipe(where)
     settings = recipe.processes
     torch.set_num_threads(settings.threads)
     if recipe.plan(int(facts["workers"])).frees_parts:
@@ -80,16 +80,16 @@ def work(
         if int(facts["workers"]) != size:
             with _peer_errors(rank, f"divide the run among {size} workers"):
                 resize_together(where, recipe, rank, size, log)
-            recipe = run_folder.recipe_of(where)
+            recipe = run_folder.read_run_recipe(where)
         device = str(own_device(settings.device, rank))
         data = data or (Path(facts["data"]) if facts["data"] else None)
-        with _announced(node_store, rank):
+        with _announce_load_failure(node_store, rank):
             training = recipe.training(size, data, device, divided=True)
         if isinstance(training, Training) and recipe.tables["program"].get("load_balancing"):
             _limit_memory(training, rank, count_local_ranks(size))
         if rank == 0:
-            run_folder.tell_changed_data(where, training, print_event)
-        _run(OpenRun(where, recipe, size, lambda: training, progress), node_store, device)
+            run_folder.warn_if_data_changed(where, training, print_event)
+        _train_rank(OpenRun(where, recipe, size, lambda: training, progress), node_store, device)
     except BaseException:
         destroy_process_group(failed=True)
         raise
@@ -106,7 +106,7 @@ def _limit_memory(training: Training, rank: int, ranks_here: int) -> None:
         training.memory[rank] = free / (ranks_here if device.type == "cpu" else 1)
 
 
-def _run(run: OpenRun, store: Store, device: str) -> None:
+def _train_rank(run: OpenRun, store: Store, device: str) -> None:
     """Train as this process's rank, from resuming to writing the result; the process group must be initialised."""
     recipe, where, size, rank = run.recipe, run.where, run.size, dist.get_rank()
     initial = run.offload_initial()
@@ -119,19 +119,19 @@ def _run(run: OpenRun, store: Store, device: str) -> None:
     write = partial(
         checkpoint.write,
         with_shared=rank == run_folder.read(where).get("rank", 0),  # so that each machine has the whole state
-        complete=_last_complete(store, rank, size),
+        complete=_make_checkpoint_announcer(store, rank, size),
     )
     evaluating = cache(lambda: ProcessNode(store=PrefixStore("evaluations", store), device=device, timeout=timeout))
-    exchange = exchange_of(recipe, size, run.training, run.facts)
+    exchange = build_run_exchange(recipe, size, run.training, run.facts)
     together = not recipe.plan(size).nondeterministic  # an asynchronous worker must not wait for the others
-    model = agreed_model(recipe.program, run.training, exchange, evaluating) if together else None
+    model = collective_model_at_step(recipe.program, run.training, exchange, evaluating) if together else None
     peers = StopAgreement(PrefixStore("stopping", store), rank, size, recipe.plan(size).may_leave)
     speaks = rank == run_folder.read(where).get("rank", 0)
     run.stop = stop_checkpoint(recipe, size, print_event if speaks else lambda text: None, peers)
     record = run.recorder(
         ranks, size, trace, resumed, counters=EnergyCounters(), write=write, model=model, initial=initial
     )
-    with run.recorded(record, ranks) as records:
+    with run.open_records(record, ranks) as records:
         on_lost = print_event if recipe.plan(size).fault_tolerant else None
         node = ProcessNode(
             recorder=records.recorder, trace=trace, store=store, device=device, timeout=timeout, on_lost=on_lost
@@ -144,7 +144,7 @@ def _run(run: OpenRun, store: Store, device: str) -> None:
             """Return the program's node, and the evaluation node if it has been created."""
             return [node, *([evaluating()] if evaluating.cache_info().currsize else [])]
 
-        records.train(lambda program: [_until_stopped(nodes, program, store, stopping)])
+        records.train(lambda program: [_run_with_early_stopping(nodes, program, store, stopping)])
     with _peer_errors(rank, "gather the traces"):
         if recipe.plan(size).fault_tolerant or not dist.is_initialized():  # no collectives, which wait for failed ranks
             summary = collect_trace(trace, rank, store, lambda: node.heartbeats.failed_ranks() if node.heartbeats else ())
@@ -158,7 +158,7 @@ def _run(run: OpenRun, store: Store, device: str) -> None:
     node.close()
 
 
-def _until_stopped(nodes: Callable[[], Sequence[ProcessNode]], program: Program, store: Store, stopping: bool) -> Any:
+def _run_with_early_stopping(nodes: Callable[[], Sequence[ProcessNode]], program: Program, store: Store, stopping: bool) -> Any:
     """Run a program on this rank and return its result; propagate early stopping from rank 0 to all ranks.
 
     Args:
@@ -207,21 +207,21 @@ def _require_equal_arithmetic(rank: int, size: int, program: str, device: str) -
 def _choose_codec(run: OpenRun, store: Store, device: str) -> None:
     """Have rank 0 choose an `adaptive` codec by measurements, unless `run.json` has its choice."""
     recipe, where, rank, size = run.recipe, run.where, dist.get_rank(), run.size
-    if codec_selection.adaptive_of(recipe, size) is None:
+    if codec_selection.find_adaptive_codec(recipe, size) is None:
         return
     # A node of its own, so that the traffic of the measurements does not count as the run's.
     node = ProcessNode(store=PrefixStore("choosing", store), device=device, timeout=recipe.processes.timeout)
     recorded = run_folder.read(where).get(codec_selection.KEY) if rank == 0 else None
-    choice = codec_selection.for_measured(recipe, node, run.training, recorded)
+    choice = codec_selection.choose_by_measurement(recipe, node, run.training, recorded)
     node.close()
     run.facts = {codec_selection.KEY: choice.facts()}
     if rank == 0 and recorded is None:
         run_folder.update(where, run.facts)
-        codec_selection.tell(run.facts, print_event)
+        codec_selection.log_choice(run.facts, print_event)
 
 
 @contextmanager
-def _announced(store: Store, rank: int) -> Iterator[None]:
+def _announce_load_failure(store: Store, rank: int) -> Iterator[None]:
     """Tell the other ranks if this one can't load the task or its data, so that they don't wait for it."""
     try:
         yield
@@ -249,7 +249,7 @@ def _peer_errors(rank: int, what: str, store: Store | None = None) -> Iterator[N
         raise PeerError(f"rank {rank} ({socket.gethostname()}): the ranks could not {what} [{reason}]") from error
 
 
-def _last_complete(store: Store, rank: int, size: int) -> Callable[[int], int]:
+def _make_checkpoint_announcer(store: Store, rank: int, size: int) -> Callable[[int], int]:
     """Return a function that announces this rank's checkpoint step, and returns the last step that all ranks have."""
 
     def announce(step: int) -> int:
@@ -265,13 +265,13 @@ def _last_complete(store: Store, rank: int, size: int) -> Callable[[int], int]:
 
 @interruptible()
 @handle_signals()
-def local(where: Path, rank: int, size: int, path: Path, progress: Progress | None = None) -> None:
+def run_local_rank(where: Path, rank: int, size: int, path: Path, progress: Progress | None = None) -> None:
     """Run one of the processes of `quorate run --workers`; the store is a file in a private folder."""
     work(where, rank, size, FileStore(str(path), size), "127.0.0.1", progress)
 
 
 @interruptible()
-def torchrun(
+def run_under_torchrun(
     create: Callable[[], Path],
     progress: Progress | None = None,
     timeout: float = 300.0,
@@ -292,10 +292,10 @@ def torchrun(
     lasting, store = torchrun_store(timeout)
     if rank == 0:
         if not lasting.check(["created"]):
-            with _announced(store, rank):
+            with _announce_load_failure(store, rank):
                 lasting.set("created", str(create()))
         folder_copies.publish(Path(lasting.get("created").decode()), store)
-    where = folder_copies.received(store, rank, size, timeout, where, check=lambda: _require_loaded(store))
+    where = folder_copies.receive_run_folder(store, rank, size, timeout, where, check=lambda: _require_loaded(store))
     return rank, _take_part(where, rank, size, store, progress, data)
 
 
@@ -311,11 +311,11 @@ def resume_under_torchrun(
     Raises:
         RunError: on all ranks, if no machine has the run, or it can't continue.
     """
-    rank, size, mine = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), folder_copies.own_copy(where)
-    timeout = run_folder.recipe_of(where).processes.timeout if mine.facts else ProcessSettings().timeout
+    rank, size, mine = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), folder_copies.read_local_copy(where)
+    timeout = run_folder.read_run_recipe(where).processes.timeout if mine.facts else ProcessSettings().timeout
     _, store = torchrun_store(timeout)
-    copies = folder_copies.exchanged(store, rank, size, mine, timeout)
-    found = folder_copies.newest(copies)
+    copies = folder_copies.exchange_copies(store, rank, size, mine, timeout)
+    found = folder_copies.newest_copy(copies)
     if found.facts["engine"] != "processes":
         raise RunError(
             f"`{where}` is not a run on real processes, so torchrun can't resume it",
@@ -324,9 +324,9 @@ def resume_under_torchrun(
     if any(copy.facts["result"] is not None for copy in copies if copy.facts):
         return dict(mine.facts.get("result") or {})
     if rank == 0:
-        folder_copies.write(where, found, rank)
+        folder_copies.write_copy(where, found, rank)
         folder_copies.publish(where, store)
-    folder_copies.received(store, rank, size, timeout, where)
+    folder_copies.receive_run_folder(store, rank, size, timeout, where)
     return _take_part(where, rank, size, store, progress, data, log)
 
 
@@ -341,12 +341,12 @@ def _take_part(
 ) -> dict[str, Any]:
     """Train as one rank in an existing run folder, and lock the folder if this rank writes its `run.json`."""
     holds = run_folder.read(where).get("rank", 0) == rank
-    with handle_signals(), run_folder.held(where) if holds else nullcontext():
+    with handle_signals(), run_folder.hold_while_running(where) if holds else nullcontext():
         try:
             work(where, rank, size, store, os.environ["MASTER_ADDR"], progress if rank == 0 else None, data, log)
         except (KeyboardInterrupt, RunError) as error:
             if holds:
-                error.add_note(run_folder.state_of(where))
+                error.add_note(run_folder.describe_stopped_run(where))
             raise
         if rank == 0:
             return dict(run_folder.read(where)["result"])

@@ -23,7 +23,7 @@ def in_notebook() -> bool:
     return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
 
 
-def shown() -> bool:
+def is_interactive() -> bool:
     """Return whether output goes to a notebook or terminal, where progress bars are drawn."""
     return in_notebook() or err_console.is_terminal
 
@@ -38,7 +38,7 @@ def write_line(text: str) -> None:
         err_console.print(text, markup=False)
 
 
-def _written(measures: Mapping[str, float]) -> str:
+def _format_metrics(measures: Mapping[str, float]) -> str:
     return "  ".join(f"{name} {value:{',.0f' if value >= 1000 else '.4f'}}" for name, value in measures.items())
 
 
@@ -72,7 +72,7 @@ class ProgressLines:
         done = f"{step:,} steps" if self._steps is None else f"{step / max(1, self._steps):.0%}"
         if self._steps is not None and step > first:
             done += f", {units.seconds((moment - since) / (step - first) * (self._steps - step))} left"
-        self._write("  ".join(filter(None, [f"{self._label}: {done}", _written(measures)])))
+        self._write("  ".join(filter(None, [f"{self._label}: {done}", _format_metrics(measures)])))
 
 
 @contextmanager
@@ -88,13 +88,13 @@ def progress_bar(
         show: whether to draw a bar instead of writing one line per minute; None: only in a terminal or notebook.
         write: function that receives these lines.
     """
-    if not (shown() if show is None else show):
+    if not (is_interactive() if show is None else show):
         yield ProgressLines(steps, label, write).update
         return
     if in_notebook():
         from quorate.runs.notebook import display_progress
 
-        with display_progress(steps, label, _written) as callback:
+        with display_progress(steps, label, _format_metrics) as callback:
             yield callback
         return
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
@@ -110,6 +110,6 @@ def progress_bar(
         task = bar.add_task(label, total=steps, measures="")
 
         def update(step: int, measures: dict[str, float]) -> None:
-            bar.update(task, completed=step, measures=_written(measures))
+            bar.update(task, completed=step, measures=_format_metrics(measures))
 
         yield update

@@ -187,7 +187,7 @@ class RunRecorder:
             QuorateError: if the checkpoint does not fit the recipe's model or codecs.
         """
         if self._resumed is not None:
-            return restored(self._resumed, rank, shared, own, self._training.layout)
+            return restore_rank_state(self._resumed, rank, shared, own, self._training.layout)
         if self._initial is not None:  # simulated ranks share one copy
             shared = self._writable = self._writable or self._initial.make_writable(shared)
         return 0, shared, own
@@ -226,13 +226,13 @@ class RunRecorder:
             each.bytes = self._trace.bytes
         if rank == self._ranks[0]:
             each.now, each.metrics = now, metrics or {}
-            each.parameters = parameters_of(shared, own)
+            each.parameters = committed_parameters(shared, own)
             each.shared = shared
             self._histograms.flush()
         if self.should_checkpoint(step) or (self._model is not None and self.evaluates(step)):
             each.own[rank] = own if len(self._ranks) == 1 else state_names.copy_codec_state(own)
         if len(each.losses) == self._present + sum(rank in each.losses for rank in self._left):
-            self._done(step, self._steps.pop(step))
+            self._complete_step(step, self._steps.pop(step))
 
     def leave(self, rank: int, now: float) -> None:
         """Record that a rank has left, and complete the steps that were waiting only for that rank."""
@@ -240,9 +240,9 @@ class RunRecorder:
         self._present -= 1
         for step in sorted(self._steps):
             if not set(self._ranks) - self._left - self._steps[step].losses.keys():
-                self._done(step, self._steps.pop(step))
+                self._complete_step(step, self._steps.pop(step))
 
-    def _done(self, step: int, each: _Step) -> None:
+    def _complete_step(self, step: int, each: _Step) -> None:
         """Handle a step that all ranks have committed: evaluate, write metrics and a checkpoint if due, report
         progress.
         """
@@ -264,16 +264,16 @@ class RunRecorder:
             elif each.parameters is None:
                 raise QuorateError(f"rank {self._ranks[0]} committed no parameters to evaluate in step {step}")
             else:
-                evaluated = self._measured(each.parameters)
+                evaluated = self._evaluate_parameters(each.parameters)
                 if self._best is not None:
                     evaluated = evaluated | self._best.measure(each.parameters)
-            self._evaluated = evaluated | self._speed(self._own_samples)
+            self._evaluated = evaluated | self._token_throughput(self._own_samples)
             if self._more is not None and each.parameters is not None:
                 evaluated = evaluated | dict(self._more(each.parameters))
         self._last_metrics = {**self._last_metrics, **each.metrics}
         is_joined = self._writer != 0 and self.evaluates(step)  # `merge` adds this line to rank 0's
         if evaluated or is_joined or is_due(self._settings.metrics, step):
-            self._line(step, each.now, each.bytes, {**self._last_metrics, **evaluated})
+            self._write_metrics_line(step, each.now, each.bytes, {**self._last_metrics, **evaluated})
         if evaluated and self._best is not None and each.parameters is not None:
             try:
                 self._best.evaluated(step, each.parameters, evaluated)
@@ -302,12 +302,12 @@ class RunRecorder:
             if not stop_signals.is_requested():  # after SIGHUP, the terminal is gone
                 raise
 
-    def _line(self, step: int, now: float, count: int, measured: Mapping[str, float]) -> None:
+    def _write_metrics_line(self, step: int, now: float, count: int, measured: Mapping[str, float]) -> None:
         """Write a line to the metrics file, with `count` bytes sent and the mean training loss since the last line."""
         loss = sum(self._interval) / len(self._interval) if self._interval else None
         self._interval = []
         line = {"step": step, "clock_seconds": now, "wall_seconds": self.wall_seconds, "bytes": count}
-        self._metrics.write(line | {"train_loss": loss, **measured, **self._speed(self._own_samples)})
+        self._metrics.write(line | {"train_loss": loss, **measured, **self._token_throughput(self._own_samples)})
         self._last_metrics = {}
 
     @property
@@ -315,12 +315,12 @@ class RunRecorder:
         """The estimated number of samples of all workers, assuming that other processes are as fast as this one."""
         return self._writers * sum(self._trace.samples[rank] for rank in self._ranks)
 
-    def _speed(self, samples: float) -> dict[str, float]:
+    def _token_throughput(self, samples: float) -> dict[str, float]:
         """Return the metric `tokens_per_second` for a number of trained samples; {} for tasks without tokens."""
         tokens = getattr(self._training.task, "tokens", 0)
         return {"tokens_per_second": tokens * samples / self.wall_seconds} if tokens * samples else {}
 
-    def _measured(self, parameters: Any) -> dict[str, float]:
+    def _evaluate_parameters(self, parameters: Any) -> dict[str, float]:
         """Evaluate parameters on the test data; a metric that fails is left out and noted in `not_measured`."""
         if self._joint is not None:
             return self._joint
@@ -336,7 +336,7 @@ class RunRecorder:
         if self._best is None or self._writer != 0:
             return parameters
         if parameters is not None:
-            measures = self._best.measure(parameters) or self._measured(parameters)
+            measures = self._best.measure(parameters) or self._evaluate_parameters(parameters)
             self._best.evaluated(self.steps, parameters, measures, last=True)
         self.has_selected = self._best.parameters is not None
         return self._best.parameters if self.has_selected else parameters
@@ -347,13 +347,13 @@ class RunRecorder:
             run_folder.save_parameters(
                 self._folder, parameters, self._training.layout, self._training.untrained_state(parameters)
             )
-        evaluated = self._measured(parameters) if self._writer == 0 and evaluates else {}
+        evaluated = self._evaluate_parameters(parameters) if self._writer == 0 and evaluates else {}
         self.end(evaluated)
         return evaluated
 
     def end(self, measured: Mapping[str, float]) -> None:
         """Write the last metrics line, with the metrics of the result, and stop the wall clock."""
-        self._line(self.steps, self._trace.seconds, self._trace.bytes, measured)
+        self._write_metrics_line(self.steps, self._trace.seconds, self._trace.bytes, measured)
         self._ended = time.perf_counter()
         if self._counters is not None:
             self._trace.measured_joules[self._ranks[0]] = self._counters.joules()
@@ -362,7 +362,7 @@ class RunRecorder:
         """Evaluate the joined result of all ranks and replace rank 0's final metrics with it; call after `close`,
         `merge`.
         """
-        joint = self._measured(parameters)
+        joint = self._evaluate_parameters(parameters)
         if joint != measures:
             measures |= joint
             with closing(Metrics(metrics_path(self._folder, 0), self._folder / "tensorboard", self.steps)) as lines:
@@ -377,7 +377,7 @@ class RunRecorder:
             parameters: the parameters of the whole model, or their SHA-256 if they are already written.
             trace: the summary of all ranks.
         """
-        if speed := self._speed(sum(each["samples"] or 0 for each in trace["workers"])):
+        if speed := self._token_throughput(sum(each["samples"] or 0 for each in trace["workers"])):
             run_folder.update(self._folder, speed)
         costs = machine_costs(recipe, self._training, trace)
         used = energy(recipe.cluster, trace) if is_known(trace) else None
@@ -415,7 +415,7 @@ class IntervalRecorder(NullRecorder):
         return is_due(self._settings.evaluate, step)
 
 
-def restored(saved: Checkpoint, rank: int, shared: Tree, own: Tree, layout: object) -> tuple[int, Tree, Tree]:
+def restore_rank_state(saved: Checkpoint, rank: int, shared: Tree, own: Tree, layout: object) -> tuple[int, Tree, Tree]:
     """Return (step, shared state, own state) of a rank from a checkpoint, after checking that it fits the recipe.
 
     Args:
@@ -437,7 +437,7 @@ def restored(saved: Checkpoint, rank: int, shared: Tree, own: Tree, layout: obje
     return saved.step, common, mine
 
 
-def parameters_of(shared: Tree, own: Tree) -> Tensor | None:
+def committed_parameters(shared: Tree, own: Tree) -> Tensor | None:
     """Return the model parameters in a rank's committed state: the center variable, else its own; None if absent."""
     found = [tree[name] for name in ("centre", "parameters") for tree in (shared, own) if name in tree]
     return found[0] if found and isinstance(found[0], Tensor) else None

@@ -17,7 +17,7 @@ from quorate.core.errors import RunError
 from quorate.core.trees import Tree, branch, leaves
 from quorate.engines.trace import resize_trace_state
 from quorate.runs import run_folder, workloads
-from quorate.runs.lost_checkpoints import lacking, lost_writers
+from quorate.runs.lost_checkpoints import missing_checkpoints_error, lost_writers
 from quorate.runs.recipe.recipe import Recipe
 
 
@@ -33,10 +33,10 @@ def resize(where: Path, size: int, one_process: bool | None = None) -> list[str]
     Raises:
         RunError: if the program can't continue with `size` workers.
     """
-    recipe = run_folder.recipe_of(where)
+    recipe = run_folder.read_run_recipe(where)
     facts = run_folder.read(where)
     one = facts["engine"] == "simulator" if one_process is None else one_process
-    return workloads.of(recipe, int(facts["workers"])).resized(where, recipe, size, one)
+    return workloads.workload_for_recipe(recipe, int(facts["workers"])).resize_run(where, recipe, size, one)
 
 
 def resize_replicated(where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
@@ -59,13 +59,13 @@ def resize_replicated(where: Path, recipe: Recipe, size: int, one_process: bool)
     saved, lost = checkpoint.available(folder, old_writers), list[str]()
     elsewhere = lost_writers(checkpoint.files(folder, old_writers), old_writers)
     if saved is None and elsewhere:
-        raise lacking(where, elsewhere)
+        raise missing_checkpoints_error(where, elsewhere)
     if saved is not None:
         held = dict(saved.own)
         if held and elsewhere:
             lost.append(f"the state of worker {', '.join(map(str, elsewhere))}, whose checkpoints are not here")
             held |= dict.fromkeys(elsewhere, state_names.new_worker_state(held[min(held)]))
-        own = {rank: _state(held, rank, before) for rank in range(size) if held}
+        own = {rank: _state_after_resize(held, rank, before) for rank in range(size) if held}
         unsent = [rank for rank in range(size, before) if _has_residual(saved.own.get(rank, {}))]
         if unsent:
             lost.append(f"what workers {unsent[0]} to {unsent[-1]} had not sent yet (the residuals of their codecs)")
@@ -79,7 +79,7 @@ def resize_replicated(where: Path, recipe: Recipe, size: int, one_process: bool)
     return lost
 
 
-def _state(own: Mapping[int, Tree], rank: int, before: int) -> Tree:
+def _state_after_resize(own: Mapping[int, Tree], rank: int, before: int) -> Tree:
     """Return a rank's own state after resizing: its old one, or for a new rank one derived from an old rank's."""
     return own.get(rank, {}) if rank < before else state_names.new_worker_state(own.get(rank % before, {}))
 

@@ -150,7 +150,7 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
         f"{', '.join(measured) or done} after {result['steps']} {steps} of {facts['workers']} {workers}",
         f"{result['clock_seconds']:.3f} {clock} seconds, {result['bytes'] / 1e6:.3f} MB sent, {real}",
     ]
-    costs, kind = (result.get("costs") or {}).get("worker") or {}, workloads.of_run(facts)
+    costs, kind = (result.get("costs") or {}).get("worker") or {}, workloads.workload_for_run(facts)
     computing = (costs.get("computing_seconds") or 0.0) * costs.get("machines", 0)
     if alone := kind.faster_alone(result["clock_seconds"], computing, facts["workers"]):
         lines.append(alone)
@@ -167,7 +167,7 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
         others = facts["engine"] == "federation" and not facts.get("here")
         recipes = f"{where / 'recipe.toml'}{' and the recipes of all clients' if others else ''}"
         lines.append(f"to continue, raise `max_epsilon` in {recipes}, then: quorate resume {quote_path(where)}")
-    lines += diagnosis(facts)
+    lines += diagnosis_lines(facts)
     missing = facts.get("not_measured", {})
     # A federation's server, or a cross-validation, needs no test data for the measures of its study.
     is_unneeded = missing.get("test data") == "there are none" and (where / "study.json").exists()
@@ -178,7 +178,7 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
     return [*lines, f"run:    {where}", f"report: {again if 'report' in missing and not report.exists() else report}"]
 
 
-def diagnosis(facts: Mapping[str, Any]) -> list[str]:
+def diagnosis_lines(facts: Mapping[str, Any]) -> list[str]:
     """Return the lines of a run's stored diagnosis: verdict, explanation and hint; [] if there is none."""
     found = facts.get("diagnosis") or {}
     lines = [found[name] for name in ("sentence", "why") if found.get(name)]

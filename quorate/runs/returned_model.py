@@ -46,7 +46,7 @@ def model_at_step(program: Any, training: PreparedTask, exchange: Exchange) -> M
     return model
 
 
-def agreed_model(
+def collective_model_at_step(
     program: Any, training: PreparedTask, exchange: Exchange, node: Callable[[], Any]
 ) -> ModelAtStep | None:
     """Return a function by which all real workers jointly compute a step's model; None if rank 0 commits the model.

@@ -89,12 +89,12 @@ def begin(
         QuorateError: if the recipe, the data or the task has a mistake; the folder and its checkpoints are kept.
     """
     asked = engine if isinstance(engine, str) else engine.name
-    fitting = workloads.of(recipe, size).engine(recipe, asked)
-    chosen = engines.of(fitting) if isinstance(engine, str) or fitting != asked else engine
+    fitting = workloads.workload_for_recipe(recipe, size).engine(recipe, asked)
+    chosen = engines.create_engine(fitting) if isinstance(engine, str) or fitting != asked else engine
     check_options(device, threads)
     if chosen.name not in _WITH_STUDIES:
         refuse_study(recipe, f"on the engine `{chosen.name}`")
-    elif chosen.name == "processes" and engines.launched() is not None:
+    elif chosen.name == "processes" and engines.launcher_world_size() is not None:
         refuse_study(recipe, "under torchrun")
     if chosen.simulated and run_folder.PROOF in (more or {}):  # it is verified on the CPU
         device = device or "cpu"
@@ -112,7 +112,7 @@ def begin(
         }
         return run_folder.create(out, prepared.recipe, chosen.name, size, data, facts), prepared
 
-    result = chosen.elsewhere(recipe, out, data, progress, log)
+    result = chosen.run_remotely(recipe, out, data, progress, log)
     if result is not None:
         return result
     result = chosen.take_part(lambda: create()[0], recipe, data, progress)
@@ -143,12 +143,12 @@ def _carry_out(
         run_folder.update(run.where, changes or {})
         with track_run(run.where):
             return engine.carry_out(run)
-    with handle_signals(), run_folder.held(run.where, changes):
+    with handle_signals(), run_folder.hold_while_running(run.where, changes):
         run_folder.update_recipe(run.where, tables or {})
         try:
             return engine.carry_out(run)
         except (KeyboardInterrupt, RunError) as error:
-            error.add_note(run_folder.state_of(run.where))
+            error.add_note(run_folder.describe_stopped_run(run.where))
             raise
 
 
@@ -219,14 +219,14 @@ def resume(
     from quorate.runs.hosts_note import read_note
 
     check_options(device, threads)
-    if (device or threads) and (engines.launched() is not None or hosts_to_resume(where, hosts)):
+    if (device or threads) and (engines.launcher_world_size() is not None or hosts_to_resume(where, hosts)):
         raise RecipeError(
             "a run on several machines continues with the device and the threads with which it began",
             "leave out --device and --threads",
         )
     if (where / "run.json").exists() and not run_folder.is_over(where):
         warn_if_untracked(where)
-    if engines.launched() is not None:
+    if engines.launcher_world_size() is not None:
         from quorate.runs import process_worker
 
         return process_worker.resume_under_torchrun(where, progress, data, log)
@@ -242,7 +242,7 @@ def resume(
         return run_folder.recorded_result(where)
     if (note := read_note(where)) is not None:
         log(f"the run continues on this machine; {', '.join(note.hosts)} still keep its earlier state as `{note.name}`")
-    chosen, folder = engines.of(facts["engine"]), data or (Path(facts["data"]) if facts["data"] else None)
+    chosen, folder = engines.create_engine(facts["engine"]), data or (Path(facts["data"]) if facts["data"] else None)
     if run_folder.has_old_rules(facts) and facts.get("batching") == "vectorised":
         why = "this run began with version 0.1 or 0.2, whose vectorised simulations round differently than today's"
         warnings.warn(
@@ -253,14 +253,14 @@ def resume(
     hardware, tables = _configure_again(chosen, where, device, threads, log)
     if size is not None and size != facts["workers"]:
         chosen.resize(where, size, log)
-    workers, recipe = int(run_folder.read(where)["workers"]), run_folder.recipe_of(where)
+    workers, recipe = int(run_folder.read(where)["workers"]), run_folder.read_run_recipe(where)
     for table, values in tables.items():
         recipe = with_settings(recipe, table, **values)
 
     def load_again() -> PreparedTask:
         """Load the task again, and warn if its data have changed since the run began."""
         training = chosen.load(recipe, workers, folder)
-        run_folder.tell_changed_data(where, training, log)
+        run_folder.warn_if_data_changed(where, training, log)
         return training
 
     run = OpenRun(where, recipe, workers, load_again, progress, log, show)
@@ -275,7 +275,7 @@ def _configure_again(
     Raises:
         RecipeError: if this machine lacks the device.
     """
-    facts, recipe = run_folder.read(where), run_folder.recipe_of(where)
+    facts, recipe = run_folder.read(where), run_folder.read_run_recipe(where)
     is_federation = engine.name == "federation"
     if is_federation and not facts.get("here"):
         if device or threads:
@@ -327,17 +327,17 @@ def load_recipe(path: Path, seed: int | None, workers: int | None, cluster: Path
     Args:
         path: the path of a TOML file, or the name of a built-in recipe.
     """
-    return configured(load(path), seed, workers, cluster)
+    return apply_overrides(load(path), seed, workers, cluster)
 
 
-def configured(recipe: Recipe, seed: int | None, workers: int | None, cluster: Path | None = None) -> Recipe:
+def apply_overrides(recipe: Recipe, seed: int | None, workers: int | None, cluster: Path | None = None) -> Recipe:
     """Return a recipe with another seed, number of workers and cluster, where they are given."""
     if workers is not None and workers < 1:
         raise RunError(f"a run needs at least one worker, got {workers}", "--simulate 8")
     chosen = replace(recipe, seed=recipe.seed if seed is None else convert_value("--seed", Seed, seed))
     if workers is not None:
         chosen = chosen.with_workers(workers)
-    workloads.of(chosen, chosen.workers).require_device(chosen)
+    workloads.workload_for_recipe(chosen, chosen.workers).require_device(chosen)
     if cluster is not None:
         from quorate.runs.recipe.cluster_file import load_cluster
 
@@ -399,14 +399,14 @@ def start(
         QuorateError: if the recipe, the data or the task has a mistake.
     """
     from quorate.core.log import Problem
-    from quorate.runs.recipe.given import load_task_once, pack_objects, recipe_of
+    from quorate.runs.recipe.given import load_task_once, pack_objects, build_recipe
 
     if simulate is not None and workers is not None:
         raise RecipeError("simulate and workers exclude each other", "give one of them")
-    if on_evaluation is not None and workers is not None and engines.launched() is not None:
+    if on_evaluation is not None and workers is not None and engines.launcher_world_size() is not None:
         raise RecipeError("`on_evaluation` is not possible under torchrun", "leave it out, and read `run.metrics`")
     tables |= {"train_data": train_data, "test_data": test_data, "loss": loss, "metrics": metrics}
-    tables, cluster_file, files = sort_places({**tables, "cluster": cluster, "data": data})
+    tables, cluster_file, files = separate_tables_and_paths({**tables, "cluster": cluster, "data": data})
     show_once = cache(write_line)
 
     def log(text: str) -> None:
@@ -419,7 +419,7 @@ def start(
     size = workers if workers is not None else simulate
     if size is not None and (train_data is not None or getattr(what, "trains_itself", False)):
         tables["workers"] = size  # some defaults depend on it
-    recipe = configured(recipe_of(what, tables, show_once), seed, size, cluster_file)
+    recipe = apply_overrides(build_recipe(what, tables, show_once), seed, size, cluster_file)
     if workers is not None:
         if train_data is None and isfunction(what):
             recipe = load_task_once(recipe, files)
@@ -430,10 +430,10 @@ def start(
         show_once(hint)
     run = partial(begin, log=log, watch=watch, device=named, threads=threads)
     with use_trackers(track):
-        return Run(Path(run(recipe, engine, recipe.workers, _path(out), files)["run"]))
+        return Run(Path(run(recipe, engine, recipe.workers, _optional_path(out), files)["run"]))
 
 
-def sort_places(options: Mapping[str, Any]) -> tuple[dict[str, Any], Path | None, Path | None]:
+def separate_tables_and_paths(options: Mapping[str, Any]) -> tuple[dict[str, Any], Path | None, Path | None]:
     """Split keyword options into the recipe tables, the path of the cluster file, and the folder of data sets.
 
     Raises:
@@ -447,8 +447,8 @@ def sort_places(options: Mapping[str, Any]) -> tuple[dict[str, Any], Path | None
             "give the data of a model as train_data=...",
         )
     if isinstance(cluster, str | PathLike | None):
-        return tables, _path(cluster), _path(data)
-    return tables | {"cluster": cluster}, None, _path(data)
+        return tables, _optional_path(cluster), _optional_path(data)
+    return tables | {"cluster": cluster}, None, _optional_path(data)
 
 
 @contextmanager
@@ -470,7 +470,7 @@ def _watch(callback: Callable[[int, dict[str, float]], object] | None, simulated
         follower.finish()
 
 
-def _path(given: PathLike[str] | str | None) -> Path | None:
+def _optional_path(given: PathLike[str] | str | None) -> Path | None:
     return None if given is None else Path(given)
 
 

@@ -149,7 +149,7 @@ def create(
     byzantine = (
         None if adversary is None or adversary.resample_each_step else adversary.byzantine(adversary.start, size)
     )
-    folder = reserved(out, recipe.name, now)
+    folder = reserve_folder(out, recipe.name, now)
     if "base_model" in facts:
         from quorate.tasks.models.identity import BaseIdentity
 
@@ -177,7 +177,7 @@ def create(
                 "status": "running",
                 "error": None,
                 "result": None,
-                **workloads.of(recipe, size).facts(recipe, size),
+                **workloads.workload_for_recipe(recipe, size).facts(recipe, size),
                 **({"hostile": list(byzantine)} if byzantine else {}),
                 **facts,
             },
@@ -187,11 +187,11 @@ def create(
     return folder
 
 
-def samples_of(training: Any) -> dict[str, Any]:
+def training_data_facts(training: Any) -> dict[str, Any]:
     """Return the `run.json` entries on the training data: notes, skipped samples, and a digest that reveals changes."""
     digest, notes = training.task.train.digest(), list(getattr(training.task, "notes", ()))
     texts = {"data_notes": notes, "data_warnings": [each for each in notes if isinstance(each, Problem)]}
-    facts = skipped_of(training) | ({} if digest is None else {SAMPLES: digest})
+    facts = skipped_sample_facts(training) | ({} if digest is None else {SAMPLES: digest})
     return facts | {key: found for key, found in texts.items() if found}
 
 
@@ -205,13 +205,13 @@ def identify_test_data(training: Any) -> dict[str, str]:
     return {TEST_TARGETS: hash_tensors(test.y[:: digest_stride(test.y.numel() * test.y.element_size())])}
 
 
-def base_model_of(training: Any) -> dict[str, Any]:
+def base_model_facts(training: Any) -> dict[str, Any]:
     """Return the entry of `run.json` on the base model; {} if there is none."""
     base = getattr(training, "base_model", None)
     return {} if base is None else dict(base.to_facts())
 
 
-def as_begun(recipe: Recipe, folder: Path, facts: Mapping[str, Any] | None = None) -> Recipe:
+def with_original_loading(recipe: Recipe, folder: Path, facts: Mapping[str, Any] | None = None) -> Recipe:
     """Return the recipe set up to load its task as the run in `folder` did at its start; unchanged if there is no run.
 
     Args:
@@ -234,7 +234,7 @@ def as_begun(recipe: Recipe, folder: Path, facts: Mapping[str, Any] | None = Non
     return replace(recipe, base_model=replace(base, from_run=base.from_run and str(folder / base.from_run)))
 
 
-def skipped_of(training: Any) -> dict[str, Any]:
+def skipped_sample_facts(training: Any) -> dict[str, Any]:
     """Return the entry of `run.json` on samples that were left out; {} if none were."""
     if all(getattr(getattr(training.task, name, None), "damage", None) is None for name in ("train", "test")):
         return {}
@@ -243,14 +243,14 @@ def skipped_of(training: Any) -> dict[str, Any]:
     return skipped_facts(training.task)
 
 
-def tell_changed_data(folder: Path, training: Any, log: Callable[[str], None]) -> None:
+def warn_if_data_changed(folder: Path, training: Any, log: Callable[[str], None]) -> None:
     """Log a warning if the training data differ from those with which the run began."""
-    before, now = read(folder).get(SAMPLES), samples_of(training).get(SAMPLES)
+    before, now = read(folder).get(SAMPLES), training_data_facts(training).get(SAMPLES)
     if before is not None and now is not None and before != now:
         log("the training data have changed since this run began; it continues with the new data")
 
 
-def reserved(out: Path | None, name: str, now: datetime.datetime | None = None) -> Path:
+def reserve_folder(out: Path | None, name: str, now: datetime.datetime | None = None) -> Path:
     """Return an empty folder for a new run, creating it if it is missing.
 
     Args:
@@ -261,7 +261,7 @@ def reserved(out: Path | None, name: str, now: datetime.datetime | None = None) 
         RunError: if there is a run already, or the folder can't be written to.
     """
     if out is None:
-        return _reserved(name, now or datetime.datetime.now(datetime.UTC))
+        return _create_unique_folder(name, now or datetime.datetime.now(datetime.UTC))
     if (out / "run.json").exists():
         raise RunError(
             f"`{out}` already holds a run", f"name another folder with --out, or `quorate resume {quote_path(out)}`"
@@ -280,10 +280,10 @@ def reserved(out: Path | None, name: str, now: datetime.datetime | None = None) 
     return out
 
 
-def _reserved(name: str, now: datetime.datetime) -> Path:
+def _create_unique_folder(name: str, now: datetime.datetime) -> Path:
     """Create a new folder for a run, which no other run that starts in the same second can take."""
     while True:
-        folder = fresh(name, now)
+        folder = unused_folder_path(name, now)
         try:
             folder.mkdir(parents=True)
         except FileExistsError:
@@ -293,7 +293,7 @@ def _reserved(name: str, now: datetime.datetime) -> Path:
         return folder
 
 
-def fresh(name: str, now: datetime.datetime | None = None) -> Path:
+def unused_folder_path(name: str, now: datetime.datetime | None = None) -> Path:
     """Return an unused path below `runs/`, made of the recipe's name and the time; the folder is not created."""
     folder = Path("runs") / f"{name}-{now or datetime.datetime.now(datetime.UTC):%Y%m%d-%H%M%S}"
     number, found = 1, folder
@@ -330,7 +330,7 @@ def has_old_rules(facts: Mapping[str, Any]) -> bool:
     return facts.get("quorate") == "0.1.0.dev0"
 
 
-def recipe_of(folder: Path) -> Recipe:
+def read_run_recipe(folder: Path) -> Recipe:
     """Read the recipe in a run folder; for a run with `has_old_rules`, `barrier` defaults to the checkpoint interval.
 
     Raises:
@@ -341,14 +341,14 @@ def recipe_of(folder: Path) -> Recipe:
         text = (folder / "recipe.toml").read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise RunError(f"`{folder / 'recipe.toml'}` can't be read: {error}") from error
-    recipe = as_begun(parse(text, facts["recipe"], Path(facts["recipe_folder"])), folder, facts)
+    recipe = with_original_loading(parse(text, facts["recipe"], Path(facts["recipe_folder"])), folder, facts)
     # The clients of a federation read recipes of their own, whose `barrier` must be the server's.
     if not has_old_rules(facts) or facts["engine"] == "federation" or recipe.plan(recipe.workers).barrier == 1:
         return recipe
     whole = parse_toml(text)
     record = validate_settings("record", RecordSettings, whole.get("record", {}))
     whole["program"].setdefault("barrier", record.checkpoint or recipe.steps)
-    recipe = as_begun(resolve(whole, recipe.name, recipe.folder), folder, facts)
+    recipe = with_original_loading(resolve(whole, recipe.name, recipe.folder), folder, facts)
     # These versions also evaluated between two barriers, and the messages for that change a result.
     return replace(recipe, record=recipe.record.model_copy(update={"evaluate": record.evaluate}))
 
@@ -381,7 +381,7 @@ def is_over(folder: Path) -> bool:
     facts = read(folder)
     if facts["status"] != "finished" or facts.get(SPENT_BUDGET) is None:
         return bool(facts["status"] == "finished")
-    limit = recipe_of(folder).privacy.max_epsilon
+    limit = read_run_recipe(folder).privacy.max_epsilon
     return limit is not None and limit <= facts[SPENT_BUDGET]
 
 
@@ -390,7 +390,7 @@ def update(folder: Path, changes: Mapping[str, Any]) -> None:
     write_json(folder / "run.json", read(folder) | dict(changes))
 
 
-def state_of(folder: Path) -> str:
+def describe_stopped_run(folder: Path) -> str:
     """Return a line that names a stopped run's folder and its last checkpoint."""
     size, files = read(folder)["workers"], folder / "checkpoints"
     complete = [step for writers in (1, size) for step in checkpoint.steps(files, writers)]
@@ -412,7 +412,7 @@ def take_over(folder: Path) -> None:
 
 
 @contextmanager
-def held(folder: Path, changes: Mapping[str, Any] | None = None) -> Iterator[None]:
+def hold_while_running(folder: Path, changes: Mapping[str, Any] | None = None) -> Iterator[None]:
     """Lock a run folder while the run executes, and record its status if it is stopped or fails.
 
     A run that is interrupted has stopped, and any other error is a failure. Trackers follow the run meanwhile.
@@ -423,18 +423,18 @@ def held(folder: Path, changes: Mapping[str, Any] | None = None) -> Iterator[Non
     Raises:
         RunError: if another process holds it.
     """
-    with locked(folder), ExitStack() as trackers:
+    with lock_folder(folder), ExitStack() as trackers:
         try:
             update(folder, {"status": "running", "error": None, **(changes or {})})
             trackers.enter_context(track_run(folder))
             yield
         except BaseException as error:
-            (stopped if isinstance(error, Stopped) or not isinstance(error, Exception) else failed)(folder, error)
+            (record_stopped if isinstance(error, Stopped) or not isinstance(error, Exception) else record_failed)(folder, error)
             raise
 
 
 @contextmanager
-def locked(folder: Path) -> Iterator[None]:
+def lock_folder(folder: Path) -> Iterator[None]:
     """Lock a run folder for writing; see `quorate.core.locks` for file systems without locks.
 
     Raises:
@@ -533,7 +533,7 @@ def write_result(
             f"the trained model's loss on the test data is not finite ({loss})",
             "lower the learning rate, and look for NaN or huge values in the test data",
         )
-    result = result_of(folder, digest, measures, steps, trace, wall_seconds, costs, energy)
+    result = build_result(folder, digest, measures, steps, trace, wall_seconds, costs, energy)
     facts = read(folder)
     result |= {key: facts[key] for key in ("higher_is_better", SELECTED_ON, "excluded", "regression") if key in facts}
     if (folder / "study.json").exists():
@@ -553,7 +553,7 @@ def write_result(
     return result
 
 
-def result_of(
+def build_result(
     folder: Path,
     digest: str,
     measures: Mapping[str, float],
@@ -613,7 +613,7 @@ def write_report(folders: Sequence[Path], path: Path) -> None:
     page.write_report(folders, path)
 
 
-def failed(folder: Path, error: BaseException) -> None:
+def record_failed(folder: Path, error: BaseException) -> None:
     """Record that a run has failed."""
     reason = error.problem if isinstance(error, QuorateError) else f"{type(error).__name__}: {error}"
     update(folder, {"status": "failed", "error": reason})
@@ -622,6 +622,6 @@ def failed(folder: Path, error: BaseException) -> None:
             write_report([folder], folder / "report.html")
 
 
-def stopped(folder: Path, why: BaseException) -> None:
+def record_stopped(folder: Path, why: BaseException) -> None:
     """Record that a run was stopped, and can be resumed."""
     update(folder, INTERRUPTED | ({"error": why.problem} if isinstance(why, QuorateError) else {}))

@@ -11,8 +11,8 @@ from quorate.core.cluster import Cluster
 from quorate.engines import Recorder
 from quorate.engines.simulator.batching import Batching
 from quorate.engines.trace import Trace
-from quorate.runs.engines.simulator import members_of, play
-from quorate.runs.open_run import exchange_of
+from quorate.runs.engines.simulator import adapt_to_membership, simulate_recipe
+from quorate.runs.open_run import build_run_exchange
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import IntervalRecorder
 from quorate.training.prepared import PreparedTask
@@ -33,12 +33,12 @@ class ShortSimulations:
 
     def __init__(self, recipe: Recipe, size: int, training: PreparedTask, *, trains: bool = False) -> None:
         self._recipe, self._size, self._cluster = recipe, size, recipe.cluster
-        self._training = members_of(recipe, size, training)
-        self._exchange = exchange_of(recipe, size, training)
+        self._training = adapt_to_membership(recipe, size, training)
+        self._exchange = build_run_exchange(recipe, size, training)
         plan, self._exact = recipe.plan(size), not trains
         if isinstance(training, Training) and not (trains or plan.exact or plan.by_columns or plan.divided):
             if self._cluster.seconds_per_sample == "measured":
-                self._cluster = _measured(recipe, training)
+                self._cluster = _cluster_with_measured_speed(recipe, training)
             self._training = with_repeated_gradients(self._training)  # type: ignore[arg-type]
 
     def run(
@@ -56,7 +56,7 @@ class ShortSimulations:
             recorder: the recorder that receives the ranks' commits.
         """
         trace = Trace(self._size)
-        play(
+        simulate_recipe(
             self._recipe,
             self._size,
             self._training,
@@ -70,7 +70,7 @@ class ShortSimulations:
         return trace.summary()
 
 
-def _measured(recipe: Recipe, training: Training) -> Cluster:
+def _cluster_with_measured_speed(recipe: Recipe, training: Training) -> Cluster:
     """Return the recipe's cluster with `seconds_per_sample` measured on this machine, for a gradient and an update."""
     batch = training.batch(0, 0, recipe.tables["program"].get("batch", 32))
     parameters, optimizer, taken = training.initial(), recipe.program.keywords.get("optimizer"), list[float]()

@@ -13,9 +13,9 @@ from typing import Any
 from quorate.core import registry, units
 from quorate.core.cluster import Distribution
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.recipe.schema import parts_of
+from quorate.runs.recipe.schema import component_arguments
 from quorate.runs.short_simulations import ShortSimulations
-from quorate.runs.trace_sums import Forecast, NotForecast, Trace, added, early, extrapolated, of_trace
+from quorate.runs.trace_sums import Forecast, NotForecast, Trace, add_scaled_totals, early_stopping_assumption, extrapolate_totals, forecast_from_trace
 from quorate.training.prepared import PreparedTask
 from quorate.training.sync_periods import Period, StatefulPeriod, stateful
 from quorate.training.training import Training
@@ -32,14 +32,14 @@ _PAUSES = ("evaluate", "checkpoint")  # of [record]: some programs communicate f
 _NEVER = dict.fromkeys(_PAUSES, 0)
 
 
-def whole_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+def forecast_stepwise_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
     """Forecast a whole run by extrapolating short simulations; see `quorate.runs.forecast.forecast`."""
-    steps = _steps_of(recipe)
+    steps = _require_steps(recipe)
     period = recipe.program.keywords.get("period")
     adapts = period is not None and bool(stateful(period).needs)
     parameters = training.layout.numel if isinstance(training, Training) else 0
     in_ring = recipe.tables.get("sparse_collective", {}).get("name") == "ring"  # which sends n - 1 messages in a row
-    work, assumed = size * (parameters + CALL * (size if in_ring else 1)), early(recipe)
+    work, assumed = size * (parameters + CALL * (size if in_ring else 1)), early_stopping_assumption(recipe)
     affordable = steps * work <= (_AFFORDABLE_TRAINING if adapts else _AFFORDABLE)
     if recipe.cluster.event and not affordable:
         recipe = replace(recipe, cluster=recipe.cluster.model_copy(update={"event": ()}))
@@ -49,32 +49,32 @@ def whole_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
             f"{units.count(parameters)} parameters on {size} workers are too many to simulate them quickly"
         )
     simulations = ShortSimulations(recipe, size, training, trains=adapts and affordable)
-    first, further = _lengths(recipe, steps)
+    first, further = _simulation_lengths(recipe, steps)
     if first + further >= steps or (affordable and (adapts or recipe.cluster.event)):
-        return of_trace(recipe, simulations.run(steps), assumed)
+        return forecast_from_trace(recipe, simulations.run(steps), assumed)
     if work * ((2 + len(_PAUSES)) * first + further) > _QUICK:
-        return of_trace(recipe, _from_shortest(recipe, simulations, steps), assumed)
+        return forecast_from_trace(recipe, _extrapolate_from_two_steps(recipe, simulations, steps), assumed)
     if adapts:
         assumed += ("assuming the period of the first steps",)
     short = simulations.run(first, _NEVER)
-    total = extrapolated(short, simulations.run(first + further, _NEVER), (steps - first - further) / further)
+    total = extrapolate_totals(short, simulations.run(first + further, _NEVER), (steps - first - further) / further)
     for name in _PAUSES:
         interval = getattr(recipe.record, name)
         if interval and steps > interval:
             once = simulations.run(first, _NEVER | {name: first - 1})
-            total = added(total, added(once, short, -1), (steps - 1) // interval)
-    return of_trace(recipe, total, assumed)
+            total = add_scaled_totals(total, add_scaled_totals(once, short, -1), (steps - 1) // interval)
+    return forecast_from_trace(recipe, total, assumed)
 
 
-def one_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+def forecast_one_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
     """Forecast the mean cost of one step in steady state; see `quorate.runs.forecast.forecast_step`."""
-    simulations, (first, further) = ShortSimulations(recipe, size, training), _lengths(recipe, _steps_of(recipe))
+    simulations, (first, further) = ShortSimulations(recipe, size, training), _simulation_lengths(recipe, _require_steps(recipe))
     short, long = (simulations.run(length, _NEVER) for length in (first, first + further))
-    whole = added(long, short, -1)
-    return of_trace(recipe, added(whole, whole, 1 / further - 1), ())
+    whole = add_scaled_totals(long, short, -1)
+    return forecast_from_trace(recipe, add_scaled_totals(whole, whole, 1 / further - 1), ())
 
 
-def _steps_of(recipe: Recipe) -> int:
+def _require_steps(recipe: Recipe) -> int:
     """Return the recipe's number of steps; raise NotForecast if its program has no such setting."""
     if recipe.steps is None:
         name = recipe.tables["program"]["name"]
@@ -82,45 +82,45 @@ def _steps_of(recipe: Recipe) -> int:
     return recipe.steps
 
 
-def _from_shortest(recipe: Recipe, simulations: ShortSimulations, steps: int) -> Trace:
+def _extrapolate_from_two_steps(recipe: Recipe, simulations: ShortSimulations, steps: int) -> Trace:
     """Estimate the trace totals of a large model's run by simulating one local step and one synchronisation."""
     periods = find_periods(recipe)
     never: dict[str, Period] = dict.fromkeys(periods, lambda step: False)
     short, long = (simulations.run(length, _NEVER, never) for length in (1, 2))
-    total, counted = extrapolated(short, long, steps - 2), set[int]()
+    total, counted = extrapolate_totals(short, long, steps - 2), set[int]()
     for name, rule in periods.items():  # a step counts for the first one that is due
         state = rule.init()
         due = {step for step in range(1, steps) if not rule.needs and rule.due(state, step)} - counted
-        count = steps / _cycle(rule, steps)[1] if rule.needs else len(due)
+        count = steps / _find_sync_cycle(rule, steps)[1] if rule.needs else len(due)
         counted |= due
         synchronised = simulations.run(2, _NEVER, {**never, name: lambda step: step == 1})
-        total = added(total, added(synchronised, long, -1), count)
+        total = add_scaled_totals(total, add_scaled_totals(synchronised, long, -1), count)
     return total
 
 
 def find_periods(recipe: Recipe) -> dict[str, StatefulPeriod]:
     """Return the program's arguments that are periods, the main one first."""
     program, given = recipe.program, recipe.program.keywords
-    kinds = parts_of(program.func).items()
+    kinds = component_arguments(program.func).items()
     names = [name for name, kind in kinds if registry.KINDS.get(kind) == "periods" and name in given]
     return {name: stateful(given[name]) for name in sorted(names, key=lambda name: name != "period")}
 
 
-def _lengths(recipe: Recipe, steps: int) -> tuple[int, int]:
+def _simulation_lengths(recipe: Recipe, steps: int) -> tuple[int, int]:
     """Return the steps of the short simulation, and how many more the longer one has."""
     settings = recipe.program.keywords
     tau = settings.get("tau", 1)
     begin, cycle = 0, tau if isinstance(tau, int) else 1
     if periods := find_periods(recipe):
-        begins, cycles = zip(*(_cycle(each, min(steps, _LONGEST)) for each in periods.values()), strict=True)
+        begins, cycles = zip(*(_find_sync_cycle(each, min(steps, _LONGEST)) for each in periods.values()), strict=True)
         begin, cycle = max(begins), lcm(*cycles)
-    begin = _FIRST + max(begin, _warm_up(recipe.exchange.codec), int(settings.get("overlap", 0)))
+    begin = _FIRST + max(begin, _codec_warm_up_steps(recipe.exchange.codec), int(settings.get("overlap", 0)))
     begin += cycle * bool(settings.get("load_balancing"))  # the speeds are known at the first synchronisation
-    further = _VARYING if _varies(recipe) else _FURTHER
+    further = _VARYING if _has_random_step_time(recipe) else _FURTHER
     return begin + (steps - begin) % cycle, 2 * cycle * -(-further // (2 * cycle))
 
 
-def _cycle(period: StatefulPeriod, steps: int) -> tuple[int, int]:
+def _find_sync_cycle(period: StatefulPeriod, steps: int) -> tuple[int, int]:
     """Return after how many steps the synchronisations become periodic, and the length of their period."""
     state = period.init()
     due = [step for step in range(1, steps + 1) if period.due(state, step)]
@@ -134,16 +134,16 @@ def _cycle(period: StatefulPeriod, steps: int) -> tuple[int, int]:
     return max(0, begin - cycle), cycle
 
 
-def _warm_up(codec: Any) -> int:
+def _codec_warm_up_steps(codec: Any) -> int:
     """Return the number of warm-up steps during which a codec's messages shrink, including nested codecs."""
     if not is_dataclass(codec):
         return 0
     parts = [getattr(codec, each.name) for each in fields(codec)]
     inner = [each for part in parts for each in (part if isinstance(part, tuple) else (part,))]
-    return max([int(getattr(codec, "warm_up", 0)), *map(_warm_up, inner)])
+    return max([int(getattr(codec, "warm_up", 0)), *map(_codec_warm_up_steps, inner)])
 
 
-def _varies(recipe: Recipe) -> bool:
+def _has_random_step_time(recipe: Recipe) -> bool:
     """Return whether step times are random, because compute speeds are drawn per step or workers are spot-checked."""
     speeds = [recipe.cluster.seconds_per_sample, *(each.seconds_per_sample for each in recipe.cluster.node)]
     return "check" in recipe.program.keywords or any(

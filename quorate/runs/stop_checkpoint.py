@@ -61,7 +61,7 @@ class StopCheckpoint:
         if step > self._reached:
             if self._peers is None and self._signals.requested and not self.stopping:
                 self.stopping = True
-                self._choose(step - 1)
+                self._choose_checkpoint_step(step - 1)
             with self._lock:
                 waits = self.stopping
                 if not waits:
@@ -126,14 +126,14 @@ class StopCheckpoint:
         self._watcher.join()
         self._chosen.set()
 
-    def _choose(self, reached: int) -> None:
+    def _choose_checkpoint_step(self, reached: int) -> None:
         """Choose the first possible checkpoint step after step `reached`, and announce it."""
         step = (reached // self._barrier + 1) * self._barrier
         self.step = step if self._last is None else min(step, self._last)
         self._chosen.set()
-        self._say(f"stopping after step {self.step}, with a checkpoint; another Ctrl-C stops at once")
+        self._log_safely(f"stopping after step {self.step}, with a checkpoint; another Ctrl-C stops at once")
 
-    def _say(self, text: str) -> None:
+    def _log_safely(self, text: str) -> None:
         with suppress(OSError):  # after SIGHUP, the terminal is gone
             self._log(text)
 
@@ -148,7 +148,7 @@ class StopCheckpoint:
         while self._writing and not self._closed:
             time.sleep(_POLL)
         if problem is not None and not self._closed and not self._signals.interrupted:
-            self._say(f"{problem}: the steps since the last checkpoint are lost")
+            self._log_safely(f"{problem}: the steps since the last checkpoint are lost")
         while not self._closed:
             self._signals.interrupt_soon()
             with suppress(Empty):
@@ -171,7 +171,7 @@ class StopCheckpoint:
                 if not self.stopping and time.monotonic() - began > _ALONE:
                     return None
                 if self.stopping and self.step is None and (furthest := peers.furthest()) is not None:
-                    self._choose(furthest)
+                    self._choose_checkpoint_step(furthest)
                 if peers.all_have_written():
                     return None
                 if lost := peers.lost():

@@ -37,17 +37,17 @@ class Forecast:
     computing_seconds: float = 0.0
 
 
-def early(recipe: Recipe) -> tuple[str, ...]:
+def early_stopping_assumption(recipe: Recipe) -> tuple[str, ...]:
     """Return the forecast's assumption that the run does not stop early; () without early stopping."""
     return () if recipe.early_stopping.metric is None else ("if it does not stop early",)
 
 
-def extrapolated(short: Trace, long: Trace, more: float) -> Trace:
+def extrapolate_totals(short: Trace, long: Trace, more: float) -> Trace:
     """Extrapolate trace totals linearly: `long + more * (long - short)`."""
-    return added(long, added(long, short, -1), more)
+    return add_scaled_totals(long, add_scaled_totals(long, short, -1), more)
 
 
-def added(one: Trace, other: Trace, factor: float) -> Trace:
+def add_scaled_totals(one: Trace, other: Trace, factor: float) -> Trace:
     """Return the trace totals `one + factor * other`."""
     workers = [
         {name: a[name] + factor * b[name] for name in _SUMS}
@@ -56,7 +56,7 @@ def added(one: Trace, other: Trace, factor: float) -> Trace:
     return {"seconds": one["seconds"] + factor * other["seconds"], "workers": workers}
 
 
-def of_trace(recipe: Recipe, trace: Trace, assumptions: tuple[str, ...]) -> Forecast:
+def forecast_from_trace(recipe: Recipe, trace: Trace, assumptions: tuple[str, ...]) -> Forecast:
     """Build the `Forecast` of a run from its trace totals."""
     sent = sum(worker["sent_bytes"] for worker in trace["workers"])
     computing = sum(worker["computing_seconds"] for worker in trace["workers"])

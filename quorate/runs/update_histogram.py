@@ -34,7 +34,7 @@ _OUTERMOST = 2000  # the bins from -2000 to 2000 are sizes from 2^-1000 to 2^100
 _BINS = 2 * _OUTERMOST + 1
 
 
-def measure(x: Tensor) -> dict[str, Any]:
+def describe_distribution(x: Tensor) -> dict[str, Any]:
     """Compute the histogram, moments and top-k energy of an update's elements.
 
     Args:
@@ -50,11 +50,11 @@ def measure(x: Tensor) -> dict[str, Any]:
     size = (x[finite] if wrong else x).abs()
     largest = float(size.max()) if len(size) else 0.0
     counts = {"entries": len(x), "zeros": int((size == 0).sum()), "wrong": wrong}
-    counts |= _binned(x[finite] if wrong else x) | _moments(x[finite] if wrong else x, largest)
-    return counts | {"top": [_energy(size, largest, ratio) for ratio in RATIOS]}
+    counts |= _count_by_magnitude(x[finite] if wrong else x) | _moments(x[finite] if wrong else x, largest)
+    return counts | {"top": [_top_k_energy(size, largest, ratio) for ratio in RATIOS]}
 
 
-def _binned(x: Tensor) -> dict[str, Any]:
+def _count_by_magnitude(x: Tensor) -> dict[str, Any]:
     """Count the positive and the negative elements in logarithmic magnitude bins, each a factor of sqrt(2) wide."""
     counts = torch.zeros(2 * _BINS, dtype=torch.int64, device=x.device)
     for chunk in x.split(_CHUNK):
@@ -89,7 +89,7 @@ def _moments(x: Tensor, largest: float) -> dict[str, Any]:
     return {"mean": mean * largest, "sigma": sqrt(second) * largest, "kurtosis": kurtosis}
 
 
-def _energy(size: Tensor, largest: float, ratio: float) -> list[Any]:
+def _top_k_energy(size: Tensor, largest: float, ratio: float) -> list[Any]:
     """Return [k, fraction of the squared norm in the k largest magnitudes], with k = `ratio` times their number."""
     k = min(len(size), max(1, round(ratio * len(size))))
     if not largest:
@@ -143,7 +143,7 @@ class Histograms:
         """Write the line of the current step."""
         if self._pieces and self._lines is not None:
             whole, self._pieces = torch.cat(self._pieces), []
-            self._lines.write({"step": self._last} | measure(whole))
+            self._lines.write({"step": self._last} | describe_distribution(whole))
 
     def close(self) -> None:
         """Close the file."""

@@ -67,7 +67,7 @@ class ClickModel:
         self._run, self._facts = run, run_folder.read(run)
         if self._facts["status"] != "finished":
             raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {quote_path(run)}")
-        self._recipe = run_folder.recipe_of(run)
+        self._recipe = run_folder.read_run_recipe(run)
         task, path = self._recipe.tables["task"], run / "parameters.safetensors"
         self._schema = Schema(task["label"], *(tuple(task[key]) for key in ("numbers", "categories", "columns")))
         self._bits, factors = task["bits"], task["factors"] if task["model"] == "factorisation_machine" else 0

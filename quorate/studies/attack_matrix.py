@@ -28,7 +28,7 @@ from quorate.core import registry
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
 from quorate.engines.simulator.batching import Batching
 from quorate.exchange.aggregators import configured_f, is_robust, max_byzantine
-from quorate.runs.engines.simulator import play
+from quorate.runs.engines.simulator import simulate_recipe
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.studies.attack_scores import require_replicated
 from quorate.studies.cache_key import compute_keys, is_unchanged, map_recorded
@@ -188,7 +188,7 @@ def simulate_cell(recipe: Recipe, data: Path | None) -> Outcome:
         backdoor = adversary.attack if adversary is not None and isinstance(adversary.attack, Backdoor) else None
         if recipe.plan(size).federated:
             return _simulate_federated(recipe, backdoor, data)
-        parameters = play(recipe, size, training, batching=Batching(exact=True))[0]
+        parameters = simulate_recipe(recipe, size, training, batching=Batching(exact=True))[0]
         measured, problems = training.measure(parameters)
         loss = measured.pop("test_loss", None)
         if problems and (loss is None or math.isfinite(loss)):  # a metric may refuse the outputs of a diverged model

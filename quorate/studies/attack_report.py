@@ -13,9 +13,9 @@ from rich.table import Table
 from rich.text import Text
 
 from quorate.core import units
-from quorate.runs.report.figures import Picture, frame
+from quorate.runs.report.figures import Picture, empty_figure
 from quorate.runs.report.markup import macros
-from quorate.runs.report.page import render_page, written
+from quorate.runs.report.page import render_page, write_text_file
 from quorate.studies.attack_advice import BROKEN, CLOSE, LEVEL_TEXT, Judgement, format_difference, judge
 from quorate.studies.attack_scores import ACCURACY, Criterion, Row, find_worst_case, list_defences, list_runs
 
@@ -168,7 +168,7 @@ def write(
     heads, rows, legend = _build_verdict_rows(found)
     verdicts = macros().table_section("In comparison with plain averaging", heads, rows, [legend])
     pictures = [_plot_heatmap(place, each, free, plain, criterion) for place, each in tables.items()]
-    return written(render_page(title, lead=lead, content=[macros().notice(found.sentence), verdicts, *pictures]), to)
+    return write_text_file(render_page(title, lead=lead, content=[macros().notice(found.sentence), verdicts, *pictures]), to)
 
 
 _Field = tuple[float | None, str, str]
@@ -200,7 +200,7 @@ def _plot_heatmap(place: str, rows: Row, free: str, plain: str, criterion: Crite
     cases = [find_worst_case({place: rows}, each, free, criterion) for each in defences]
     lines[_WORST] = [make_heatmap_cell(each.by_seed, f"under {each.condition[1]}") if each else make_heatmap_cell([], "") for each in cases]
     shades, texts, remarks = ([[each[part] for each in line] for line in lines.values()] for part in range(3))
-    figure = frame(height=190 + 30 * len(lines))
+    figure = empty_figure(height=190 + 30 * len(lines))
     figure.add_heatmap(
         z=shades,
         x=[each.replace("_", " ").replace(" + ", "<br>+ ") for each in defences],

@@ -10,8 +10,8 @@ from typing import Any
 from rich.table import Table
 
 from quorate.core import units
-from quorate.runs.report.run_record import RunRecord, names
-from quorate.runs.report.table import Cell, drawn
+from quorate.runs.report.run_record import RunRecord, unique_run_names
+from quorate.runs.report.table import Cell, build_terminal_table
 
 Finding = Mapping[str, Any]
 """One result of a privacy audit; see `quorate.studies.privacy_audit.records`."""
@@ -77,7 +77,7 @@ def build_table_cells(records: Sequence[RunRecord], found: Sequence[Leakage]) ->
     """Return a table row per run, with a cell per title in `TITLES`; values that indicate a leak are marked."""
     return [
         [Cell(name), *_finding_cells(each.samples), *_finding_cells(each.membership)[:2]]
-        for name, each in zip(names(records), found, strict=True)
+        for name, each in zip(unique_run_names(records), found, strict=True)
     ]
 
 
@@ -92,13 +92,13 @@ def _finding_cells(finding: Finding | None) -> list[Cell]:
 
 def notes(records: Sequence[RunRecord], found: Sequence[Leakage]) -> list[str]:
     """Return notes on the runs that could not be audited, and on those whose findings were reused."""
-    named = list(zip(names(records), found, strict=True))
+    named = list(zip(unique_run_names(records), found, strict=True))
     refused = [f"{name} was not audited: {each.refused}" for name, each in named if each.refused]
     return refused + [f"{name}: findings of an earlier audit were reused" for name, each in named if each.reused]
 
 
 def table(records: Sequence[RunRecord], found: Sequence[Leakage]) -> Table:
     """Return the runs' leakage results as a terminal table."""
-    shown = drawn(TITLES, build_table_cells(records, found), "bold red")
+    shown = build_terminal_table(TITLES, build_table_cells(records, found), "bold red")
     shown.caption = CAPTION
     return shown

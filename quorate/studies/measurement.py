@@ -25,7 +25,7 @@ from quorate.engines.processes.link_benchmark import gather_numbers, message_ove
 from quorate.engines.processes.link_rates import Link, gather, measure_links
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import join
-from quorate.runs.machine_speed import PowerMeter, encoding_factor, free_memory, gradient_of, power, seconds_per_sample
+from quorate.runs.machine_speed import PowerMeter, encoding_factor, free_memory, make_gradient_step, power, seconds_per_sample
 from quorate.runs.recipe.cluster_text import Machine, cluster_text
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
@@ -51,7 +51,7 @@ def measure(recipe: Recipe, node: ProcessNode, data: Path | None) -> list[Machin
         )
     device = own_device(settings.device, node.rank)
     training = recipe.training(size, data, str(device))
-    gradient = gradient_of(training, node.rank, recipe.tables["program"].get("batch", _BATCH))
+    gradient = make_gradient_step(training, node.rank, recipe.tables["program"].get("batch", _BATCH))
     gradient(0)
     gather_numbers(node, torch.zeros(1))  # fails at once if some rank has failed
     links = measure_links(node)

@@ -94,7 +94,7 @@ def resume(where: Path, data: Path | None = None, progress: Progress | None = No
     """Resume a run with volunteers, with the settings that it was started with; see `serve`."""
     chosen = run_folder.read(where)["volunteers"]
     share, hold = bool(chosen["share"]), float(chosen.get("hold", HOLD))
-    return serve(run_folder.recipe_of(where), where, data, share=share, hold=hold, progress=progress)
+    return serve(run_folder.read_run_recipe(where), where, data, share=share, hold=hold, progress=progress)
 
 
 def _create_or_load_identities(folder: Path, name: str, hosts: Sequence[str], port: int | None) -> Registry:

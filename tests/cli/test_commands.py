@@ -72,7 +72,7 @@ def test_resume_refuses_what_is_no_run(refused, tmp_path):
 @pytest.fixture
 def interrupted(monkeypatch, capsys, tmp_path):
     """A simulated run that was interrupted in step 14 of 20."""
-    monkeypatch.setattr("quorate.cli.runs.shown", lambda: True)
+    monkeypatch.setattr("quorate.cli.runs.is_interactive", lambda: True)
     monkeypatch.setattr("rich.progress.Progress", Interrupting)
     out = tmp_path / "run"
     assert call(monkeypatch, "run", write_recipe(tmp_path), "--simulate", 2, "--out", out) == 130
@@ -140,7 +140,7 @@ def test_a_run_without_its_recipe_is_refused(interrupted, refused):
 
 
 def test_a_run_that_goes_on_is_not_resumed(interrupted, refused):
-    with run_folder.locked(interrupted):
+    with run_folder.lock_folder(interrupted):
         assert refused("resume", interrupted) == f"`{interrupted}` is in use by a running process"
 
 

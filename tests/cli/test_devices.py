@@ -124,7 +124,7 @@ def test_a_run_is_resumed_on_another_device_only_if_that_is_asked_for(monkeypatc
     assert call(monkeypatch, "resume", run, "--device", "cpu", "--threads", 3) == 0
     assert "`device` changes from cuda:0 to cpu" in capsys.readouterr().err
     facts = run_folder.read(run)
-    assert (facts["device"], facts["threads"], run_folder.recipe_of(run).simulator.threads, threads[0]) == (
+    assert (facts["device"], facts["threads"], run_folder.read_run_recipe(run).simulator.threads, threads[0]) == (
         "cpu",
         3,
         3,

@@ -17,7 +17,7 @@ from quorate.runs import final_model, run
 from quorate.runs.federation import agreement
 from quorate.runs.federation.client import run_client
 from quorate.runs.recipe.recipe import resolve
-from quorate.runs.run_folder import recipe_of
+from quorate.runs.run_folder import read_run_recipe
 from quorate.tasks.columns import ByName, shared
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.table import table
@@ -254,7 +254,7 @@ def test_sites_with_every_kind_of_column_train_as_the_simulation_of_their_pooled
     more = {"privacy": {"secure_aggregation": "pairwise", "min_clients": 2}} if secure else {}
     result, _ = federate(tmp_path, identities, build_recipe(tmp_path, TABLE | {"l2": 0.125}, **more))
 
-    task = recipe_of(tmp_path / "run").tables["task"]
+    task = read_run_recipe(tmp_path / "run").tables["task"]
     found = {each["name"]: each for each in task["features"]}
     pooled = table(file="t?.csv", target="y", data=tmp_path / "pooled", recipe_folder=tmp_path).settled["features"]
     assert list(found) == [each["name"] for each in pooled] == [*NUMBERS, *CATEGORIES, "day", "y"]
@@ -311,9 +311,9 @@ def test_a_site_may_have_other_listed_classes_than_the_test_data_of_the_server(t
     write_tables(tmp_path, {"text": [[f"on {each}" for each in own] for own in labels], "label": labels})
     recipe = build_recipe(tmp_path, {"name": "text", "file": "t?.csv", "classes": ["a", "b", "c"]})
     server, site = (recipe.task(tmp_path / each) for each in ("s0", "s1"))
-    _, compare = agreement.comparison_of(site, torch.arange(len(site.train)), recipe)
-    assert agreement.columns_of(site) == agreement.columns_of(server)
-    assert not compare(agreement.description_of(server, recipe))
+    _, compare = agreement.make_data_comparison(site, torch.arange(len(site.train)), recipe)
+    assert agreement.column_fingerprints(site) == agreement.column_fingerprints(server)
+    assert not compare(agreement.describe_test_data(server, recipe))
 
 
 SCRIPT = """

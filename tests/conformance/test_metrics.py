@@ -170,7 +170,7 @@ def test_accuracy_and_its_baseline_equal_those_of_scikit_learn(name, monkeypatch
     assert values["accuracy"] == pytest.approx(expected, abs=1e-12)
     assert values["test_loss"] == pytest.approx(loss(Scores(last)(x), y).item())
     baseline = DummyClassifier().fit(labels, labels.long()).score(labels, labels.long())
-    assert tested.Tested.drawn(made).guess["accuracy"] == pytest.approx(baseline, abs=1e-12)
+    assert tested.Tested.from_test_data(made).guess["accuracy"] == pytest.approx(baseline, abs=1e-12)
     monkeypatch.setattr(evaluation, "_OF_ALL", 0)
     pieces = evaluation.outputs_on(made.gradient.objective, made.task.test.batches(25))
     found = measure_pieces({"accuracy": made.task.metrics["accuracy"]}, pieces, made.task.test)[0]

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.runs.report.figures import Picture, frame
-from quorate.runs.report.page import document, section
+from quorate.runs.report.figures import Picture, empty_figure
+from quorate.runs.report.page import document, render_figure
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "docs" / "pictures.py"
@@ -49,10 +49,10 @@ def test_a_command_belongs_to_the_picture_below_it():
 
 
 def report() -> str:
-    figure = frame(height=200)
+    figure = empty_figure(height=200)
     figure.add_bar(x=[1, 2], y=[3, 4], marker_color="#ff0000")
     drawn = [Picture("Another", None, "Nothing."), Picture("Rows & columns", figure, "Two bars.")]
-    return document("A report", "".join(section(each, iter([1])) for each in drawn))
+    return document("A report", "".join(render_figure(each, iter([1])) for each in drawn))
 
 
 def test_a_missing_section_is_reported_with_those_that_exist():

@@ -31,7 +31,7 @@ from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.network.serialization import Blob
 from quorate.runs.federation.client import run_client
-from quorate.runs.federation.handshake import configuration
+from quorate.runs.federation.handshake import configuration_hashes
 from quorate.runs.federation.server import run_server
 from quorate.runs.recipe.recipe import Recipe, parse
 
@@ -191,7 +191,7 @@ class ScriptedClient:
         Args:
             busy: the id of the request that the client is processing or has replied to.
         """
-        agreed = configuration(self.lab.recipe)
+        agreed = configuration_hashes(self.lab.recipe)
         await self.send(Hello(protocol=PROTOCOL, configuration=agreed, facts={"samples": 9.0}))
         await self.send(Ready(held=(), busy=busy))
 

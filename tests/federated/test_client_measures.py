@@ -75,7 +75,7 @@ def test_the_result_is_the_model_that_clients_have_measured_best(tmp_path):
 def test_clients_select_on_samples_that_they_neither_train_nor_test_on(tmp_path):
     facts, lines, _ = run(tmp_path, rounds=2, stopping="validation = 0.25")
     assert (facts["result"]["selected_on"], facts.get("selection_warning")) == ("validation", None)
-    recipe = run_folder.recipe_of(tmp_path / "run0")
+    recipe = run_folder.read_run_recipe(tmp_path / "run0")
     training = recipe.training(4, None)
     clients, right, sizes = client_of(recipe.program, training, recipe.exchange, 4), [], []
     for number, shard in enumerate(training.shards):

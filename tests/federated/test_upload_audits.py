@@ -23,8 +23,8 @@ from quorate.federated.upload_audits import FORGED, UploadAudits
 from quorate.privacy.secure_aggregation.key_holders import KeyHolders
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
 from quorate.runs import run as runs
-from quorate.runs.federation.description import described, expected
-from quorate.runs.open_run import program_of
+from quorate.runs.federation.description import describe_federation, describe_expected_effects
+from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks import Data, Task
 from quorate.training.training import Training
@@ -68,7 +68,7 @@ def simulate(folder, recipe):
     exchange = recipe.attacked(recipe.exchange, SIZE)
     clients = client_of(recipe.program, training, exchange, SIZE)
     simulator = FederationSimulator(clients, training.shards, rounds=RoundLog(folder))
-    parameters = simulator.run(program_of(recipe, SIZE, training, exchange, {}))
+    parameters = simulator.run(build_program(recipe, SIZE, training, exchange, {}))
     return parameters, [(each["client"], each["round"]) for each in excluded_clients(folder)]
 
 
@@ -112,7 +112,7 @@ def test_exclusions_never_lead_to_a_sum_below_the_minimum(tmp_path, protocol):
 
 
 def collect_notes(recipe):
-    return expected(recipe, Training(recipe.task(None), recipe.partition, SIZE, Rand(0)))
+    return describe_expected_effects(recipe, Training(recipe.task(None), recipe.partition, SIZE, Rand(0)))
 
 
 @pytest.mark.parametrize("ratio", [0.001, 0.2, 0.6])  # the model has 43 entries, 9 of which are running statistics
@@ -319,6 +319,6 @@ def test_what_cannot_be_audited_is_refused(changes, says):
 
 
 def test_check_says_who_learns_what_and_which_forgeries_pass():
-    text = "\n".join(text for _, text in described(make_recipe("pairwise", program={"tolerance": 0.01}), "readers"))
+    text = "\n".join(text for _, text in describe_federation(make_recipe("pairwise", program={"tolerance": 0.01}), "readers"))
     for fact in ("whether an auditor confirms", "counts as a neighbour", "up to 1% of its norm", "no third party"):
         assert fact in text

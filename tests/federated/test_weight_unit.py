@@ -19,7 +19,7 @@ from quorate.federated.protected_updates import UNIT, ProtectedUpdates
 from quorate.federated.weight_unit import WeightUnit
 from quorate.privacy.secure_aggregation import Refused
 from quorate.runs.federation.client import run_client
-from quorate.runs.federation.handshake import training_of
+from quorate.runs.federation.handshake import load_federated_training
 from quorate.runs.open_run import OpenRun
 from tests.engines.federation_lab import create_identities, lab, run
 from tests.engines.grpc.unequal_sites import averaged, data_folders, recipe, trained
@@ -40,7 +40,7 @@ class Sites:
 
 def clients():
     chosen = recipe(program={"cohort": 3}, privacy=HOLDERS)
-    return client_of(chosen.program, training_of(chosen, None), chosen.exchange, 3)
+    return client_of(chosen.program, load_federated_training(chosen, None), chosen.exchange, 3)
 
 
 def test_the_unit_is_fixed_for_a_round_and_does_not_shrink_after_a_crash():

@@ -25,7 +25,7 @@ from quorate.engines.processes.gpus import destroy_process_group
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import join
 from quorate.exchange.exchange import Exchange
-from quorate.runs.open_run import program_of
+from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import resolve
 from tests import emulated_gpu
 from tests.emulated_gpu import DEVICE
@@ -78,7 +78,7 @@ def train(name: str, store: Any, folder: Path, device: torch.device) -> None:
     recipe = resolve(tables, "on GPUs", folder)
     training = recipe.training(RANKS, folder, str(device), divided=True)
     node = ProcessNode(recorder=_Evaluating(), store=PrefixStore(name, store), device=device, timeout=60.0)
-    returned = node.run(program_of(recipe, RANKS, training)(node))
+    returned = node.run(build_program(recipe, RANKS, training)(node))
     parameters = returned.parameters if isinstance(returned, PartOfModel) else returned
     assert parameters.device == device
     assert bool(parameters.isfinite().any())  # a party knows its own layers only

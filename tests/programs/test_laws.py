@@ -32,7 +32,7 @@ from quorate.exchange.redundancy_codes.repetition import Repetition
 from quorate.exchange.topologies import Topology
 from quorate.exchange.topologies.ring import ring
 from quorate.exchange.topologies.star import star
-from quorate.runs.recorder import parameters_of
+from quorate.runs.recorder import committed_parameters
 from quorate.runs.returned_model import model_at_step
 from quorate.tasks import Data, Task
 from quorate.training.optimizer import Optimizer
@@ -244,7 +244,7 @@ def test_the_model_of_a_step_is_what_a_run_returns_that_ends_there(name, step):
     simulate(program, 3, recorder=whole)
     (shared, _), own = whole.kept[0, step], {rank: nest(whole.kept[rank, step][1]) for rank in range(3)}
     model = model_at_step(program, made, Exchange())
-    found = parameters_of(nest(shared), own[0]) if model is None else model(step, nest(shared), own)
+    found = committed_parameters(nest(shared), own[0]) if model is None else model(step, nest(shared), own)
     torch.testing.assert_close(found, simulate(bound(name, made, steps=step), 3)[0], rtol=1e-5, atol=1e-6)
 
 

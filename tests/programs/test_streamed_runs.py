@@ -104,13 +104,13 @@ def test_real_workers_end_with_the_bits_of_simulated_ones(tmp_path):
 
 
 def test_real_workers_take_auto_for_the_cpu(tmp_path):
-    recipe, engine, lines = load(write(tmp_path)), engines.of("processes"), []
+    recipe, engine, lines = load(write(tmp_path)), engines.create_engine("processes"), []
     assert engine.configure(recipe, "auto", None, lines.append)[1]["device"] == "cpu"
     assert lines == ["real workers of `sparse_server` train on the CPU only"]
     with pytest.raises(RecipeError, match="CPU only, but `--device cuda` is given"):
         engine.configure(recipe, "cuda", None, lines.append)
     with pytest.raises(RecipeError, match="of elastic runs train on the CPU only"):
-        engines.of("elastic").configure(recipe, "cuda", None, lines.append)
+        engines.create_engine("elastic").configure(recipe, "cuda", None, lines.append)
 
 
 def test_check_finds_the_bad_row_at_which_a_run_stops(tmp_path, monkeypatch, capsys):

@@ -44,7 +44,7 @@ def test_a_killed_run_ends_with_the_parameters_of_its_release(release, name):
 
 @pytest.mark.parametrize("name", SIMULATED)
 def test_a_new_run_ends_with_the_parameters_of_0_3(name):
-    recipe = run_folder.recipe_of(Path("v0_3", name))
+    recipe = run_folder.read_run_recipe(Path("v0_3", name))
     result = run.simulate(recipe, recipe.workers, Path("new"), more={run_folder.WITHOUT_REPORT: "not needed"})
     assert result["parameters_sha256"] == HASHES["v0_3"][name] != HASHES["v0_2"][name]
 
@@ -64,7 +64,7 @@ def test_a_run_that_is_killed_again_keeps_its_rules_and_its_checkpoints():
 def test_an_old_run_without_checkpoints_has_no_barrier_before_its_end():
     path = Path("v0_1/downpour/recipe.toml")
     path.write_text(path.read_text().replace("checkpoint = 4", "checkpoint = 0"))
-    assert run_folder.recipe_of(path.parent).plan(4).barrier == 12
+    assert run_folder.read_run_recipe(path.parent).plan(4).barrier == 12
     assert load(path).plan(4).barrier == 100  # a new run of the same recipe
 
 

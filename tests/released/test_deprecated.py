@@ -93,7 +93,7 @@ def test_programs_for_tables_are_recognised(path):
 
 @pytest.mark.parametrize("path", ["loading.dense", "runs.recipe.builders.require_dense"])
 def test_a_table_is_no_dense_task(samples, path):
-    dense, table = classes(), run_folder.recipe_of(Path("table")).training(2, None).task
+    dense, table = classes(), run_folder.read_run_recipe(Path("table")).training(2, None).task
     assert released(path)(dense, "gossip") is dense
     with pytest.raises(RecipeError, match=r"`sparse_server` trains an embedding table"):
         released(path)(table, "sparse_server")

@@ -16,7 +16,7 @@ import torch
 from safetensors.torch import load_file
 
 from quorate.runs import run, run_folder
-from quorate.runs.federation.handshake import configuration
+from quorate.runs.federation.handshake import configuration_hashes
 from quorate.runs.recipe.recipe import load, parse
 from quorate.studies import attack_matrix
 from tests.commands import call, result
@@ -73,7 +73,7 @@ def test_old_and_new_keys_are_the_same_recipe():
 
 @pytest.mark.parametrize("name", ["own", "federated"])
 def test_server_and_clients_of_either_version_agree_on_a_recipe(name):
-    assert configuration(load(Path(f"{name}.toml"))) == EXPECTED["configuration"][name]
+    assert configuration_hashes(load(Path(f"{name}.toml"))) == EXPECTED["configuration"][name]
 
 
 def test_the_cells_of_a_table_of_attacks_have_the_same_keys():
@@ -109,7 +109,7 @@ def test_a_proof_is_verified(monkeypatch, capsys):
 
 def test_a_flower_project_holds_a_recipe_and_an_app_of_today():
     recipe = load(Path("flower/federation_app/recipe.toml"))
-    assert configuration(recipe) == EXPECTED["configuration"]["federated"]
+    assert configuration_hashes(recipe) == EXPECTED["configuration"]["federated"]
     app = Path("flower/federation_app/__init__.py").read_text()
     components = tomllib.loads(Path("flower/pyproject.toml").read_text())["tool"]["flwr"]["app"]["components"]
     assert {each.rpartition(":")[2] for each in components.values()} == {"server", "client"}

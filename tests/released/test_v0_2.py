@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load_file
 
 from quorate.runs import run, run_folder
-from quorate.runs.federation.handshake import configuration
+from quorate.runs.federation.handshake import configuration_hashes
 from quorate.runs.recipe.recipe import load
 from quorate.serving.placement import plan
 from tests.commands import call, output_of, result, started
@@ -110,5 +110,5 @@ def test_a_proof_is_verified(monkeypatch, capsys):
 
 def test_a_flower_project_holds_a_recipe_and_an_app_of_today():
     recipe = load(Path("flower/federation_app/recipe.toml"))
-    assert configuration(recipe) == EXPECTED["agreed"]["federated"][0]
+    assert configuration_hashes(recipe) == EXPECTED["agreed"]["federated"][0]
     assert "from quorate.runs.flower.strategy import" in Path("flower/federation_app/__init__.py").read_text()

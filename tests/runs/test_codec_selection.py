@@ -63,7 +63,7 @@ def test_one_key_switches_it_off(tmp_path):
     assert {**off, "run": "", "wall_seconds": 0} == {**dense, "run": "", "wall_seconds": 0}
     assert codec_selection.KEY not in run_folder.read(tmp_path / "off")
     recipe = adaptive(tmp_path, codec={**TWO, "enabled": False})
-    assert codec_selection.resolved(recipe, {}).codec == Identity()
+    assert codec_selection.resolve_exchange(recipe, {}).codec == Identity()
 
 
 def test_a_resumed_run_keeps_its_choice(tmp_path):
@@ -88,7 +88,7 @@ def test_the_recorded_choice_counts_whatever_would_be_chosen_now(tmp_path):
     resumed = runs.resume(tmp_path / "run")
     dense = runs.simulate(load(write_recipe(tmp_path, {"cluster": SLOW})), 2, tmp_path / "dense")
     assert resumed["parameters_sha256"] == dense["parameters_sha256"]
-    exchange = codec_selection.resolved(recipe, {codec_selection.KEY: facts})
+    exchange = codec_selection.resolve_exchange(recipe, {codec_selection.KEY: facts})
     assert (exchange.codec, exchange.collective) == (Identity(), direct)
 
 
@@ -157,7 +157,7 @@ def test_stands_alone(tmp_path):
 
 def test_a_folder_without_a_choice_is_refused(tmp_path):
     with pytest.raises(RunError, match="lacks the codec"):
-        codec_selection.resolved(adaptive(tmp_path), {})
+        codec_selection.resolve_exchange(adaptive(tmp_path), {})
 
 
 def test_more_steps_between_meetings_are_more_computing(tmp_path):
@@ -165,20 +165,20 @@ def test_more_steps_between_meetings_are_more_computing(tmp_path):
     for tau in (1, 50):
         recipe = adaptive(tmp_path, ready="local_sgd", period={"name": "every", "tau": tau})
         training = recipe.training(3, None)
-        (choice,) = (Choice.from_facts(each) for each in codec_selection.for_described(recipe, 3, training).values())
+        (choice,) = (Choice.from_facts(each) for each in codec_selection.choose_for_cluster(recipe, 3, training).values())
         found[tau] = choice
     assert "32.0 µs of computation" in found[1].because
     assert "1.60 ms of computation" in found[50].because
 
 
 def test_the_table_marks_what_would_be_chosen(tmp_path):
-    table = codec_selection.table(adaptive(tmp_path), 3)
+    table = codec_selection.tabulate_choices(adaptive(tmp_path), 3)
     assert table is not None
     cells = [list(column.cells) for column in table.columns]
     assert cells[0] == ["dense", "top_k 0.01"]
     for column in cells[1:]:
         assert [cell.startswith("*") for cell in column].count(True) == 1
-    assert codec_selection.table(load(write_recipe(tmp_path)), 3) is None
+    assert codec_selection.tabulate_choices(load(write_recipe(tmp_path)), 3) is None
 
 
 def test_a_recipe_with_it_is_read_back_from_its_folder(tmp_path):

@@ -146,7 +146,7 @@ def test_a_task_trains_in_the_simulator(name, folder, tmp_path):
 def test_a_task_trains_on_federated_clients(name, folder, identities, tmp_path):
     recipe = make_recipe(folder, task={"name": name, **TASKS[name]}, **FEDERATED)
     expected = compare_simulations(recipe, tmp_path) if ALL_CASES else simulate(recipe, tmp_path / "cpu")[0]
-    settled = run_folder.recipe_of(tmp_path / "cpu")
+    settled = run_folder.read_run_recipe(tmp_path / "cpu")
     found, passes = federate(settled, tmp_path, identities, device="cuda")
     assert passes >= 4  # of two clients in two rounds
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
@@ -203,7 +203,7 @@ def test_lora_trains_in_the_simulator_and_on_clients(pretrained, folder, identit
     compare_simulations(make_recipe(folder, task=task, program=SYNCHRONOUS), tmp_path / "steps", **drops)
     recipe = make_recipe(folder, task=task, **FEDERATED)
     expected, _ = simulate(recipe, tmp_path / "cpu", "cuda" if pretrained.name == "gpt2" else "cpu")
-    found, passes = federate(run_folder.recipe_of(tmp_path / "cpu"), tmp_path, identities, device="cuda")
+    found, passes = federate(run_folder.read_run_recipe(tmp_path / "cpu"), tmp_path, identities, device="cuda")
     assert passes >= 4
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
 

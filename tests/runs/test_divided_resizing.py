@@ -44,4 +44,4 @@ def test_a_cut_for_the_old_number_of_stages_is_replaced(tmp_path):
     cut = {"name": "at", "units_before": [1, 2, 3]}
     stopped(load(write_recipe(tmp_path, CHANGES | {"cut": cut}, "pipeline")), tmp_path / "run")
     runs.resume(tmp_path / "run", size=4)
-    assert run_folder.recipe_of(tmp_path / "run").tables["cut"]["name"] == "balanced"
+    assert run_folder.read_run_recipe(tmp_path / "run").tables["cut"]["name"] == "balanced"

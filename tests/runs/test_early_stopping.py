@@ -17,7 +17,7 @@ from quorate.runs import run_folder
 from quorate.runs.early_stopping import BestModel, TrainingEnded, make_best_model
 from quorate.runs.engines.elastic import Elastic
 from quorate.runs.forecast import summary
-from quorate.runs.recipe.given import source_of
+from quorate.runs.recipe.given import build_recipe_source
 from quorate.runs.recipe.recipe import load, resolve
 from quorate.runs.report import run_record, table
 from quorate.tasks import Data, Task, accuracy
@@ -99,7 +99,7 @@ def recipe_for(task, stopping, steps=60, batch="full", lr=0.2, **tables):
     program = {"name": "synchronous_sgd", "steps": steps, "batch": batch}
     given = {"program": program, "optimizer": {"name": "sgd", "lr": lr}, "record": {"evaluate": 1, "checkpoint": 2}}
     given |= {"diagnosis": {"trials": 0}} | ({} if stopping is None else {"early_stopping": stopping})
-    return replace(resolve(*source_of(task, given | tables)), workers=2)
+    return replace(resolve(*build_recipe_source(task, given | tables)), workers=2)
 
 
 @pytest.mark.integration

@@ -7,16 +7,16 @@ import pytest
 from torch.distributed import HashStore
 
 from quorate.core.errors import RecipeError
-from quorate.runs.elastic_coordinator import Options, _Workers, events, quorum_of
+from quorate.runs.elastic_coordinator import Options, _Workers, read_events, resolve_quorum
 
 
 @pytest.mark.parametrize(("size", "quorum"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (8, 5)])
 def test_a_quorum_is_a_majority_of_the_initial_workers(size, quorum):
-    assert quorum_of(size, None) == quorum
-    assert quorum_of(size, size) == size
+    assert resolve_quorum(size, None) == quorum
+    assert resolve_quorum(size, size) == size
     for minimum in (quorum - 1, size + 1):
         with pytest.raises(RecipeError, match=f"it must be more than half.*\nhint: --minimum {quorum}"):
-            quorum_of(size, minimum)
+            resolve_quorum(size, minimum)
 
 
 def test_changes_of_the_members_are_reported_with_the_stall_of_a_member_that_stayed(tmp_path):
@@ -35,8 +35,8 @@ def test_changes_of_the_members_are_reported_with_the_stall_of_a_member_that_sta
     workers._read_events()
     workers._read_events()
     assert logged == ["step 8: a left and d joined; 3 workers continue after 0.50 s"]
-    assert [each.get("stall") for each in events(tmp_path)] == [None, None, 0.5]
-    assert events(tmp_path)[1]["stayed"] == ["b", "c"]
+    assert [each.get("stall") for each in read_events(tmp_path)] == [None, None, 0.5]
+    assert read_events(tmp_path)[1]["stayed"] == ["b", "c"]
 
 
 def test_a_workers_own_error_is_the_root_cause(tmp_path):

@@ -7,9 +7,9 @@ import pytest
 from quorate.core.errors import RecipeError, RunError
 from quorate.runs import run as runs
 from quorate.runs import run_folder
-from quorate.runs.elastic_coordinator import events
-from quorate.runs.engines.simulator import restarts as in_epochs
-from quorate.runs.engines.simulator import schedule_of
+from quorate.runs.elastic_coordinator import read_events
+from quorate.runs.engines.simulator import restarts_on_member_change as in_epochs
+from quorate.runs.engines.simulator import resolve_fault_schedule
 from quorate.runs.recipe.recipe import load, parse
 from tests.commands import RECIPES, call, metrics, refusal, write_recipe, write_task
 
@@ -71,7 +71,7 @@ def test_a_resumed_run_is_like_an_uninterrupted_one(uninterrupted, step, tmp_pat
     for name in SAME:
         if name != "bytes" or ready == "first_run":
             assert resumed[name] == whole[name], name
-    assert events(tmp_path / "stopped") == events(folder_of_whole)
+    assert read_events(tmp_path / "stopped") == read_events(folder_of_whole)
     lines = [metrics(place) for place in (tmp_path / "stopped", folder_of_whole)]
     for line in lines[0] + lines[1] if ready != "first_run" else []:
         del line["bytes"]
@@ -86,7 +86,7 @@ def test_the_run_folder_holds_the_membership_changes(tmp_path, monkeypatch, caps
     assert err == (
         "step 3: rank 1 left; 3 workers continue after 0.18 s\nstep 5: rank 1 joined; 4 workers continue after 0.12 s\n"
     )
-    first, without, stall, with_it, second_stall = events(tmp_path / run)
+    first, without, stall, with_it, second_stall = read_events(tmp_path / run)
     assert first["members"] == ["rank 0", "rank 1", "rank 2", "rank 3"]
     assert (without["left"], without["joined"], without["step"]) == (["rank 1"], [], 2)
     assert (with_it["left"], with_it["joined"], with_it["stayed"]) == ([], ["rank 1"], ["rank 0", "rank 2", "rank 3"])
@@ -108,9 +108,9 @@ SERVERS = {"name": "parameter_server", "steps": 20, "servers": 1, "colocated": F
 def test_a_fault_tolerant_program_continues_and_can_be_resumed(step, tmp_path):
     changes = with_events(event("crash", "200 ms", 1)) | {"program": SERVERS}
     recipe, log = load(write_recipe(tmp_path, changes, "parameter_server")), []
-    assert not in_epochs(recipe, schedule_of(recipe, 4))
+    assert not in_epochs(recipe, resolve_fault_schedule(recipe, 4))
     whole = runs.simulate(recipe, 4, tmp_path / "whole", log=log.append)
-    (line,) = events(tmp_path / "whole")
+    (line,) = read_events(tmp_path / "whole")
     assert (line["left"], line["clock"]) == (["rank 1"], pytest.approx(0.3))
     assert log == [f"step {line['step']}: rank 1 left; 3 workers continue"]
     with pytest.raises(KeyboardInterrupt):
@@ -118,7 +118,7 @@ def test_a_fault_tolerant_program_continues_and_can_be_resumed(step, tmp_path):
     resumed = runs.resume(tmp_path / "stopped")
     for name in ("accuracy", "loss", "steps", "clock_seconds", "parameters_sha256"):
         assert resumed[name] == whole[name]
-    assert events(tmp_path / "stopped") == events(tmp_path / "whole")
+    assert read_events(tmp_path / "stopped") == read_events(tmp_path / "whole")
     assert metrics(tmp_path / "stopped") == metrics(tmp_path / "whole")
 
 
@@ -183,7 +183,7 @@ def test_events_after_the_end_change_no_bit(ready, tmp_path):
 def test_events_that_a_program_can_not_survive_are_refused_before_the_run(ready, changes, problem, hint, tmp_path):
     recipe = load(write_recipe(tmp_path, changes, ready))
     with pytest.raises(RecipeError) as error:
-        schedule_of(recipe, 4)
+        resolve_fault_schedule(recipe, 4)
     if problem is None:
         assert error.value.problem.startswith("with the 3 workers that are present from 1 s: ")
     else:
@@ -219,7 +219,7 @@ def test_an_elastic_simulation_may_be_of_any_task(tmp_path):
 
 def test_the_recipe_of_stragglers_has_all_kinds_of_events(tmp_path):
     recipe = load(RECIPES / "stragglers.toml")
-    schedule = schedule_of(recipe, recipe.workers)
+    schedule = resolve_fault_schedule(recipe, recipe.workers)
     assert {each.kind for each in schedule.events} == {"pause", "slow", "crash", "join", "cut"}
     assert in_epochs(recipe, schedule)
     assert parse(recipe.to_toml(), recipe.name, recipe.folder) == recipe

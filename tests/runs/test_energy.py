@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from quorate.core.cluster import Cluster
 from quorate.runs import run as runs
 from quorate.runs import run_folder
-from quorate.runs.energy import energy, in_words, is_known
+from quorate.runs.energy import energy, format_energy, is_known
 from quorate.runs.recipe.recipe import load
 from tests.commands import write_recipe
 
@@ -63,7 +63,7 @@ def test_workers_of_a_host_share_its_measured_joules():
     measured = [(1, 0, 0, "a", 50.0), (1, 0, 0, "a", 52.0), (1, 0, 0, "b", 7.0)]
     found = energy(cluster, trace(10, *measured))
     assert (found["source"], found["joules"], found["money"]) == ("measured", 59.0, pytest.approx(52.0))
-    assert in_words(found) == "59.0 J, 7.78 mg CO2, price 52 EUR, measured"
+    assert format_energy(found) == "59.0 J, 7.78 mg CO2, price 52 EUR, measured"
 
 
 def test_energy_is_modelled_unless_all_hosts_measure_it():

@@ -102,7 +102,7 @@ def test_personal_models_serve_their_clients_as_it_was_measured(run):
 
 
 def load_training(run):
-    return run_folder.recipe_of(run).training(12, None)
+    return run_folder.read_run_recipe(run).training(12, None)
 
 
 @pytest.mark.parametrize("suffix", ["npy", "npz", "safetensors"])

@@ -11,7 +11,7 @@ from quorate.runs import forecast as forecasts
 from quorate.runs import run as runs
 from quorate.runs import run_folder, step_forecast
 from quorate.runs.forecast import forecast
-from quorate.runs.pipelines import changed
+from quorate.runs.pipelines import override_tables
 from quorate.runs.recipe.recipe import load
 from quorate.runs.result import summary
 from quorate.training.gradient import TaskError
@@ -41,7 +41,7 @@ def require_like(recipe, folder, tolerance=0.1):
 def test_a_ready_recipe_takes_what_was_forecast(ready, tmp_path):
     recipe = load(write_recipe(tmp_path, ready=ready))
     priced = recipe.cluster.model_validate(recipe.cluster.model_dump(exclude_none=True) | PRICED)
-    require_like(replace(changed(recipe, program={"steps": 50}), cluster=priced), tmp_path)
+    require_like(replace(override_tables(recipe, program={"steps": 50}), cluster=priced), tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -56,14 +56,14 @@ def test_a_ready_recipe_takes_what_was_forecast(ready, tmp_path):
     ],
 )
 def test_periods_and_warm_ups_are_counted_as_they_occur(ready, changes, tmp_path):
-    recipe = changed(load(write_recipe(tmp_path, changes, ready)), program={"steps": 47})
+    recipe = override_tables(load(write_recipe(tmp_path, changes, ready)), program={"steps": 47})
     require_like(recipe, tmp_path, 0.01)
 
 
 @pytest.mark.parametrize("ready", ["first_run", "local_sgd", "diloco"])
 def test_large_models_are_forecast_from_even_fewer_steps(ready, tmp_path, monkeypatch):
     monkeypatch.setattr(step_forecast, "_QUICK", 0)
-    require_like(changed(load(write_recipe(tmp_path, ready=ready)), program={"steps": 80}), tmp_path)
+    require_like(override_tables(load(write_recipe(tmp_path, ready=ready)), program={"steps": 80}), tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_too_large_models_are_refused(monkeypatch):
 
 def test_evaluations_and_checkpoints_count_where_programs_communicate_for_them(tmp_path):
     recipe = load(write_recipe(tmp_path, ready="architectures/stale_servers"))
-    require_like(changed(recipe, program={"steps": 60}), tmp_path)
+    require_like(override_tables(recipe, program={"steps": 60}), tmp_path)
 
 
 def test_faults_are_forecast_with_their_restarts(tmp_path):
@@ -101,7 +101,7 @@ def test_faults_are_forecast_with_their_restarts(tmp_path):
 
 
 def test_the_rounds_of_a_federation_are_extrapolated(tmp_path):
-    recipe = changed(load(RECIPES / "federated" / "fed_avg.toml"), program={"rounds": 60})
+    recipe = override_tables(load(RECIPES / "federated" / "fed_avg.toml"), program={"rounds": 60})
     require_like(replace(recipe, comparison=recipe.comparison.model_copy(update={"clients": 0})), tmp_path)
 
 
@@ -138,7 +138,7 @@ def test_a_forecast_leaves_no_trace(tmp_path, monkeypatch):
 
 def test_too_long_a_run_is_forecast_without_its_faults():
     recipe = load(RECIPES / "stragglers.toml")
-    found = forecast_of(changed(recipe, program={"steps": 100_000}))
+    found = forecast_of(override_tables(recipe, program={"steps": 100_000}))
     assert found.assumptions == ("without the faults of [cluster]",)
     assert found.seconds == pytest.approx(
         100_000 / 300 * forecast_of(load(RECIPES / "first_run.toml")).seconds, rel=0.5

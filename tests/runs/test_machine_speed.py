@@ -10,7 +10,7 @@ from quorate.exchange.codec_choice import CodecCost
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.runs import machine_speed
 from quorate.runs.energy_counters import EnergyCounters
-from quorate.runs.machine_speed import PowerMeter, free_memory, gradient_of, power, seconds_per_sample
+from quorate.runs.machine_speed import PowerMeter, free_memory, make_gradient_step, power, seconds_per_sample
 from quorate.runs.recipe.recipe import load
 from tests.runs.test_energy_counters import write_zone
 
@@ -58,13 +58,13 @@ def test_a_slow_task_is_not_repeated_often():
 
 
 def test_every_rank_has_samples_to_time_though_it_may_be_a_server():
-    gradient = gradient_of(load(Path("first_run")).training(2, None), 5, 8)
+    gradient = make_gradient_step(load(Path("first_run")).training(2, None), 5, 8)
     assert [gradient(0), gradient(1)] == [8, 8]
 
 
 @pytest.mark.data("clicks/criteo-tiny/train.tiny.csv")
 def test_the_rows_that_a_batch_touches_can_be_timed(data_folder):
-    assert gradient_of(load(Path("sparse_clicks")).training(2, data_folder), 1, 8)(3) == 8
+    assert make_gradient_step(load(Path("sparse_clicks")).training(2, data_folder), 1, 8)(3) == 8
 
 
 def test_free_memory_ends_at_the_limit_of_a_container(tmp_path):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorate.runs.report.markup import NOTEBOOK, macros
-from quorate.runs.report.table import Cell, drawn
+from quorate.runs.report.table import Cell, build_terminal_table
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "notebook.ipynb"
 
@@ -50,7 +50,7 @@ def test_the_example_notebook_equals_a_plain_loop_and_shows_its_results(tmp_path
 
 def test_texts_of_the_user_stay_text():
     text, parts = "<script>", macros(NOTEBOOK)
-    table = drawn([text], [[Cell(text, best=True)]])
+    table = build_terminal_table([text], [[Cell(text, best=True)]])
     table.caption = text
     for html in (parts.note(text), parts.progress(text, 1, 2, text), table._repr_mimebundle_()["text/html"]):
         assert "&lt;script&gt;" in html

@@ -13,7 +13,7 @@ from quorate.core.errors import DataError, RunError
 from quorate.engines import PeerError
 from quorate.runs import folder_copies, process_worker, run_folder
 from quorate.runs import run as runs
-from quorate.runs.process_worker import _announced, _peer_errors, work
+from quorate.runs.process_worker import _announce_load_failure, _peer_errors, work
 from quorate.runs.recipe.recipe import load
 from tests.commands import has_checkpoint, kill, metrics, output_of, result, started, stop_at, until, write_task
 from tests.forked import as_torchrun
@@ -78,7 +78,7 @@ def test_a_rank_without_a_common_folder_records_how_its_run_has_ended(monkeypatc
         monkeypatch.setattr(process_worker, "torchrun_store", lambda timeout: (store, store))
         monkeypatch.setattr(process_worker, "work", ending)
         try:
-            assert process_worker.torchrun(lambda: tmp_path / name) == (1, {})
+            assert process_worker.run_under_torchrun(lambda: tmp_path / name) == (1, {})
         except PeerError:
             assert ending is fail
         return run_folder.read(tmp_path / name)
@@ -135,7 +135,7 @@ def test_an_error_of_torch_becomes_a_peer_error():
 
 def test_a_rank_that_can_t_load_its_data_tells_the_others():
     store = HashStore()
-    with pytest.raises(DataError), _announced(store, 2):
+    with pytest.raises(DataError), _announce_load_failure(store, 2):
         raise DataError("line 7 has `secret` as `age`")
     with pytest.raises(PeerError, match="rank 2 can't load the task or its data: its own message") as error:  # noqa: SIM117
         with _peer_errors(0, "agree on a checkpoint", store):

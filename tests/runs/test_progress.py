@@ -14,7 +14,7 @@ def drawn(update):
 
 @pytest.mark.parametrize("looks", [True, False])
 def test_progress_is_drawn_for_a_person_only(looks, monkeypatch):
-    monkeypatch.setattr(progress, "shown", lambda: looks)
+    monkeypatch.setattr(progress, "is_interactive", lambda: looks)
     with progress_bar(10) as update:
         assert drawn(update) == looks
     with progress_bar(10, show=not looks) as update:

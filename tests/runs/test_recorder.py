@@ -16,7 +16,7 @@ from quorate.core.settings import RecordSettings
 from quorate.core.trees import flatten
 from quorate.engines.trace import Trace
 from quorate.runs.energy_counters import EnergyCounters
-from quorate.runs.recorder import RunRecorder, merge, metrics_path, restored
+from quorate.runs.recorder import RunRecorder, merge, metrics_path, restore_rank_state
 from quorate.tasks.digits import digits
 from quorate.tasks.partitions.iid import iid
 from quorate.training.training import Training
@@ -176,7 +176,7 @@ def test_a_checkpoint_of_release_0_3_gets_the_frozen_parameters_that_it_lacks():
     model["teacher"].requires_grad_(False)
     layout = Layout.from_module(model, ["teacher"])
     saved = Checkpoint(5, {"parameters": torch.ones(2), "optimizer": {"momentum_buffer": torch.ones(2)}}, {}, [])
-    step, shared, _ = restored(saved, 0, {"parameters": layout.flatten(model), "optimizer": {}}, {}, layout)
+    step, shared, _ = restore_rank_state(saved, 0, {"parameters": layout.flatten(model), "optimizer": {}}, {}, layout)
     assert (step, shared["parameters"].tolist()) == (5, [1, 1, 7, 7, 7])
     assert shared["optimizer"]["momentum_buffer"].tolist() == [1, 1]
 

@@ -34,7 +34,7 @@ def test_says_what_a_run_is(recipe, tmp_path):
     facts = run_folder.read(where)
     assert (facts["quorate"], facts["torch"], facts["seed"]) == (quorate.__version__, torch.__version__, 7)
     assert (facts["status"], facts["result"], facts["parameters"], facts["workers"]) == ("running", None, 9, 2)
-    assert run_folder.recipe_of(where) == recipe
+    assert run_folder.read_run_recipe(where) == recipe
     run_folder.update(where, {"status": "failed"})
     assert run_folder.read(where) == facts | {"status": "failed"}
 
@@ -74,10 +74,10 @@ def test_a_recipe_that_was_changed_into_nonsense_is_refused(recipe, tmp_path):
     where = make(tmp_path / "run", recipe)
     (where / "recipe.toml").write_text("steps = ")
     with pytest.raises(QuorateError, match="recipe `first_run` is not valid TOML"):
-        run_folder.recipe_of(where)
+        run_folder.read_run_recipe(where)
     (where / "recipe.toml").write_bytes(b"\xff")
     with pytest.raises(RunError, match=r"recipe\.toml` can't be read"):
-        run_folder.recipe_of(where)
+        run_folder.read_run_recipe(where)
 
 
 LOCKS = """
@@ -95,12 +95,12 @@ with locked(Path(sys.argv[1])):
 def test_a_lock_ends_with_the_process_that_holds_it(tmp_path):
     with subprocess.Popen([sys.executable, "-c", LOCKS, str(tmp_path)], stdout=subprocess.PIPE) as holder:
         assert holder.stdout.readline() == b"held\n"
-        with pytest.raises(RunError) as error, run_folder.locked(tmp_path):
+        with pytest.raises(RunError) as error, run_folder.lock_folder(tmp_path):
             pass
         assert str(error.value) == f"`{tmp_path}` is in use by a running process"
         holder.kill()
         holder.wait()
-    with run_folder.locked(tmp_path):
+    with run_folder.lock_folder(tmp_path):
         pass
 
 
@@ -109,7 +109,7 @@ def test_a_folder_that_can_t_be_locked_is_not_taken_for_one_in_use(monkeypatch, 
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr("fcntl.flock", fail)
-    with pytest.raises(RunError, match="can't be locked: Input/output error"), run_folder.locked(tmp_path):
+    with pytest.raises(RunError, match="can't be locked: Input/output error"), run_folder.lock_folder(tmp_path):
         pass
 
 
@@ -159,7 +159,7 @@ def test_a_finished_run_holds_its_result(recipe, tmp_path):
 @pytest.mark.parametrize("loss", [float("nan"), float("inf")])
 def test_a_run_whose_last_loss_is_not_finite_fails(loss, recipe, tmp_path):
     where = make(tmp_path / "run", recipe)
-    with pytest.raises(RunError) as error, run_folder.held(where):
+    with pytest.raises(RunError) as error, run_folder.hold_while_running(where):
         run_folder.write_result(where, "0", {"test_loss": loss}, 5, {"seconds": 1.0, "workers": []}, 1.0)
     assert str(error.value).startswith(f"the trained model's loss on the test data is not finite ({loss})\nhint: lower")
     assert run_folder.read(where)["status"] == "failed"
@@ -174,5 +174,5 @@ def test_a_run_whose_last_loss_is_not_finite_fails(loss, recipe, tmp_path):
 )
 def test_a_failed_run_says_why(error, says, recipe, tmp_path):
     where = make(tmp_path / "run", recipe)
-    run_folder.failed(where, error)
+    run_folder.record_failed(where, error)
     assert (run_folder.read(where)["status"], run_folder.read(where)["error"]) == ("failed", says)

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.runs.federation.forecast import ShortFederations
-from quorate.runs.pipelines import changed
+from quorate.runs.pipelines import override_tables
 from quorate.runs.recipe.recipe import load
 from quorate.runs.short_simulations import ShortSimulations
 from tests.commands import RECIPES
@@ -22,7 +22,7 @@ def test_the_period_decides_how_much_is_sent():
 
 @pytest.mark.parametrize(("ready", "trains"), [("federated/fed_avg", False), ("robust/audited", True)])
 def test_clients_train_only_if_the_server_recomputes_it(ready, trains, monkeypatch):
-    recipe = changed(load(RECIPES / f"{ready}.toml"), program={"epochs": 1})
+    recipe = override_tables(load(RECIPES / f"{ready}.toml"), program={"epochs": 1})
     training = recipe.training(recipe.workers, None)
     federation, computed = ShortFederations(recipe, recipe.workers, training), []
     compute = training.gradient._in_pieces

@@ -15,7 +15,7 @@ from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.runs import run
 from quorate.runs.recipe.recipe import load
-from quorate.runs.update_histogram import RATIOS, Histograms, measure
+from quorate.runs.update_histogram import RATIOS, Histograms, describe_distribution
 from tests.commands import stop_at, write_recipe
 from tests.tiny import randn
 
@@ -53,7 +53,7 @@ def slow_measure(values):
 @given(values=numbers, dtype=st.sampled_from([torch.float32, torch.float64]))
 def test_agrees_with_the_definition(values, dtype):
     x = torch.tensor(values, dtype=dtype)
-    told, expected = measure(x), slow_measure(x.tolist())
+    told, expected = describe_distribution(x), slow_measure(x.tolist())
     for (k, energy), (expected_k, expected_energy) in zip(told.pop("top"), expected.pop("top"), strict=True):
         assert k == expected_k
         assert energy == (None if expected_energy is None else pytest.approx(expected_energy, rel=1e-6))
@@ -64,23 +64,23 @@ def test_agrees_with_the_definition(values, dtype):
 
 def test_moments_are_those_of_known_distributions():
     generator = torch.Generator().manual_seed(1)
-    normal = measure(3 * torch.randn(200_000, generator=generator) + 1)
+    normal = describe_distribution(3 * torch.randn(200_000, generator=generator) + 1)
     assert (normal["mean"], normal["sigma"]) == (pytest.approx(1, abs=0.03), pytest.approx(3, rel=0.01))
     assert normal["kurtosis"] == pytest.approx(3, abs=0.1)
-    uniform = measure(torch.rand(200_000, generator=generator))
+    uniform = describe_distribution(torch.rand(200_000, generator=generator))
     assert uniform["kurtosis"] == pytest.approx(1.8, abs=0.02)
-    assert measure(torch.full((5,), 2.0))["kurtosis"] is None
-    assert measure(torch.zeros(3))["sigma"] == 0.0
+    assert describe_distribution(torch.full((5,), 2.0))["kurtosis"] is None
+    assert describe_distribution(torch.zeros(3))["sigma"] == 0.0
 
 
 def test_what_top_k_loses_of_a_normal_update_is_below_both_bounds():
     x = randn(1, 50_000)[0]
-    for k, energy in measure(x)["top"]:
+    for k, energy in describe_distribution(x)["top"]:
         assert 1 - energy < (1 - k / 50_000) ** 2 < 1 - k / 50_000
 
 
 def test_nothing_and_huge_and_wrong_entries_are_told():
-    assert measure(torch.tensor([math.nan, math.inf, -math.inf])) == {
+    assert describe_distribution(torch.tensor([math.nan, math.inf, -math.inf])) == {
         "entries": 3,
         "zeros": 0,
         "wrong": 3,
@@ -92,7 +92,7 @@ def test_nothing_and_huge_and_wrong_entries_are_told():
         "kurtosis": None,
         "top": [[0, None], [0, None]],
     }
-    huge = measure(torch.tensor([1e308, -1e308, 1e-308], dtype=torch.float64))
+    huge = describe_distribution(torch.tensor([1e308, -1e308, 1e-308], dtype=torch.float64))
     assert (huge["first"], len(huge["positive"])) == (-2000, 4001)
     assert huge["top"][0] == [1, 0.5]
     assert huge["sigma"] == pytest.approx(1e308 * math.sqrt(2 / 3))

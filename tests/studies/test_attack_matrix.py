@@ -202,7 +202,7 @@ def test_a_part_that_only_this_process_knows_is_attacked_too(tmp_path):
     def halve(updates, weights=None):
         return updates.mean(0) / 2
 
-    name = given.table_of("aggregator", halve)["name"]
+    name = given.component_to_table("aggregator", halve)["name"]
     text = RECIPE.split("[aggregator]")[0] + f'[aggregator]\nname = "{name}"\n'
     text += '[attack]\nname = "sign_flip"\n[adversary]\nf = 2\n'
     cells, _ = attack_matrix.plan(recipe(text), [], [], ["iid"])

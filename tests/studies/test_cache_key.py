@@ -16,7 +16,7 @@ from safetensors.torch import save_file
 
 from quorate.core.errors import QuorateWarning
 from quorate.core.user_modules import list_user_modules
-from quorate.runs.recipe.given import recipe_of
+from quorate.runs.recipe.given import build_recipe
 from quorate.runs.run import load_recipe
 from quorate.studies import cache_key
 from quorate.studies.cache_key import compute_keys
@@ -156,7 +156,7 @@ def test_after_each_change_of_one_input_the_result_is_that_of_a_fresh_run(monkey
 def run_cells(text):
     names = {"__name__": "__main__"}
     exec(text, names)
-    return recipe_of(names["task"], {**SMALL, "aggregator": names["rule"]})
+    return build_recipe(names["task"], {**SMALL, "aggregator": names["rule"]})
 
 
 def test_after_each_change_of_a_notebook_the_result_is_that_of_a_fresh_run():
@@ -171,7 +171,7 @@ def test_after_each_change_of_a_notebook_the_result_is_that_of_a_fresh_run():
 
 
 def test_other_versions_and_numerical_settings_have_other_keys(tmp_path, monkeypatch):
-    recipe = recipe_of(SMALL, {})
+    recipe = build_recipe(SMALL, {})
     record = tmp_path / "library-1.0.dist-info" / "RECORD"
     record.parent.mkdir()
     changes = [
@@ -217,11 +217,11 @@ def import_task():
 
 def test_an_edited_module_that_the_user_imported_is_not_cached_until_it_is_reloaded():
     module = import_task()
-    _, before = sweep(recipe_of(module.task, SMALL))
+    _, before = sweep(build_recipe(module.task, SMALL))
     Path("own_module.py").write_text(Path("own_module.py").read_text().replace("WIDTH = 1", "WIDTH = 16"))
     with pytest.warns(QuorateWarning, match=r"own_module\.py` has changed since it was imported.*importlib\.reload"):
-        assert sweep(recipe_of(module.task, SMALL)) == (False, before)
-    reused, after = sweep(recipe_of(importlib.reload(module).task, SMALL))
+        assert sweep(build_recipe(module.task, SMALL)) == (False, before)
+    reused, after = sweep(build_recipe(importlib.reload(module).task, SMALL))
     assert (reused, after != before) == (False, True)
 
 
@@ -229,7 +229,7 @@ def test_an_edited_module_that_the_user_imported_is_not_cached_until_it_is_reloa
 def test_a_variable_that_was_set_in_this_process_counts_although_other_processes_lack_it():
     module = import_task()
     module.WIDTH = 5
-    recipes = [recipe_of(module.task, {**SMALL, "seed": seed}) for seed in (0, 1)]
+    recipes = [build_recipe(module.task, {**SMALL, "seed": seed}) for seed in (0, 1)]
     with pytest.warns(QuorateWarning, match="other processes load a different task"):
         together = [each.result["parameters_sha256"] for each in run_trials(recipes, processes=2)]
     assert together == [sweep(each, fresh=True)[1][0] for each in recipes]
@@ -277,7 +277,7 @@ def write_factor(factor, monkeypatch):
 
 def write_reading_project(reader, at_import):
     Path("own_reading.py").write_text(READING.format(expression=READERS[reader], at_import=at_import))
-    return lambda: recipe_of(
+    return lambda: build_recipe(
         {**SMALL, "task": {"name": "own_reading.py:task"}, "optimizer": {"name": "own_reading.py:optimizer"}}, {}
     )
 

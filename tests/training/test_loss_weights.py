@@ -10,7 +10,7 @@ from torch.nn import functional as F
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.prng import Rand
 from quorate.runs.loss_notes import describe_loss
-from quorate.runs.recipe.given import recipe_of
+from quorate.runs.recipe.given import build_recipe
 from quorate.tasks import Data, Task, own_loss
 from quorate.tasks.partitions.iid import iid
 from quorate.training import loss_weights
@@ -126,7 +126,7 @@ def test_a_divided_model_refuses_a_normaliser_that_depends_on_its_outputs():
 )
 def test_a_run_says_where_workers_are_weighted_by_their_samples(name, tables, noted):
     task = losses.task(name)
-    assert len(describe_loss(recipe_of(task, tables), training(task))) == noted
+    assert len(describe_loss(build_recipe(task, tables), training(task))) == noted
 
 
 @pytest.mark.integration

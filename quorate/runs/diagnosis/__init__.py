@@ -69,7 +69,7 @@ def diagnose(
                 steps, measures = experiments.train_pooled()
                 evidence.baselines = {**evidence.baselines, f"one machine with all data, {steps} steps": measures}
             if is_wanted:
-                is_allowed, found["why"] = _ask(evidence, experiments, confirm)
+                is_allowed, found["why"] = _approve_experiments(evidence, experiments, confirm)
                 if is_allowed:
                     log("diagnosis: simulating the run again, with one setting changed at a time")
                     try:
@@ -107,7 +107,7 @@ def find_obstacle(evidence: Evidence) -> str | None:
     return None
 
 
-def _ask(evidence: Evidence, experiments: Experiments, confirm: Callable[[str], bool] | None) -> tuple[bool, str]:
+def _approve_experiments(evidence: Evidence, experiments: Experiments, confirm: Callable[[str], bool] | None) -> tuple[bool, str]:
     """Decide, by asking the user or by cost, whether to run the experiments; return that and a note for the user."""
     total, once, privacy = experiments.count_total_cost(), experiments.count_cost(), evidence.recipe.privacy
     cost = f"The experiments take about {total / once:.0f} times the run's computation ({total:.0e} multiplications)."

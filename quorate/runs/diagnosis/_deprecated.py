@@ -33,7 +33,7 @@ class Finding(NamedTuple):
     name: str = ""
 
 
-def _ask_for(*names: str) -> Callable[[Evidence], Finding | None]:
+def _make_cause_finder(*names: str) -> Callable[[Evidence], Finding | None]:
     """Return a function that diagnoses a run and returns a `Finding` if its cause is one of `names`."""
 
     def find(evidence: Evidence) -> Finding | None:
@@ -45,12 +45,12 @@ def _ask_for(*names: str) -> Callable[[Evidence], Finding | None]:
     return find
 
 
-absent_clients, few_steps = _ask_for("absent_clients"), _ask_for("few_steps")
-frozen_layers, learning_rate = _ask_for("frozen_layers"), _ask_for("learning_rate")
-malicious_workers, unscaled_inputs = _ask_for("malicious_workers"), _ask_for("unscaled_inputs")
-separate_workers, uneven_classes = _ask_for("topology"), _ask_for("skewed_partition")
-lossy_exchange = _ask_for("privacy_noise", "compression", "topology", "period")
-better_alone = contradicting_labels = diverged_replicas = unbalanced_classes = unrelated_labels = _ask_for()
+absent_clients, few_steps = _make_cause_finder("absent_clients"), _make_cause_finder("few_steps")
+frozen_layers, learning_rate = _make_cause_finder("frozen_layers"), _make_cause_finder("learning_rate")
+malicious_workers, unscaled_inputs = _make_cause_finder("malicious_workers"), _make_cause_finder("unscaled_inputs")
+separate_workers, uneven_classes = _make_cause_finder("topology"), _make_cause_finder("skewed_partition")
+lossy_exchange = _make_cause_finder("privacy_noise", "compression", "topology", "period")
+better_alone = contradicting_labels = diverged_replicas = unbalanced_classes = unrelated_labels = _make_cause_finder()
 
 
 class TooSlow(Exception):

@@ -89,7 +89,7 @@ class Evidence:
         if not training.task.has_loss:
             return None
         try:
-            return Tested.drawn(training) if len(training.task.test) else None
+            return Tested.from_test_data(training) if len(training.task.test) else None
         except UnequalShapes:  # they are evaluated one by one
             return None
 

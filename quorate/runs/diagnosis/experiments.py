@@ -26,8 +26,8 @@ from quorate.federated.round_settings import DAY
 from quorate.runs import run_folder
 from quorate.runs.diagnosis.evidence import Evidence
 from quorate.runs.diagnosis.suspects import Change, Suspect, list_suspects, set_value
-from quorate.runs.engines.simulator import play
-from quorate.runs.open_run import is_divergence, program_of
+from quorate.runs.engines.simulator import simulate_recipe
+from quorate.runs.open_run import is_divergence, build_program
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.schema import DEFAULTS
 from quorate.runs.recorder import IntervalRecorder
@@ -88,7 +88,7 @@ class Experiments:
             rounds = read_lines(evidence.where / "metrics.jsonl")[-1]["step"]
             recipe = set_value(recipe, "program", "rounds", rounds).recipe or recipe
         self.recipe = recipe
-        self._has_proofs = _name_protocol(recipe) == "encrypted_proofs"
+        self._has_proofs = _secure_protocol_name(recipe) == "encrypted_proofs"
         self.suspects = [each for each in list_suspects(recipe, self._training) if each.changes]
         self.done: list[dict[str, Any]] = []
         """The `experiments` of the diagnosis."""
@@ -144,7 +144,7 @@ class Experiments:
         per_batch = self._per_batch + (_PER_PROVEN_STEP if self._has_proofs else 0)
         cost = batches * per_batch + (samples + sum(map(len, self._blocks)) / 3) * self._per_sample
         recipe = _without_encryption(change.recipe or self.recipe)
-        if _name_protocol(recipe) == "homomorphic":
+        if _secure_protocol_name(recipe) == "homomorphic":
             program = recipe.tables["program"]
             updates = program.get("rounds", 1) * (program.get("cohort") or program.get("buffer") or 1)
             cost += updates * (_PER_ENCRYPTION + _PER_ENCRYPTED * self._training.layout.numel)
@@ -175,7 +175,7 @@ class Experiments:
             return [], unchanged
         suspect, best = helping[0]
         others = [each for each in tried if each[0].name != suspect.name]
-        if rivals := [each for each in others if not _leads(suspect, best, *each, unchanged)]:
+        if rivals := [each for each in others if not _clearly_outperforms(suspect, best, *each, unchanged)]:
             return sorted([helping[0], *rivals], key=lambda each: -each[1].skill), unchanged
         if suspect.is_general and any(outcome.problem and not other.is_general for other, outcome in others):
             return [], unchanged  # a suspect that could not be tried may be the cause
@@ -184,7 +184,7 @@ class Experiments:
             return [], unchanged
         for other, outcome in others[:1]:
             is_close = outcome.beats(unchanged, _LEAST_GAIN)
-            if is_close and not _leads(suspect, again, other, self.run(outcome.change, 1), unchanged_again):
+            if is_close and not _clearly_outperforms(suspect, again, other, self.run(outcome.change, 1), unchanged_again):
                 return [helping[0], (other, outcome)], unchanged
         return helping[:1], unchanged
 
@@ -256,11 +256,11 @@ class Experiments:
             task, plan = replace(change.task(self._task), model=build), recipe.plan(size)
             training = recipe.poisoned(Training(task, recipe.partition, plan.trainers, recipe.rand), size)
             if plan.federated:
-                return training, _play_federation(recipe, size, training)
-            return training, play(recipe, size, training, recorder=IntervalRecorder(recipe.record))[0]
+                return training, _simulate_federation(recipe, size, training)
+            return training, simulate_recipe(recipe, size, training, recorder=IntervalRecorder(recipe.record))[0]
 
 
-def _name_protocol(recipe: Recipe) -> object:
+def _secure_protocol_name(recipe: Recipe) -> object:
     """Return the recipe's `secure_aggregation` setting, or its `name` if it is a table."""
     given = recipe.privacy.secure_aggregation
     return given.get("name") if isinstance(given, Mapping) else given
@@ -272,7 +272,7 @@ def _without_encryption(recipe: Recipe) -> Recipe:
     It does unless failures, or the time that messages take, decide which updates are in a sum.
     """
     program = recipe.tables["program"]
-    if _name_protocol(recipe) != "homomorphic" or program["name"] != "federated":
+    if _secure_protocol_name(recipe) != "homomorphic" or program["name"] != "federated":
         return recipe
     if program["over_selection"] or program["deadline"] < DAY:
         return recipe
@@ -281,27 +281,27 @@ def _without_encryption(recipe: Recipe) -> Recipe:
     return replace(recipe, privacy=recipe.privacy.model_copy(update={"secure_aggregation": True}))
 
 
-def _play_federation(recipe: Recipe, size: int, training: Training) -> Tensor:
+def _simulate_federation(recipe: Recipe, size: int, training: Training) -> Tensor:
     """Simulate a federation, whose noise is charged to a temporary ledger, and return its parameters (d,)."""
     from quorate.engines.local_training.trainer import CohortTrainer
     from quorate.federated.client import client_of
-    from quorate.runs.federation.simulation import exchange_of, simulator_of
+    from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
     from quorate.runs.privacy_ledger import with_trial_budget
 
     recipe = _without_encryption(recipe)
     recipe = replace(recipe, privacy=recipe.privacy.model_copy(update={"ledger": None, "max_epsilon": None}))
     with ExitStack() as stack:
-        exchange = exchange_of(recipe, size, training)
+        exchange = build_simulated_exchange(recipe, size, training)
         if recipe.privacy.noise_multiplier or recipe.privacy.example_noise_multiplier:
             exchange = stack.enter_context(with_trial_budget(exchange, recipe))[0]
         trainer = stack.enter_context(closing(CohortTrainer(training.gradient, recipe.is_exact(size))))
         clients = client_of(recipe.program, training, exchange, size)
-        simulator = simulator_of(recipe, clients, recorder=IntervalRecorder(recipe.record), train=trainer)
-        parameters: Tensor = simulator.run(program_of(recipe, size, training, exchange))
+        simulator = build_federation_simulator(recipe, clients, recorder=IntervalRecorder(recipe.record), train=trainer)
+        parameters: Tensor = simulator.run(build_program(recipe, size, training, exchange))
         return parameters
 
 
-def _leads(suspect: Suspect, best: Outcome, other: Suspect, rival: Outcome, unchanged: Outcome) -> bool:
+def _clearly_outperforms(suspect: Suspect, best: Outcome, other: Suspect, rival: Outcome, unchanged: Outcome) -> bool:
     """Return whether a suspect's best change recovers clearly more skill than another suspect's change."""
     share = 0.6 if suspect.is_general and not other.is_general else _LEAD[suspect.is_general]
     return not rival.beats(unchanged, _LEAST_GAIN / 2) or best.beats(rival, share * (best.skill - unchanged.skill))

@@ -30,7 +30,7 @@ def diagnose_folder(
     is_finished = facts["status"] == "finished"
     if not is_finished and not (facts["status"] == "failed" and "finite" in str(facts.get("error"))):
         raise RunError(f"`{where}` has neither finished nor diverged", f"quorate resume {quote_path(where)}")
-    recipe, size = run_folder.recipe_of(where), int(facts["workers"])
+    recipe, size = run_folder.read_run_recipe(where), int(facts["workers"])
     recipe.require_training("a diagnosis")
     data = data or (Path(facts["data"]) if facts["data"] else None)
     torch.set_num_threads(recipe.simulator.threads)
@@ -39,13 +39,13 @@ def diagnose_folder(
     if (obstacle := find_obstacle(evidence)) is not None or evidence.tested is None:
         raise RunError(f"`{where}` can't be diagnosed: {obstacle}")
     training = evidence.tested.training
-    if facts.get(run_folder.SAMPLES) not in (None, run_folder.samples_of(training).get(run_folder.SAMPLES)):
+    if facts.get(run_folder.SAMPLES) not in (None, run_folder.training_data_facts(training).get(run_folder.SAMPLES)):
         raise RunError(f"the training data have changed since `{where}` was run", "run its recipe again")
     if is_finished:
         parameters = final_model.flat_parameters(where / "parameters.safetensors", training)
         evidence = replace(evidence, parameters=parameters, measures=training.measure(parameters)[0])
         evidence.facts = {**facts, "data": data}
-    with run_folder.locked(where):
+    with run_folder.lock_folder(where):
         if not (found := diagnose(evidence, confirm, log)):
             raise RunError(f"`{where}` can't be diagnosed: its model's {evidence.measure} can't be computed")
         before = facts.get(ENTRY) or {}

@@ -212,7 +212,7 @@ def _suspect_data(training: Training) -> Iterator[Suspect]:
     if task.l2:
         change = Change("l2 = 0 in the task", task=lambda task: replace(task, l2=0.0))
         yield Suspect("weight_decay", f"the task's weight decay is too strong (l2 = {task.l2:g})", [change])
-    if (of_x := find_scale(Tested.trained(training).x)) is not None:
+    if (of_x := find_scale(Tested.from_training_data(training).x)) is not None:
         mean, deviation = (each.cpu() for each in of_x)
 
         def scale(model: nn.Module) -> None:

@@ -40,14 +40,14 @@ class Tested:
     y: Tensor
 
     @classmethod
-    def drawn(cls, training: Training) -> Tested:
+    def from_test_data(cls, training: Training) -> Tested:
         """Draw random test samples, at most as many as fit into one evaluation batch."""
         test, rand = training.task.test, training.rand.fold("diagnosis", "test")
         chosen = torch.randperm(len(test), generator=rand.generator())[: min(_MOST, training.evaluation_batch)]
         return cls(training, *test.take(chosen.sort().values, rand, ("diagnosis",)))
 
     @classmethod
-    def trained(cls, training: Training) -> Tested:
+    def from_training_data(cls, training: Training) -> Tested:
         """Draw random training samples, at most as many as fit into one evaluation batch."""
         rand, train = training.rand.fold("diagnosis", "train"), training.train
         chosen = torch.randperm(len(train), generator=rand.generator())[: min(_MOST, training.evaluation_batch)]
@@ -84,16 +84,16 @@ class Tested:
         if metric is accuracy and one.y.dim() > 1 and outputs.numel() != one.y.numel():
             metric = Accuracy(ignored=IGNORED)
         if isinstance(metric, Accuracy):
-            return {"accuracy": one._guess_accuracy(metric)}
+            return {"accuracy": one._majority_class_accuracy(metric)}
         if isinstance(returned, tuple):  # the loss would take rows of the guess for the model's several outputs
             return {}
         is_small = len(task.test) * outputs[0].numel() <= _MOST_OUTPUTS
         y = task.test.y if is_small and (task.test.in_memory or one.y.dim() == 1) else self.y
         if y.shape[1:] != one.y.shape[1:]:  # the sample's outputs don't show the shape of those of others
             return {}
-        return self.training.measure_outputs(one._constant(outputs, y.cpu()), y.cpu())[0]
+        return self.training.measure_outputs(one._constant_outputs(outputs, y.cpu()), y.cpu())[0]
 
-    def _guess_accuracy(self, metric: Accuracy) -> float:
+    def _majority_class_accuracy(self, metric: Accuracy) -> float:
         """Return the test accuracy of predicting the most frequent training class, per column for multi-label tasks."""
         task, known, count = self.training.task, list[Tensor](), 0
         train = task.train
@@ -125,12 +125,12 @@ class Tested:
             has_columns = metric.threshold is not None and y.dim() == 2 and labels.numel() == y.numel()
             yield labels.reshape(-1, y.shape[1] if has_columns else 1)
 
-    def _constant(self, outputs: Tensor, y: Tensor) -> Tensor:
+    def _constant_outputs(self, outputs: Tensor, y: Tensor) -> Tensor:
         """Return the constant baseline's outputs for targets y (n, ...), shaped like the example `outputs` of a
         model.
         """
         shape, train = (len(y), *outputs.shape[1:]), self.training.task.train
-        targets = train.y[:_KNOWN_TARGETS] if train.in_memory or y.dim() == 1 else Tested.trained(self.training).y
+        targets = train.y[:_KNOWN_TARGETS] if train.in_memory or y.dim() == 1 else Tested.from_training_data(self.training).y
         function, _ = unwrap_loss(self.training.task.loss) or (None, None)
         if targets.is_floating_point() or outputs.numel() == self.y.numel():
             mean = targets.double().mean(dim=0 if targets.shape[1:] == y.shape[1:] else None)

@@ -74,7 +74,7 @@ class Engine:
         """
         return None
 
-    def elsewhere(
+    def run_remotely(
         self, recipe: Recipe, out: Path | None, data: Path | None, progress: Progress | None, log: Log
     ) -> dict[str, Any] | None:
         """Let other machines load the task and execute the run; return None if this engine runs it locally.
@@ -114,7 +114,7 @@ class Engine:
                 f"each real worker uses its own GPU, so --device must be cpu, cuda or auto; got `{device}`",
                 "--device cuda; the variable CUDA_VISIBLE_DEVICES selects among the GPUs",
             )
-        kind = workloads.of(recipe, recipe.workers)
+        kind = workloads.workload_for_recipe(recipe, recipe.workers)
         if device in ("cuda", "auto") and not (kind.on_gpus and self.on_gpus):
             owner = f"`{recipe.tables['program']['name']}`" if self.on_gpus else f"{self.name} runs"
             limit = f"real workers of {owner} train on the CPU only"
@@ -126,7 +126,7 @@ class Engine:
         kind.require_device(recipe)
         return recipe, {"device": recipe.processes.device, "threads": recipe.processes.threads}
 
-    def inform(self, where: Path) -> None:
+    def notify_finished(self, where: Path) -> None:
         """Notify participants that are still waiting that the run has finished."""
 
     def prepare(self, recipe: Recipe, size: int, data: Path | None, log: Log) -> Prepared:
@@ -138,25 +138,25 @@ class Engine:
         from quorate.runs.self_check import run_self_check
         from quorate.runs.special_parameters import check_parameters
 
-        kind = workloads.of(recipe, size)
+        kind = workloads.workload_for_recipe(recipe, size)
         with readable():
             training = self.load(recipe, size, data)
         kind.require_possible(recipe, training)
         check_parameters(recipe, training)
-        for note in (*training.task.notes, *kind.expected(recipe, training), *describe_loss(recipe, training)):
+        for note in (*training.task.notes, *kind.describe_expected_effects(recipe, training), *describe_loss(recipe, training)):
             log(note)
         for note in (*describe_selection(recipe, training), *check_study(recipe, training)):
             log(note)
-        recipe = recipe.with_steps(training, self.first_members(recipe, size)).with_task(training.task.settled)
-        recipe, decisions = kind.settled(recipe, size, training, simulated=self.simulated)
+        recipe = recipe.with_steps(training, self.initial_member_count(recipe, size)).with_task(training.task.settled)
+        recipe, decisions = kind.resolve_open_settings(recipe, size, training, simulated=self.simulated)
         self.warn_of_memory(recipe, size, training, log)
         recipe, findings, is_changed = run_self_check(recipe, size, training, simulated=self.simulated)
         if is_changed:
             del training  # before the next one takes its memory
             training = self.load(recipe, size, data)
         findings.log(log)
-        facts = {"batching": None, "parameters": training.layout.numel, **run_folder.samples_of(training)}
-        facts |= run_folder.base_model_of(training) | findings.as_facts()
+        facts = {"batching": None, "parameters": training.layout.numel, **run_folder.training_data_facts(training)}
+        facts |= run_folder.base_model_facts(training) | findings.as_facts()
         facts |= run_folder.identify_test_data(training) if self.simulated else {}
         return Prepared(recipe, training, facts | decisions | self.facts(recipe, size, training, log))
 
@@ -164,7 +164,7 @@ class Engine:
         """Log a warning if the run will not fit into the memory of this machine or of its GPU."""
         from quorate.runs.memory.shortage import warn_of_shortage
 
-        where = "simulation" if self.simulated else "one_machine" if launched() is None else "worker"
+        where = "simulation" if self.simulated else "one_machine" if launcher_world_size() is None else "worker"
         for warning in warn_of_shortage(recipe, size, training, where, self.device):
             log(warning)
 
@@ -174,7 +174,7 @@ class Engine:
         training.task.train.require_all()
         return training
 
-    def first_members(self, recipe: Recipe, size: int) -> int | None:
+    def initial_member_count(self, recipe: Recipe, size: int) -> int | None:
         """Return the initial number of training ranks if membership can change during the run; otherwise None."""
         return None
 
@@ -198,7 +198,7 @@ class Engine:
         raise NotImplementedError
 
 
-def of(name: str) -> Engine:
+def create_engine(name: str) -> Engine:
     """Create the engine that has a given name.
 
     Raises:
@@ -211,7 +211,7 @@ def of(name: str) -> Engine:
     return found
 
 
-def launched() -> int | None:
+def launcher_world_size() -> int | None:
     """Return the number of processes that a launcher such as torchrun has started for a run; None if there is none."""
     from quorate.core.torchrun import under_torchrun
 

@@ -11,10 +11,10 @@ from quorate.core.log import Problem
 from quorate.core.settings import EarlyStoppingSettings
 from quorate.runs import run_folder
 from quorate.runs.elastic_coordinator import Options as Options
-from quorate.runs.elastic_coordinator import coordinate, quorum_of
-from quorate.runs.elastic_worker import require_elastic, training_of
+from quorate.runs.elastic_coordinator import coordinate, resolve_quorum
+from quorate.runs.elastic_worker import require_elastic, load_elastic_training
 from quorate.runs.engines import Engine, Prepared
-from quorate.runs.engines.simulator import chosen_codec
+from quorate.runs.engines.simulator import choose_adaptive_codec
 from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.prepared import PreparedTask
@@ -45,10 +45,10 @@ class Elastic(Engine):
     def load(self, recipe: Recipe, size: int, data: Path | None) -> PreparedTask:
         """Load the task for workers that each have access to all data."""
         require_elastic(recipe, size)
-        quorum_of(size, self.options.minimum)
-        return training_of(recipe, data)
+        resolve_quorum(size, self.options.minimum)
+        return load_elastic_training(recipe, data)
 
-    def first_members(self, recipe: Recipe, size: int) -> int | None:
+    def initial_member_count(self, recipe: Recipe, size: int) -> int | None:
         return size
 
     def prepare(self, recipe: Recipe, size: int, data: Path | None, log: Log) -> Prepared:
@@ -60,12 +60,12 @@ class Elastic(Engine):
 
     def facts(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
         options = self.options
-        found = {"token": token_hex(8), "minimum": quorum_of(size, options.minimum)}
-        return found | {"host": options.host, "respawn": options.respawn, **chosen_codec(recipe, size, training, log)}
+        found = {"token": token_hex(8), "minimum": resolve_quorum(size, options.minimum)}
+        return found | {"host": options.host, "respawn": options.respawn, **choose_adaptive_codec(recipe, size, training, log)}
 
     def resize(self, where: Path, size: int, log: Log) -> None:
         """Change the initial number of workers, and with it the quorum."""
-        run_folder.update(where, {"workers": size, "minimum": quorum_of(size, None)})
+        run_folder.update(where, {"workers": size, "minimum": resolve_quorum(size, None)})
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
         facts = run_folder.read(run.where)

@@ -36,16 +36,16 @@ class Federation(Engine):
         """Load the task as the server does; each client loads its own shard."""
         _require_installed()
         from quorate.runs.federation.encryption_library import describe_fallback, require_library
-        from quorate.runs.federation.handshake import require_federated, training_of
+        from quorate.runs.federation.handshake import require_federated, load_federated_training
 
         require_federated(recipe)
         require_library(recipe)
         for warning in describe_fallback(recipe):
             log(warning)
         with readable():
-            training = training_of(recipe, data, None if recipe.plan(size).trains else size)
+            training = load_federated_training(recipe, data, None if recipe.plan(size).trains else size)
         if not recipe.plan(size).trains:  # no process is started for a study whose sites or columns don't fit
-            workloads.of(recipe, size).require_possible(recipe, training)
+            workloads.workload_for_recipe(recipe, size).require_possible(recipe, training)
             for note in training.task.notes:
                 log(note)
         if has_study(recipe):
@@ -54,8 +54,8 @@ class Federation(Engine):
         recipe, findings, _ = run_self_check(recipe, size, training, simulated=False)
         findings.log(log)
         facts = {"batching": "exact", "parameters": training.layout.numel, "here": True}
-        facts |= run_folder.base_model_of(training) | findings.as_facts()
-        return Prepared(recipe.with_task(training.task.settled), training, facts | run_folder.skipped_of(training))
+        facts |= run_folder.base_model_facts(training) | findings.as_facts()
+        return Prepared(recipe.with_task(training.task.settled), training, facts | run_folder.skipped_sample_facts(training))
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
         _require_installed()
@@ -66,7 +66,7 @@ class Federation(Engine):
             return local.launch_processes(run.where, run.size, run.show, run.poll)
         return local.resume_server(run.where, run.progress)
 
-    def inform(self, where: Path) -> None:
+    def notify_finished(self, where: Path) -> None:
         """Tell clients that are still trying to connect that the run has finished."""
         if "identity" not in run_folder.read(where):
             return

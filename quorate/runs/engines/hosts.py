@@ -40,19 +40,19 @@ class Hosts(Engine):
         super().with_options(**given)
         return Hosts([each.strip() for each in (hosts or "").split(",") if each.strip()])
 
-    def elsewhere(
+    def run_remotely(
         self, recipe: Recipe, out: Path | None, data: Path | None, progress: Progress | None, log: Log
     ) -> dict[str, Any]:
         if not self.names:
             raise RecipeError("the engine `hosts` needs a list of machines", "--hosts office1,office2")
-        folder = run_folder.reserved(out, recipe.name)
+        folder = run_folder.reserve_folder(out, recipe.name)
         stem = re.sub(r"[^\w.-]+", "_", folder.resolve().name, flags=re.ASCII).lstrip(".-")[:80]
         note = HostsNote(f"{stem or 'run'}-{token_hex(4)}", self.names)
         asked = {"name": recipe.name, "recipe": recipe.to_toml(), "folder": str(recipe.folder.resolve())}
         with handle_signals(), cluster.connect_hosts(self.names, log) as hosts:
             for host in hosts:
                 host.open_run(note.name)
-            with _noted(folder, note, hosts):
+            with _hold_remote_run_folder(folder, note, hosts):
                 _train(hosts, asked, folder, note, data, progress, log)
                 return _finish(hosts, folder, log)
 
@@ -73,8 +73,8 @@ class Hosts(Engine):
             kept = [host.open_run(note.name if NAME.fullmatch(note.name) else "_") for host in hosts]
             _require_stopped(note, kept)
             if before is None:
-                run_folder.reserved(folder, note.name)
-            with _noted(folder, note, hosts):
+                run_folder.reserve_folder(folder, note.name)
+            with _hold_remote_run_folder(folder, note, hosts):
                 if finished := [host for host, each in zip(hosts, kept, strict=True) if each["finished"]]:
                     finished[0].fetch(folder)
                 else:
@@ -130,15 +130,15 @@ def _finish(hosts: Sequence[cluster.Host], folder: Path, log: Log) -> dict[str, 
             for path in host.remove_run([each.name for each in folder.glob("*.safetensors")]):
                 log(f"`{host.name}` keeps its part of the model: {path}")
         except RunError as error:
-            log(f"{error.problem}; run `{_removal(host)}` on that machine to remove the rest of the run")
+            log(f"{error.problem}; run `{_removal_command(host)}` on that machine to remove the rest of the run")
     (folder / run_folder.HOSTS_NOTE).unlink()
     return result
 
 
 @contextmanager
-def _noted(folder: Path, note: HostsNote, hosts: Sequence[cluster.Host]) -> Iterator[None]:
+def _hold_remote_run_folder(folder: Path, note: HostsNote, hosts: Sequence[cluster.Host]) -> Iterator[None]:
     """Lock the local run folder and note in it which hosts store the run; on failure, fetch the checkpoints."""
-    with run_folder.locked(folder), track_run(folder):
+    with run_folder.lock_folder(folder), track_run(folder):
         note.write(folder)
         try:
             yield
@@ -151,7 +151,7 @@ def _noted(folder: Path, note: HostsNote, hosts: Sequence[cluster.Host]) -> Iter
             if is_here:
                 with suppress(QuorateError):  # then `quorate resume` continues on the machines
                     _fetch_checkpoints(hosts, folder, note)
-                error.add_note(run_folder.state_of(folder))
+                error.add_note(run_folder.describe_stopped_run(folder))
             if is_here and not any((folder / "checkpoints").glob("step-*")):  # the machines keep nothing either
                 (folder / run_folder.HOSTS_NOTE).unlink()
             else:
@@ -159,17 +159,17 @@ def _noted(folder: Path, note: HostsNote, hosts: Sequence[cluster.Host]) -> Iter
                     f"`quorate resume {quote_path(folder)} --hosts {','.join(note.hosts)}` continues the run on these"
                     " machines"
                 )
-                error.add_note(f"on each machine, `{_removal(hosts[0])}` removes its files of the run")
+                error.add_note(f"on each machine, `{_removal_command(hosts[0])}` removes its files of the run")
             raise
 
 
 def _fetch_checkpoints(hosts: Sequence[cluster.Host], folder: Path, note: HostsNote) -> None:
     """Copy all ranks' checkpoints here so that the run can resume locally, unless parties hold their own columns."""
-    if not run_folder.recipe_of(folder).plan(len(hosts)).by_columns:
+    if not run_folder.read_run_recipe(folder).plan(len(hosts)).by_columns:
         for host in hosts[1:]:
             host.fetch(folder, "checkpoints/*")
         replace(note, copied=True).write(folder)
 
 
-def _removal(host: cluster.Host) -> str:
+def _removal_command(host: cluster.Host) -> str:
     return f"rm -r {shlex.quote(host.facts['kept']['folder'])}"

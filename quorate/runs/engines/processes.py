@@ -34,7 +34,7 @@ class Processes(Engine):
             return None
         from quorate.runs import process_worker
 
-        return process_worker.torchrun(create, progress, recipe.processes.timeout, data, self.own_folder)[1]
+        return process_worker.run_under_torchrun(create, progress, recipe.processes.timeout, data, self.own_folder)[1]
 
     def configure(
         self, recipe: Recipe, device: str | None, threads: int | None, log: Log
@@ -56,7 +56,7 @@ class Processes(Engine):
         if recipe.chooses_codec:
             from quorate.runs import codec_selection
 
-            codec_selection.adaptive_of(recipe, size)
+            codec_selection.find_adaptive_codec(recipe, size)
         return {}
 
     def resize(self, where: Path, size: int, log: Log) -> None:

@@ -21,7 +21,7 @@ from quorate.programs import find_ending
 from quorate.runs import run_folder
 from quorate.runs.devices import choose_shared_device, move_training, with_settings
 from quorate.runs.engines import Engine
-from quorate.runs.open_run import Log, OpenRun, exchange_of, program_of
+from quorate.runs.open_run import Log, OpenRun, build_run_exchange, build_program
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.stop_checkpoint import stop_checkpoint
 from quorate.tasks.partitions.iid import iid
@@ -45,25 +45,25 @@ class Simulator(Engine):
     def load(self, recipe: Recipe, size: int, data: Path | None) -> PreparedTask:
         """Load the task; if the program restarts on membership changes, every worker gets access to all data."""
         torch.set_num_threads(recipe.simulator.threads)
-        if restarts(recipe, schedule_of(recipe, size)):
-            from quorate.runs.elastic_worker import training_of
+        if restarts_on_member_change(recipe, resolve_fault_schedule(recipe, size)):
+            from quorate.runs.elastic_worker import load_elastic_training
 
-            return training_of(recipe, data)
+            return load_elastic_training(recipe, data)
         training = super().load(recipe, size, data)
         if isinstance(training, Training):
             memory = enumerate(values_by_machine(recipe.cluster, size, "memory"))
             training.memory = {rank: bytes for rank, bytes in memory if bytes is not None}
         return training
 
-    def first_members(self, recipe: Recipe, size: int) -> int | None:
-        schedule = schedule_of(recipe, size)
-        return len(schedule.present(0.0)) if restarts(recipe, schedule) else None
+    def initial_member_count(self, recipe: Recipe, size: int) -> int | None:
+        schedule = resolve_fault_schedule(recipe, size)
+        return len(schedule.present(0.0)) if restarts_on_member_change(recipe, schedule) else None
 
     def facts(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
         found: dict[str, Any] = {"batching": "exact" if recipe.is_exact(size) else "vectorised"}
-        if (schedule := schedule_of(recipe, size)).events:
+        if (schedule := resolve_fault_schedule(recipe, size)).events:
             found["schedule"] = schedule.describe(len(schedule.events))
-        return found | chosen_codec(recipe, size, training, log)
+        return found | choose_adaptive_codec(recipe, size, training, log)
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
         recipe, size = run.recipe, run.size
@@ -73,8 +73,8 @@ class Simulator(Engine):
             from quorate.runs.federation import simulation
 
             return simulation.simulate(run)
-        schedule, batching = schedule_of(recipe, size), Batching(exact=recipe.is_exact(size))
-        if restarts(recipe, schedule):
+        schedule, batching = resolve_fault_schedule(recipe, size), Batching(exact=recipe.is_exact(size))
+        if restarts_on_member_change(recipe, schedule):
             from quorate.runs import elastic_simulation
 
             return elastic_simulation.simulate(run, schedule, batching)
@@ -83,7 +83,7 @@ class Simulator(Engine):
         if find_ending(recipe.program) is not None:  # most programs commit their model
             from quorate.runs.returned_model import model_at_step
 
-            model = model_at_step(recipe.program, training, exchange_of(recipe, size, training, run.facts))
+            model = model_at_step(recipe.program, training, build_run_exchange(recipe, size, training, run.facts))
         initial = run.offload_initial()
         saved = checkpoint.latest(run.where / "checkpoints", 1)
         record = run.recorder(range(size), size, trace, saved, model=model, initial=initial)
@@ -92,21 +92,21 @@ class Simulator(Engine):
             from quorate.runs.elastic_simulation import MembershipRecorder
 
             recorder = MembershipRecorder(record, run.where, size, run.log)
-        with run.recorded(record, range(size), recorder) as records:
+        with run.open_records(record, range(size), recorder) as records:
             if initial is not None and records.recorder is record:  # an observer may keep what the ranks commit
                 batching.owners = size
             records.train(
-                lambda program: play(
+                lambda program: simulate_recipe(
                     recipe, size, training, program=program, recorder=records.recorder, trace=trace, batching=batching
                 )
             )
         note_batching(run.where, batching.reasons)
         if recipe.diagnosis.mixed:
-            run.baselines["equally mixed data"] = with_mixed_data(recipe, size, training)
+            run.baselines["equally mixed data"] = train_iid_baseline(recipe, size, training)
         return records.result(trace.summary())
 
 
-def play(
+def simulate_recipe(
     recipe: Recipe,
     size: int,
     training: PreparedTask,
@@ -132,19 +132,19 @@ def play(
         batching: how gradients are computed; None: as a run does.
         callbacks: callbacks that are passed to the exchange.
     """
-    schedule, batching = schedule_of(recipe, size), batching or Batching(exact=recipe.is_exact(size))
-    trace, changing = trace or Trace(size), restarts(recipe, schedule)
+    schedule, batching = resolve_fault_schedule(recipe, size), batching or Batching(exact=recipe.is_exact(size))
+    trace, changing = trace or Trace(size), restarts_on_member_change(recipe, schedule)
     if program is None:
-        training = members_of(recipe, size, training)
-        exchange = exchange or exchange_of(recipe, None if changing else size, training)
-        program = program_of(recipe, size, training, exchange, settings, **callbacks)
+        training = adapt_to_membership(recipe, size, training)
+        exchange = exchange or build_run_exchange(recipe, None if changing else size, training)
+        program = build_program(recipe, size, training, exchange, settings, **callbacks)
     if changing:
         from quorate.runs import elastic_simulation
         from quorate.training.elastic_sampler import ElasticTraining
 
         assert isinstance(training, ElasticTraining)
         epochs = elastic_simulation.RecordedEpochs(recorder or NullRecorder(), training.layout)
-        return elastic_simulation.play(recipe, schedule, training, program, epochs, trace, batching, cluster=cluster)
+        return elastic_simulation.simulate_program(recipe, schedule, training, program, epochs, trace, batching, cluster=cluster)
     return simulators.Simulator(
         size,
         cluster or recipe.cluster,
@@ -158,29 +158,29 @@ def play(
     ).run(program)
 
 
-def with_mixed_data(recipe: Recipe, size: int, training: PreparedTask) -> Mapping[str, float]:
+def train_iid_baseline(recipe: Recipe, size: int, training: PreparedTask) -> Mapping[str, float]:
     """Repeat the run with the data partitioned IID among the workers, and return its metrics; {} if it diverges."""
     if not isinstance(training, Training):
         return {}
     mixed = recipe.poisoned(Training(training.task, iid, training.size, training.rand, training.device), size)
     try:
-        return mixed.evaluate(play(recipe, size, mixed)[0])
+        return mixed.evaluate(simulate_recipe(recipe, size, mixed)[0])
     except QuorateError as error:
         if error.hint != NOT_FINITE:
             raise
         return {}
 
 
-def members_of(recipe: Recipe, size: int, training: PreparedTask) -> PreparedTask:
+def adapt_to_membership(recipe: Recipe, size: int, training: PreparedTask) -> PreparedTask:
     """Return the prepared task for a simulation, converted to an elastic one if membership changes restart it."""
-    if not restarts(recipe, schedule_of(recipe, size)):
+    if not restarts_on_member_change(recipe, resolve_fault_schedule(recipe, size)):
         return training
     from quorate.runs.elastic_worker import with_all_data
 
     return with_all_data(recipe, training)
 
 
-def schedule_of(recipe: Recipe, size: int) -> FaultSchedule:
+def resolve_fault_schedule(recipe: Recipe, size: int) -> FaultSchedule:
     """Return the schedule of faults that a simulation of the recipe applies.
 
     Raises:
@@ -188,24 +188,24 @@ def schedule_of(recipe: Recipe, size: int) -> FaultSchedule:
     """
     if not recipe.cluster.event:
         return FaultSchedule(recipe.cluster, size)
-    from quorate.runs.elastic_simulation import possible_schedule
+    from quorate.runs.elastic_simulation import build_fault_schedule
 
-    return possible_schedule(recipe, size)
+    return build_fault_schedule(recipe, size)
 
 
-def restarts(recipe: Recipe, schedule: FaultSchedule) -> bool:
+def restarts_on_member_change(recipe: Recipe, schedule: FaultSchedule) -> bool:
     """Return whether members change during the run and the program must restart because it is not fault-tolerant."""
     return schedule.changes_members and not recipe.plan(schedule.size).fault_tolerant
 
 
-def chosen_codec(recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
+def choose_adaptive_codec(recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
     """Choose and log the `adaptive` codec for the recipe's cluster; return its `run.json` entry, or {} without one."""
     if not recipe.chooses_codec:
         return {}
     from quorate.runs import codec_selection
 
-    facts = codec_selection.for_described(recipe, size, training)
-    codec_selection.tell(facts, log)
+    facts = codec_selection.choose_for_cluster(recipe, size, training)
+    codec_selection.log_choice(facts, log)
     return facts
 
 

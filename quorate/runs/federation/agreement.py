@@ -58,10 +58,10 @@ _MOST = 60  # fingerprints; a client reports at most 64 facts
 _ROOM = 56  # fingerprints and limits
 
 
-def configuration(recipe: Recipe) -> dict[str, str]:
+def configuration_hashes(recipe: Recipe) -> dict[str, str]:
     """Return a hash of each part of a recipe that server and clients must agree on, by key, as version 0.1 does."""
     parts: dict[str, Any] = {"seed": recipe.seed, "workers": recipe.workers}
-    parts |= _compared(recipe)
+    parts |= _tables_to_compare(recipe)
     parts["quorate"] = VERSION.split(".")[0]
     return {key: _sha256(value) for key, value in parts.items()}
 
@@ -71,7 +71,7 @@ def fingerprints(recipe: Recipe) -> dict[str, float]:
 
     The task must have been loaded. A recipe with very many settings gets one hash per table instead.
     """
-    tables = _compared(recipe)
+    tables = _tables_to_compare(recipe)
     if recipe.plan(recipe.workers).federated:
         tables["program"] = {key: each for key, each in tables["program"].items() if key not in _OF_SERVER}
     computed = {"training": recipe.gradients, "buffers": recipe.buffers, "privacy": recipe.privacy}
@@ -80,14 +80,14 @@ def fingerprints(recipe: Recipe) -> dict[str, float]:
     if recipe.self_check.plain:
         tables["self_check"] = {"plain": sorted(recipe.self_check.plain)}
     whole = {"seed": recipe.seed, "workers": recipe.workers, "quorate": VERSION.split(".")[0]}
-    files = {f"{FILE}{name}": _number(text) for name, text in _code(recipe.folder)[: _MOST // 4]}
+    files = {f"{FILE}{name}": _numeric_hash(text) for name, text in _read_task_code(recipe.folder)[: _MOST // 4]}
     single = whole | {
         f"{name}.{key}": each
         for name, table in tables.items()
         for key, each in (table.items() if isinstance(table, Mapping) else [("", table)])
     }
     chosen = single if len(single) + len(files) <= _MOST else whole | tables
-    return files | {f"{SETTING}{name.removesuffix('.')}": _number(value) for name, value in chosen.items()}
+    return files | {f"{SETTING}{name.removesuffix('.')}": _numeric_hash(value) for name, value in chosen.items()}
 
 
 def fingerprints_and_limits(recipe: Recipe) -> dict[str, float]:
@@ -109,7 +109,7 @@ def _limits(recipe: Recipe) -> dict[str, float]:
     return found
 
 
-def _compared(recipe: Recipe) -> dict[str, Any]:
+def _tables_to_compare(recipe: Recipe) -> dict[str, Any]:
     """Return the recipe's tables without the entries that may differ between server and clients."""
     tables = {key: table for key, table in recipe.tables.items() if key not in _IGNORED}
     task = {key: value for key, value in tables["task"].items() if key not in _OWN}
@@ -143,43 +143,43 @@ def require_common_scale(task: Task, recipe: Recipe) -> None:
         )
 
 
-def columns_of(task: Task) -> dict[str, float]:
+def column_fingerprints(task: Task) -> dict[str, float]:
     """Return numeric hashes of the task's column names and of its class names, if it has any."""
     names = task.train.columns or task.test.columns
-    found = {COLUMNS: _number([name.strip().lower() for name in names])} if names else {}
+    found = {COLUMNS: _numeric_hash([name.strip().lower() for name in names])} if names else {}
     features = task.settled.get("features")
     if isinstance(features, list) and features and (classes := features[-1].get("categories")):
-        found[CLASSES] = _number([name.strip().lower() for name in classes])
+        found[CLASSES] = _numeric_hash([name.strip().lower() for name in classes])
     return found
 
 
-def base_model_of(base: BaseIdentity | None, *, of_server: bool = False) -> dict[str, float]:
+def base_model_fingerprints(base: BaseIdentity | None, *, of_server: bool = False) -> dict[str, float]:
     """Return a numeric hash of each digest of a base model; a server adds the revision that clients need."""
     base = base or BaseIdentity()
     digests = {BASE_WEIGHTS: base.weights, BASE_PREPROCESSOR: base.preprocessor, FROZEN: base.frozen}
-    found = {name: _number(digest) for name, digest in digests.items() if digest}
+    found = {name: _numeric_hash(digest) for name, digest in digests.items() if digest}
     return found | ({f"{BASE_REVISION}{base.name}@{base.revision}": 0.0} if of_server and base.revision else {})
 
 
-def description_of(task: Task, recipe: Recipe) -> Description | None:
+def describe_test_data(task: Task, recipe: Recipe) -> Description | None:
     """Summarise the server's test data, so that clients can compare their data with it; None if this is disabled."""
     return describe(task.test) if recipe.federation.compare_data and not task.test.of_parties else None
 
 
-def comparison_of(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict[str, float], Compare]:
+def make_data_comparison(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict[str, float], Compare]:
     """Return the fact that tells the server this client compares data, and the function that does the comparison.
 
     Args:
         rows: (n,), positions of the client's training samples.
     """
     own = describe(task.train, rows, shared=False) if recipe.federation.compare_data else None
-    if own is not None and recipe.tables["task"].get("classes") and CLASSES in columns_of(task):
+    if own is not None and recipe.tables["task"].get("classes") and CLASSES in column_fingerprints(task):
         # The recipe numbers the classes by their names, and a site may have any of them.
         own = own.model_copy(update={"columns": tuple(each for each in own.columns if each.name != "y")})
     return NOT_COMPARED if own is None else ({COMPARES: 1.0}, partial(differences, own))
 
 
-def protection_of(clients: Client) -> dict[str, float]:
+def buffer_protection_facts(clients: Client) -> dict[str, float]:
     """Return the handshake fact on how running statistics are protected; {} if there are none or they are
     unprotected.
     """
@@ -187,7 +187,7 @@ def protection_of(clients: Client) -> dict[str, float]:
     return {PROTECTED_BUFFERS: float(MultiplePrecision.words)} if protects else {}
 
 
-def _code(folder: Path) -> list[tuple[str, str]]:
+def _read_task_code(folder: Path) -> list[tuple[str, str]]:
     """Return name and text of the loaded modules in a recipe's folder; line ends and a byte-order mark don't count."""
     found, within = {}, f"{folder.resolve()}{os.sep}"
     for name, module in list(sys.modules.items()):
@@ -205,6 +205,6 @@ def _sha256(value: Any) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
 
 
-def _number(value: Any) -> float:
+def _numeric_hash(value: Any) -> float:
     """Return a hash of 52 bits, which a float holds exactly."""
     return float(int(_sha256(value)[:13], 16))

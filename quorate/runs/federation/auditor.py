@@ -24,17 +24,17 @@ from quorate.federated import Reply, Request
 from quorate.federated.client import client_of
 from quorate.federated.upload_auditor import UploadAuditor
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.runs.federation.agreement import base_model_of, configuration, fingerprints, protection_of
+from quorate.runs.federation.agreement import base_model_fingerprints, configuration_hashes, fingerprints, buffer_protection_facts
 from quorate.runs.federation.auditor_keys import address_openings, has_auditors, list_auditors, load_auditor_key
 from quorate.runs.federation.client import parse_part
-from quorate.runs.federation.common_task import is_settled, settled_of
+from quorate.runs.federation.common_task import is_settled, agreed_task_settings
 from quorate.runs.federation.handshake import (
     Log,
     log_to_stderr,
     reply_limits,
     request_limits,
     require_federated,
-    training_of,
+    load_federated_training,
 )
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
@@ -114,7 +114,7 @@ async def run_auditor(
     require_federated(recipe)
     torch.set_num_threads(1)
     key = load_auditor_key(home)
-    _require_named(recipe, identity.name, key, home, clients)
+    _require_listed_auditor(recipe, identity.name, key, home, clients)
 
     @lru_cache(maxsize=1)
     def load_with(settled: str) -> AuditorRuntime:
@@ -122,7 +122,7 @@ async def run_auditor(
         change.
         """
         whole = recipe.with_task(json.loads(settled))
-        if others := sorted(json.loads(settled).keys() - settled_of(whole).keys()):  # such as other files, or code
+        if others := sorted(json.loads(settled).keys() - agreed_task_settings(whole).keys()):  # such as other files, or code
             raise Forbidden(f"the server has changed `{others[0][:40]}` of [task]")
         return _load_runtime(whole, key, clients, log)
 
@@ -135,7 +135,7 @@ async def run_auditor(
     await AuditorClient(identity, load, recipe.federation, log).run(give_up)
 
 
-def _require_named(recipe: Recipe, name: str, key: Unsealer, home: Path, clients: Sequence[AuditedClient]) -> None:
+def _require_listed_auditor(recipe: Recipe, name: str, key: Unsealer, home: Path, clients: Sequence[AuditedClient]) -> None:
     """Reject a recipe that does not list this auditor with its public key and exactly its clients."""
     if not has_auditors(recipe):
         raise RecipeError(
@@ -178,9 +178,9 @@ def _load_runtime(recipe: Recipe, key: Unsealer, clients: Sequence[AuditedClient
         log(f"{subject}: confirmed" if forgery is None else Problem(f"{subject}: not confirmed: {forgery}"))
         return forgery is None
 
-    facts = fingerprints(recipe) | protection_of(function) | base_model_of(training.base_model)
+    facts = fingerprints(recipe) | buffer_protection_facts(function) | base_model_fingerprints(training.base_model)
     return AuditorRuntime(
-        Hello(protocol=PROTOCOL, configuration=configuration(recipe), facts=trim_facts(facts)),
+        Hello(protocol=PROTOCOL, configuration=configuration_hashes(recipe), facts=trim_facts(facts)),
         AuditorHello(
             tolerance=recipe.program.keywords.get("tolerance", 0.0),
             identities={client.number: client.key for client in clients},
@@ -195,6 +195,6 @@ def _load_training(recipe: Recipe, data: Path | None, parts: int | None) -> Trai
     """Load the task as a client does: with all of a folder's data, or partitioned by the recipe."""
     if parts is not None:
         return Training(recipe.task(data), recipe.partition, parts, Rand(recipe.seed))
-    training = training_of(recipe.at_one_site(), data)
+    training = load_federated_training(recipe.at_one_site(), data)
     training.task.train.require_all()
     return training

@@ -13,7 +13,7 @@ from quorate.core.settings import AuditorSettings
 from quorate.federated.audits import assign_auditors
 from quorate.federated.client import Client
 from quorate.privacy.secure_aggregation._vaults import load_private_key
-from quorate.runs.federation.common_task import settled_of
+from quorate.runs.federation.common_task import agreed_task_settings
 from quorate.runs.recipe.recipe import Recipe
 
 
@@ -50,7 +50,7 @@ def address_openings(clients: Client, recipe: Recipe, number: int) -> Client:
     auditors = list_auditors(recipe)
     if number >= len(auditors):
         raise RecipeError(f"the recipe has clients 0 to {len(auditors) - 1}, and this one has number {number}")
-    task = hashlib.sha256(json.dumps(settled_of(recipe), sort_keys=True).encode()).digest()
+    task = hashlib.sha256(json.dumps(agreed_task_settings(recipe), sort_keys=True).encode()).digest()
     return replace(clients, openings=replace(clients.openings, auditor=bytes.fromhex(auditors[number].key), task=task))
 
 

@@ -33,17 +33,17 @@ from quorate.privacy.secure_aggregation import VERDICTS
 from quorate.runs.devices import move_training, require_mps_support, require_repeatable, require_tolerance
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
-    base_model_of,
-    columns_of,
-    comparison_of,
-    configuration,
+    base_model_fingerprints,
+    column_fingerprints,
+    make_data_comparison,
+    configuration_hashes,
     fingerprints_and_limits,
-    protection_of,
+    buffer_protection_facts,
     require_common_scale,
 )
 from quorate.runs.federation.auditor_keys import address_openings
 from quorate.runs.federation.client_model import save_model
-from quorate.runs.federation.common_task import agreed, is_settled
+from quorate.runs.federation.common_task import agree_as_client, is_settled
 from quorate.runs.federation.encryption_handshake import add_library
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
 from quorate.runs.federation.handshake import (
@@ -51,7 +51,7 @@ from quorate.runs.federation.handshake import (
     log_to_stderr,
     request_limits,
     require_federated,
-    training_of,
+    load_federated_training,
 )
 from quorate.runs.federation.home import private_home
 from quorate.runs.federation.repeated_rounds import with_last_round
@@ -111,12 +111,12 @@ def join(
     identity = ClientIdentity.load(bundle)
     folder = home or bundle.with_name(f"{bundle.stem}-home")
     run = partial(run_client, device=device, threads=threads)
-    with _alone(folder), readable():
+    with _lock_client_home(folder), readable():
         return run_until_signal(run(identity, recipe, folder, data=data, part=part, give_up=give_up, log=log))
 
 
 @contextmanager
-def _alone(home: Path) -> Iterator[None]:
+def _lock_client_home(home: Path) -> Iterator[None]:
     """Lock a client's home folder, so that two processes can't overwrite each other's state.
 
     Raises:
@@ -183,10 +183,10 @@ async def run_client(
             sends(reply.model_copy(update={"what": COUNTS}) if reply.what == "train" else reply)
 
         run_short = partial(run_client, sends=sends_counts, gate=gate)
-        recipe = await agreed(run_short, recipe, identity, home, data, log, give_up, gate)
+        recipe = await agree_as_client(run_short, recipe, identity, home, data, log, give_up, gate)
         torch.set_num_threads(threads)  # the counting has used one
     if part is None:
-        training, number = training_of(recipe.at_one_site(), data), 0
+        training, number = load_federated_training(recipe.at_one_site(), data), 0
         training.task.train.require_all()
     else:
         number, count = part
@@ -265,7 +265,7 @@ async def run_with_task(
     """
     require_common_scale(training.task, recipe)
     shard = training.shards[part]
-    secrets = secrets_of(recipe, home, identity)
+    secrets = load_client_secrets(recipe, home, identity)
     exchange = recipe.attacked(recipe.exchange, recipe.workers)
     participants = None if secrets is None else secrets.participant
     clients = client_of(recipe.program, training, exchange, recipe.workers, participants, recipe.study)
@@ -304,11 +304,11 @@ async def run_with_task(
     for each in format_skipped(skipped_facts(training.task).get("skipped", {})):
         log(f"left out: {each}")
     samples = clients.samples(identity.number, shard)
-    known, compare = comparison_of(training.task, shard, recipe) if compares else NOT_COMPARED
-    known = known | protection_of(clients) | base_model_of(training.base_model) | {STATISTICS: 1.0}
-    problem = _too_few(samples, recipe) or _not_finite(training, shard)
-    facts = {"samples": float(samples), **fingerprints_and_limits(recipe), **columns_of(training.task), **known}
-    limits, hashes = request_limits(clients), configuration(recipe)
+    known, compare = make_data_comparison(training.task, shard, recipe) if compares else NOT_COMPARED
+    known = known | buffer_protection_facts(clients) | base_model_fingerprints(training.base_model) | {STATISTICS: 1.0}
+    problem = _too_few_samples_error(samples, recipe) or _non_finite_sample_error(training, shard)
+    facts = {"samples": float(samples), **fingerprints_and_limits(recipe), **column_fingerprints(training.task), **known}
+    limits, hashes = request_limits(clients), configuration_hashes(recipe)
     runtime = ClientRuntime(handle, limits, hashes, facts, problem, enter, accepted, compare, sends, gate.release_error)
     if secrets is not None:
         facts[IDENTITY] = identity_fact(secrets.signer.public)
@@ -319,7 +319,7 @@ async def run_with_task(
         return await FederationClient(identity, runtime, home, recipe.federation, log).run(give_up)
 
 
-def secrets_of(recipe: Recipe, home: Path, identity: ClientIdentity | None = None) -> ClientSecrets | None:
+def load_client_secrets(recipe: Recipe, home: Path, identity: ClientIdentity | None = None) -> ClientSecrets | None:
     """Return a client's identity and vaults for secure aggregation; None if the recipe has none.
 
     Args:
@@ -332,7 +332,7 @@ def secrets_of(recipe: Recipe, home: Path, identity: ClientIdentity | None = Non
     return ClientSecrets(home, recipe.workers, recipe.privacy, identity)
 
 
-def _too_few(samples: int, recipe: Recipe) -> QuorateError | None:
+def _too_few_samples_error(samples: int, recipe: Recipe) -> QuorateError | None:
     """Return an error if a client has too few samples to send updates safely; None if it has enough."""
     least = least_samples(recipe.program.keywords.get("require"))
     if samples >= least:
@@ -344,7 +344,7 @@ def _too_few(samples: int, recipe: Recipe) -> QuorateError | None:
     )
 
 
-def _not_finite(training: Training, shard: Tensor) -> QuorateError | None:
+def _non_finite_sample_error(training: Training, shard: Tensor) -> QuorateError | None:
     """Return the error that a sample with NaN or infinity causes; None if there is none, or the model tolerates it."""
     data = training.gradient.data
     if training.own_code is not None or not data.in_memory or first_not_finite((data.x, data.y)) is None:

@@ -32,10 +32,10 @@ def save_model(
     training, folder = clients.training, state / "model"
     parameters = clients.personal(request.tensors["parameters"][0], memory)
     if not (folder / "run.json").exists():
-        facts = {"rank": number, "federated": True, **run_folder.base_model_of(training)}
+        facts = {"rank": number, "federated": True, **run_folder.base_model_facts(training)}
         run_folder.create(folder, recipe, ENGINE, recipe.workers, data, facts)
     run_folder.save_parameters(folder, parameters, training.layout, training.untrained_state(parameters))
     digest = run_folder.sha256(*training.layout.views(parameters).values())
-    result = run_folder.result_of(folder, digest, {}, request.round, Trace(1).summary(), 0.0)
+    result = run_folder.build_result(folder, digest, {}, request.round, Trace(1).summary(), 0.0)
     run_folder.update(folder, {"status": "finished", "result": result})
     return folder

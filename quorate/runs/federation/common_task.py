@@ -33,8 +33,8 @@ from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
-from quorate.runs.federation.private_counts import charges, deviation, told
-from quorate.runs.privacy_ledger import LEDGER, charge_before, path_of
+from quorate.runs.federation.private_counts import count_privacy_charges, count_noise_std, describe_shared_columns
+from quorate.runs.privacy_ledger import LEDGER, charge_before, ledger_path
 from quorate.runs.recipe.recipe import Recipe, resolve
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ def require_settled(recipe: Recipe) -> None:
         )
 
 
-def counting(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -> Recipe:
+def make_counting_recipe(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -> Recipe:
     """Return the recipe of a short run of the same federation that counts rows, with noise if DP-SGD protects them.
 
     Raises:
@@ -90,7 +90,7 @@ def counting(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -> Recipe:
     """
     from quorate.tasks.columns.counting import LARGEST
 
-    privacy, noise = recipe.privacy, deviation(recipe, len(columns))
+    privacy, noise = recipe.privacy, count_noise_std(recipe, len(columns))
     task = {"name": _NOISY_COUNTS, "deviation": noise} if noise else {"name": _COUNTS}
     program = {key: each for key, each in recipe.tables["program"].items() if key in _WAITING and each is not None}
     whole: dict[str, Any] = {
@@ -123,19 +123,19 @@ def is_counting(recipe: Recipe) -> bool:
     return recipe.tables["task"]["name"] in (_COUNTS, _NOISY_COUNTS)
 
 
-def settled_of(recipe: Recipe) -> dict[str, Any]:
+def agreed_task_settings(recipe: Recipe) -> dict[str, Any]:
     """Return the task settings that were derived from the data of all sites; {} if there are none."""
     task = recipe.tables["task"]
     return {key: task[key] for key in _SETTLED if key in task} if task.get("features") else {}
 
 
-def answer_of(recipe: Recipe) -> Answer | None:
+def make_settled_answer(recipe: Recipe) -> Answer | None:
     """Return the answer with the agreed task settings for clients that ask during training; None if there are none."""
-    task = settled_of(recipe)
+    task = agreed_task_settings(recipe)
     return Answer(state="settled", task=task, why=_OLD_SPLITS * recipe.old_splits) if task else None
 
 
-async def agree(
+async def agree_as_server(
     run: Callable[..., Awaitable[Any]],
     recipe: Recipe,
     identity: ServerIdentity,
@@ -158,25 +158,25 @@ async def agree(
     from quorate.tasks.tabular.agreement import complete_settings
 
     wanted, sites = _count_sites(recipe), _Sites(recipe, identity, log)
-    deviation(recipe, 0)  # or say now that sites can't agree
+    count_noise_std(recipe, 0)  # or say now that sites can't agree
     clients = [str(client) for client in range(recipe.workers)]
-    charge_before(recipe, path_of(recipe, identity.folder), clients, charges(recipe, clients))
+    charge_before(recipe, ledger_path(recipe, identity.folder), clients, count_privacy_charges(recipe, clients))
     log(f"{wanted} clients first agree on the columns of their tables")
 
-    async def total(columns: Sequence[SharedColumn]) -> np.ndarray:
+    async def sum_counts(columns: Sequence[SharedColumn]) -> np.ndarray:
         """Run a short counting run, and return the sum of all sites' row counts."""
-        short = counting(recipe, [each.model_dump(mode="json") for each in columns])
+        short = make_counting_recipe(recipe, [each.model_dump(mode="json") for each in columns])
         with TemporaryDirectory(prefix="quorate-") as folder:
             where = Path(folder) / "run"
             task = {"columns": short.tables["task"]["columns"], "attempt": sites.comparison}
             count = Answer(state="count", task=task, why="; ".join(notes)[:2000])
-            await run(where, short, identity, address, log=_quiet, answer=count)
+            await run(where, short, identity, address, log=_discard_log, answer=count)
             found: np.ndarray = load_file(where / "parameters.safetensors")["total"].astype(np.float64)
             return found * wanted
 
     def noise(columns: Sequence[SharedColumn]) -> float:
         """Return the standard deviation of the noise in the summed counts of these columns."""
-        return deviation(recipe, len(columns)) * math.sqrt(wanted)
+        return count_noise_std(recipe, len(columns)) * math.sqrt(wanted)
 
     known = False
     while True:
@@ -184,12 +184,12 @@ async def agree(
             address = format_address(parse_address(address, min_port=0)[0], port)
             if not known:
                 on_listening(port)
-            columns, notes = await sites.merged(wanted)
-        known, counts = True, await total(columns)
+            columns, notes = await sites.merge_columns(wanted)
+        known, counts = True, await sum_counts(columns)
         if wanted < LEAST_SITES or not recipe.federation.compare_data or noise(columns):
             break
         async with sites.listening(address):
-            if await sites.fit(columns, counts, wanted):
+            if await sites.run_data_comparison(columns, counts, wanted):
                 break
     for note in notes:
         log(Problem(note))
@@ -202,11 +202,11 @@ async def agree(
         raise
     for hidden in [each.name for each in first if each.name not in {kept.name for kept in columns}]:
         log(Problem(f"left out column `{hidden}`: the sites have too few rows, so the privacy noise hides its range"))
-    counts = await total(columns)
+    counts = await sum_counts(columns)
     for _ in range(0 if noise(columns) else RECOUNTS):  # with noise, each count is charged
         if (sharper := sharpen(columns, counts)) is None:
             break
-        columns, counts = sharper, await total(sharper)
+        columns, counts = sharper, await sum_counts(sharper)
     found = derive_task_settings(columns, counts, noise(columns))
     found = complete_settings(found, recipe.tables["task"], columns, counts, noise(columns) > 0)
     if (l2 := recipe.tables["task"].get("l2")) is not None:
@@ -266,7 +266,7 @@ class _Sites:
 
     def listening(self, address: str) -> AbstractAsyncContextManager[int]:
         """Return a context in which the server answers the clients' questions; it yields the port."""
-        return listening(_refuse, self._recipe.workers, self._identity, self._recipe.federation, address, self._reply)
+        return listening(_refuse_training_stream, self._recipe.workers, self._identity, self._recipe.federation, address, self._reply)
 
     def _reply(self, number: int, question: Question) -> Answer:
         """Record the columns or comparison result that a client reports, and return the server's current answer."""
@@ -287,13 +287,13 @@ class _Sites:
         self._changed.set()
         return self._answer
 
-    async def _until(self, found: Mapping[int, object], wanted: int) -> None:
+    async def _wait_for_clients(self, found: Mapping[int, object], wanted: int) -> None:
         """Wait until `found` has entries from at least `wanted` clients."""
         while len(found) < wanted:
             await self._changed.wait()
             self._changed.clear()
 
-    async def merged(self, wanted: int) -> tuple[list[SharedColumn], list[str]]:
+    async def merge_columns(self, wanted: int) -> tuple[list[SharedColumn], list[str]]:
         """Wait for `wanted` clients, and return the columns that they share and notes on the other columns.
 
         Raises:
@@ -304,12 +304,12 @@ class _Sites:
         from quorate.tasks.columns.shared import merge_schemas
 
         self._answer = Answer(state="wait")
-        await self._until(self._columns, wanted)
+        await self._wait_for_clients(self._columns, wanted)
         try:
             task, owners = self._recipe.tables["task"], [self._columns[number] for number in sorted(self._columns)]
             has_classes = normalize_name(task.get("target", "")) in map(normalize_name, task.get("categories") or ())
             event = None if task.get("event") is None else format_value(task["event"])
-            return merge_schemas(owners, deviation(self._recipe, 1) > 0, has_classes, task.get("predictors") or (), event)
+            return merge_schemas(owners, count_noise_std(self._recipe, 1) > 0, has_classes, task.get("predictors") or (), event)
         except QuorateError as error:
             await self.refuse(error)
             raise
@@ -319,7 +319,7 @@ class _Sites:
         self._answer = Answer(state="refused", why=error.problem)
         await asyncio.sleep(_REFUSING)
 
-    async def fit(self, columns: Sequence[SharedColumn], total: np.ndarray, wanted: int) -> bool:
+    async def run_data_comparison(self, columns: Sequence[SharedColumn], total: np.ndarray, wanted: int) -> bool:
         """Let each client compare its data with the summed counts, and return whether all clients still take part."""
         from quorate.tasks.columns.deviations import find_mixed_kind_columns, suppress_small_counts
 
@@ -328,7 +328,7 @@ class _Sites:
         self._asked.clear()
         task = {"comparison": self.comparison, "mixed": find_mixed_kind_columns(self._columns.values()), **suppress_small_counts(columns, total)}
         self._answer = Answer(state="wait", task=task)
-        await self._until(self._compared, wanted)
+        await self._wait_for_clients(self._compared, wanted)
         ended = [number for number, each in self._compared.items() if each is not None and each.ends]
         for number, each in self._compared.items():
             if each is not None and each.why:
@@ -340,7 +340,7 @@ class _Sites:
         return not ended
 
 
-async def agreed(
+async def agree_as_client(
     run: Callable[..., Awaitable[Any]],
     recipe: Recipe,
     identity: ClientIdentity,
@@ -368,13 +368,13 @@ async def agreed(
     def charge() -> None:
         """Charge this client's privacy ledger for one release of counts."""
         number = [str(identity.number)]
-        charge_before(recipe, home / LEDGER, number, cost := charges(recipe, number, 1))
+        charge_before(recipe, home / LEDGER, number, cost := count_privacy_charges(recipe, number, 1))
         gate.note_noise(cost)
 
     try:
         columns, target = own_columns(recipe.tables["task"], recipe.folder, data)
         charge()
-        shared = gate.release_columns(columns, target, partial(told, recipe, columns, target))
+        shared = gate.release_columns(columns, target, partial(describe_shared_columns, recipe, columns, target))
     except DataError:
         if gate is OPEN_GATE:  # a site with rules reports its errors itself
             with suppress(QuorateError):
@@ -414,14 +414,14 @@ async def agreed(
             given = answer.task if recipe.federation.compare_data else None
             differ = [] if given is None else deviations(columns, given, site, given["mixed"])
             question = question.with_comparison(answer.task["comparison"], comparison_reply(differ))
-            await _end(identity, question, recipe)
+            await _report_withdrawal(identity, question, recipe)
             report_differences(differ, "the others'", log)
         elif answer.state == "count" and answer != counted:
             left_out = answer.why
-            counted, short = answer, counting(recipe, answer.task["columns"])
+            counted, short = answer, make_counting_recipe(recipe, answer.task["columns"])
             charge()
             with suppress(ClientRejected):  # the others have gone on meanwhile
-                await run(identity, short, home / "columns", data=data, give_up=give_up, log=_quiet, saves_model=False)
+                await run(identity, short, home / "columns", data=data, give_up=give_up, log=_discard_log, saves_model=False)
             last = time.monotonic()
         else:
             await asyncio.sleep(_PAUSE)
@@ -438,7 +438,7 @@ def _read_features(columns: ByName[Column], answer: Answer) -> list[Feature]:
     return [each for each in found if columns.has(each.name)]
 
 
-async def _end(identity: ClientIdentity, question: Question, recipe: Recipe) -> None:
+async def _report_withdrawal(identity: ClientIdentity, question: Question, recipe: Recipe) -> None:
     """If this client withdraws because its data don't fit, tell the server, which would otherwise wait for it."""
     until = time.monotonic() + _SILENT
     while question.compared is not None and question.compared.ends and time.monotonic() < until:
@@ -447,10 +447,10 @@ async def _end(identity: ClientIdentity, question: Question, recipe: Recipe) -> 
         await asyncio.sleep(_PAUSE)
 
 
-async def _refuse(_: object, context: Any) -> None:
+async def _refuse_training_stream(_: object, context: Any) -> None:
     """Abort the stream of a client that wants to train before the columns are agreed; the client retries."""
     await context.abort(grpc.StatusCode.UNAVAILABLE, "the clients first agree on the columns of their tables")
 
 
-def _quiet(text: str) -> None:
+def _discard_log(text: str) -> None:
     """Discard a log line of a short counting run."""

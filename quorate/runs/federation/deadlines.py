@@ -18,7 +18,7 @@ _BYTES = 4  # of a parameter
 _BUFFER = 'add them to a later round with `late = "buffer"` in [program], or '
 
 
-def missed_deadline(recipe: Recipe, training: Training) -> str:
+def describe_late_clients(recipe: Recipe, training: Training) -> str:
     """Return a warning about clients whose replies would always miss the deadline; "" if there are none."""
     program, size = recipe.program.keywords, recipe.workers
     deadline = program.get("deadline", DAY)

@@ -7,10 +7,10 @@ from quorate.core.registry import component_name
 from quorate.exchange.codecs.identity import Identity
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.round_settings import FED_AVG, least_samples
-from quorate.runs.federation.deadlines import missed_deadline
+from quorate.runs.federation.deadlines import describe_late_clients
 from quorate.runs.federation.encrypted_proofs import describe_proofs
 from quorate.runs.federation.encryption_library import describe_fallback
-from quorate.runs.federation.expected_privacy import epsilon_of_clients, epsilon_of_examples
+from quorate.runs.federation.expected_privacy import describe_client_epsilon, describe_example_epsilon
 from quorate.runs.federation.expected_privacy import expected_epsilon as expected_epsilon
 from quorate.runs.federation.noise_in_model import effects_of_noise
 from quorate.runs.federation.privacy_scope import collect_privacy_warnings, describe_scope
@@ -24,31 +24,31 @@ _NEED_OTHERS = ("alie", "best_alie", "equivocate", "mimic", "min_max", "min_sum"
 """Attacks that build on the differences between updates, and so leave a single update unchanged."""
 
 
-def described(recipe: Recipe, about: str) -> list[tuple[str, str]]:
+def describe_federation(recipe: Recipe, about: str) -> list[tuple[str, str]]:
     """Return the (label, text) lines of `quorate check` on one topic: "weights", "readers" or "noise"."""
     if about == "weights" and not recipe.plan(recipe.workers).replicated_data:
-        return _left_out(recipe)
+        return _describe_participation_limits(recipe)
     if about == "readers":
         informed = readers(recipe, recipe.workers).items()
         lines = [("" if place else "who can read", f"{who}: {what}") for place, (who, what) in enumerate(informed)]
         return lines + _describe_auditors(recipe)
     if about == "noise" and recipe.privacy.noise_multiplier > 0:
-        return [("epsilon", epsilon_of_clients(recipe))]
+        return [("epsilon", describe_client_epsilon(recipe))]
     return []
 
 
-def warned(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
+def collect_warnings(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
     """Return the (label, text) lines of `quorate check` on the effects of noise, privacy, proofs and late clients."""
-    lines = [("warning" if isinstance(each, Problem) else "model", each) for each in expected(recipe, training)]
+    lines = [("warning" if isinstance(each, Problem) else "model", each) for each in describe_expected_effects(recipe, training)]
     if recipe.privacy.example_noise_multiplier:
-        lines.append(("epsilon of an example", epsilon_of_examples(recipe, training)))
+        lines.append(("epsilon of an example", describe_example_epsilon(recipe, training)))
     lines += describe_scope(recipe, training) + describe_proofs(recipe, training)
-    if late := missed_deadline(recipe, training):
+    if late := describe_late_clients(recipe, training):
         lines.append(("warning", late))
     return lines
 
 
-def expected(recipe: Recipe, training: Training) -> list[str]:
+def describe_expected_effects(recipe: Recipe, training: Training) -> list[str]:
     """Return notes on how the settings will affect this model, for `quorate check` and the start of a run.
 
     Returns:
@@ -89,7 +89,7 @@ def _describe_idle_attack(recipe: Recipe) -> list[str]:
     ]
 
 
-def without_effect(recipe: Recipe) -> list[str]:
+def describe_weak_settings(recipe: Recipe) -> list[str]:
     """Return warnings on secure aggregation settings that do less than one may expect, for `check` and the server."""
     privacy, quorum = recipe.privacy, recipe.program.keywords.get("quorum", 1)
     if not privacy.secure_aggregation:
@@ -134,7 +134,7 @@ def _describe_auditors(recipe: Recipe) -> list[tuple[str, str]]:
     ]
 
 
-def _left_out(recipe: Recipe) -> list[tuple[str, str]]:
+def _describe_participation_limits(recipe: Recipe) -> list[tuple[str, str]]:
     """Return (label, text) lines on the minimum samples per client, and warnings about too small rounds."""
     least = max(1, least_samples(recipe.program.keywords.get("require")))
     lines = [("samples", f"at least {least:g} per client: an update of very few samples may reveal them")]
@@ -146,4 +146,4 @@ def _left_out(recipe: Recipe) -> list[tuple[str, str]]:
                 "a round with a single client reveals its update to everyone, as the difference between two models",
             )
         )
-    return lines + [("warning", each) for each in without_effect(recipe)]
+    return lines + [("warning", each) for each in describe_weak_settings(recipe)]

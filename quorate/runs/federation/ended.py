@@ -14,7 +14,7 @@ from quorate.runs import run_folder
 from quorate.runs.federation import relayed_server
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import Ports
-from quorate.runs.federation.server import inform
+from quorate.runs.federation.server import notify_absent_clients
 
 _STATES = {"finished": "over", "stopped": "stopped", "failed": "failed"}
 
@@ -24,7 +24,7 @@ def status(where: Path) -> Status | None:
     facts = run_folder.read(where)
     if facts["status"] not in _STATES:
         return None
-    recipe, result = run_folder.recipe_of(where), facts["result"] or {}
+    recipe, result = run_folder.read_run_recipe(where), facts["result"] or {}
     last = (read_lines(where / "metrics.jsonl") or [{}])[-1]
     return Status(
         str(where.resolve()),
@@ -39,7 +39,7 @@ def status(where: Path) -> Status | None:
     )
 
 
-def participations(runs: Path, identity: Path) -> list[dict[str, Any]]:
+def list_participations(runs: Path, identity: Path) -> list[dict[str, Any]]:
     """List a federation's runs below a folder, each with `run`, `id`, and the number of `rounds` per client.
 
     In a program without rounds, all clients take part, and count 1.
@@ -73,10 +73,10 @@ def inform_clients(where: Path, log: Log = log_to_stderr) -> None:
     identity = facts.get("identity")
     if facts.get("here") or identity is None or not Path(identity).is_dir():
         return
-    server, ports, recipe = ServerIdentity.load(Path(identity)), Ports(**facts["ports"]), run_folder.recipe_of(where)
-    address = ports.of(server)[0]
-    with run_folder.locked(where):
+    server, ports, recipe = ServerIdentity.load(Path(identity)), Ports(**facts["ports"]), run_folder.read_run_recipe(where)
+    address = ports.resolve_addresses(server)[0]
+    with run_folder.lock_folder(where):
         if recipe.plan(recipe.workers).federated:
-            run_until_signal(inform(where, recipe, server, address, log, started_again=True))
+            run_until_signal(notify_absent_clients(where, recipe, server, address, log, started_again=True))
         else:
-            run_until_signal(relayed_server.inform(where, recipe, server, address, log))
+            run_until_signal(relayed_server.notify_waiting_clients(where, recipe, server, address, log))

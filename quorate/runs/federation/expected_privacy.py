@@ -15,8 +15,8 @@ from quorate.federated.private_updates import steps_of
 from quorate.privacy.differential.accounting import Release, epsilon, largest_epsilon, possible_repetitions, total
 from quorate.privacy.differential.ledger import Unit
 from quorate.privacy.differential.tree_noise import sensitivity
-from quorate.runs.federation.private_counts import charges
-from quorate.runs.privacy_ledger import copied_ledger
+from quorate.runs.federation.private_counts import count_privacy_charges
+from quorate.runs.privacy_ledger import open_ledger_copy
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 
@@ -32,7 +32,7 @@ Spent = Mapping[str, Mapping[Release, float]]
 
 def expected_epsilon(recipe: Recipe) -> float:
     """Return the epsilon of a whole run for the client that is selected most often; see `most_rounds`."""
-    return epsilon(releases_of(recipe), recipe.privacy.delta)
+    return epsilon(expected_releases(recipe), recipe.privacy.delta)
 
 
 def most_rounds(recipe: Recipe) -> int:
@@ -40,36 +40,36 @@ def most_rounds(recipe: Recipe) -> int:
 
     The number of a client's rounds is binomial if clients are selected at random; else it may be selected in all.
     """
-    rounds, share = int(recipe.program.keywords["rounds"]), _selected(recipe) / recipe.workers
+    rounds, share = int(recipe.program.keywords["rounds"]), _count_selected_clients(recipe) / recipe.workers
     if share >= 1 or selection_name(recipe.program.keywords.get("selection", uniform)) not in SAMPLINGS:
         return rounds
-    more = recipe.workers * _more_often(np.arange(rounds), rounds, share)
+    more = recipe.workers * _binomial_tail(np.arange(rounds), rounds, share)
     return next((times for times, each in enumerate(more) if each <= _RARE), rounds)
 
 
-def epsilon_of_clients(recipe: Recipe) -> str:
+def describe_client_epsilon(recipe: Recipe) -> str:
     """Describe the epsilon of the most often selected client, including the budget already spent in the ledger."""
     settings, spent = recipe.privacy, _spent_before(recipe, "client")
-    releases, rounds = releases_of(recipe), int(recipe.program.keywords["rounds"])
+    releases, rounds = expected_releases(recipe), int(recipe.program.keywords["rounds"])
     value, client = largest_epsilon({name: total(own, releases) for name, own in spent.items()}, settings.delta)
     most, before = most_rounds(recipe), " with earlier runs in the ledger" if any(spent.values()) else ""
     at_most = "" if settings.noise == "central" or most == rounds else "at most "
     whom = f" for a client that takes part in {most} of them" if at_most else ""
-    text = f"{at_most}{value:.3g} after all rounds{whom}{before}, {_rate_protection(value, settings.delta)}"
+    text = f"{at_most}{value:.3g} after all rounds{whom}{before}, {_describe_protection(value, settings.delta)}"
     if settings.max_epsilon is None or value <= settings.max_epsilon:
         return text
-    after = _rounds_within(recipe, spent[client], settings.max_epsilon)
+    after = _rounds_until_budget_spent(recipe, spent[client], settings.max_epsilon)
     end = f"after about {after} of {rounds} rounds" if after else "before all rounds are complete"
     return f"{text}; `max_epsilon` = {settings.max_epsilon:g} ends the run {end}"
 
 
-def epsilon_of_examples(recipe: Recipe, training: Training) -> str:
+def describe_example_epsilon(recipe: Recipe, training: Training) -> str:
     """Describe the epsilon of a single example under DP-SGD, as an upper bound over all clients."""
     settings, program, times = recipe.privacy, recipe.program.keywords, most_rounds(recipe)
     spent = _spent_before(recipe, "example")
     found, counts = (
         dict[str, Mapping[Release, float]](),
-        {each.release: each.times for each in charges(recipe, ["any"])},
+        {each.release: each.times for each in count_privacy_charges(recipe, ["any"])},
     )
     held_out, shards = program.get("held_out", 0.0), {len(shard): shard for shard in training.shards if len(shard)}
     for samples in {len(split_samples(training.task, each, held_out, 0, training.rand)[0]) for each in shards.values()}:
@@ -81,10 +81,10 @@ def epsilon_of_examples(recipe: Recipe, training: Training) -> str:
     if settings.max_epsilon is not None and value > settings.max_epsilon:
         end = f"; `max_epsilon` = {settings.max_epsilon:g} ends the run earlier"
     before = ", with the counts by which sites agree on columns" if counts else ""
-    return f"at most {value:.3g} after all rounds{before}, {_rate_protection(value, settings.delta)}{end}"
+    return f"at most {value:.3g} after all rounds{before}, {_describe_protection(value, settings.delta)}{end}"
 
 
-def _rate_protection(epsilon: float, delta: float) -> str:
+def _describe_protection(epsilon: float, delta: float) -> str:
     """Return a text with delta and a verbal rating of the protection that (epsilon, delta) gives."""
     words = "next to no protection; use a smaller delta" if delta > LARGEST_DELTA else strength(epsilon)
     return f"delta = {delta:g}: {words}"
@@ -97,7 +97,7 @@ def strength(epsilon: float) -> str:
     return "strong protection" if epsilon <= 1 else "reasonable protection"
 
 
-def releases_of(recipe: Recipe, noise: float | None = None) -> Mapping[Release, float]:
+def expected_releases(recipe: Recipe, noise: float | None = None) -> Mapping[Release, float]:
     """Return the noisy releases, with counts, charged to the most often selected client if all are always present.
 
     Args:
@@ -107,29 +107,29 @@ def releases_of(recipe: Recipe, noise: float | None = None) -> Mapping[Release, 
     noise = settings.noise_multiplier if noise is None else noise
     if settings.noise == "central":  # it counts only whether a client was selected, and not how
         sampling = SAMPLINGS[selection_name(recipe.program.keywords.get("selection", uniform))]
-        return {Release(noise, sampling, _selected(recipe), recipe.workers): rounds}
+        return {Release(noise, sampling, _count_selected_clients(recipe), recipe.workers): rounds}
     if settings.noise == "tree":  # most nodes have the client's updates if its rounds follow one another
         return {Release(noise / sensitivity(range(times), rounds)): 1}
     return {Release(noise): times}
 
 
-def _rounds_within(recipe: Recipe, spent: Mapping[Release, float], limit: float) -> int:
+def _rounds_until_budget_spent(recipe: Recipe, spent: Mapping[Release, float], limit: float) -> int:
     """Estimate after how many rounds some client reaches the epsilon `limit`, which ends the run; 0 if unknown."""
     settings, rounds = recipe.privacy, int(recipe.program.keywords["rounds"])
     if settings.noise == "tree":
         return 0
-    releases = dict.fromkeys(releases_of(recipe), 1.0)
+    releases = dict.fromkeys(expected_releases(recipe), 1.0)
     times, share = (
         possible_repetitions(spent, releases, rounds, settings.delta, limit),
-        _selected(recipe) / recipe.workers,
+        _count_selected_clients(recipe) / recipe.workers,
     )
     if settings.noise == "central" or share >= 1:
         return times
-    nobody = (1 - _more_often(times, np.arange(1, rounds + 1), share)) ** recipe.workers
+    nobody = (1 - _binomial_tail(times, np.arange(1, rounds + 1), share)) ** recipe.workers
     return int((nobody >= 0.5).sum())
 
 
-def _more_often(times: Any, rounds: Any, share: float) -> Any:
+def _binomial_tail(times: Any, rounds: Any, share: float) -> Any:
     """Return the probability of being selected in more than `times` of `rounds`, each with probability `share`."""
     from scipy.special import bdtrc
 
@@ -138,18 +138,18 @@ def _more_often(times: Any, rounds: Any, share: float) -> Any:
 
 def _spent_before(recipe: Recipe, unit: Unit) -> Spent:
     """Return the privacy budget that clients spent in earlier runs, with one representative per distinct amount."""
-    with copied_ledger(recipe) as ledger:
+    with open_ledger_copy(recipe) as ledger:
         clients = ledger.representatives(map(str, range(recipe.workers)), unit)
         return {client: ledger.spent_releases(client, unit) for client in clients}
 
 
-def replies(recipe: Recipe) -> int:
+def updates_per_round(recipe: Recipe) -> int:
     """Return the expected number of client updates in one aggregated sum."""
     program = recipe.program.keywords
     return int(program.get("buffer", program.get("cohort", 10)))
 
 
-def _selected(recipe: Recipe) -> int:
+def _count_selected_clients(recipe: Recipe) -> int:
     """Return the number of clients that are selected for a round."""
     more = float(recipe.program.keywords.get("over_selection", 0.0))
-    return min(math.ceil(replies(recipe) * (1 + more)), recipe.workers)
+    return min(math.ceil(updates_per_round(recipe) * (1 + more)), recipe.workers)

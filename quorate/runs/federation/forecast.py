@@ -20,13 +20,13 @@ from quorate.federated.local import LocalWork, Trained
 from quorate.federated.own_work import train_by_own_code
 from quorate.federated.private_updates import privacy_of
 from quorate.federated.rounding_monitor import ignore_rounding
-from quorate.runs.federation.simulation import exchange_of, simulator_of
-from quorate.runs.open_run import program_of
+from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
+from quorate.runs.open_run import build_program
 from quorate.runs.privacy_ledger import with_trial_budget
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import IntervalRecorder
 from quorate.runs.step_forecast import CALL
-from quorate.runs.trace_sums import Forecast, extrapolated, of_trace
+from quorate.runs.trace_sums import Forecast, extrapolate_totals, forecast_from_trace
 from quorate.training.repeated_gradient import RepeatedGradient
 from quorate.training.training import Training
 
@@ -36,7 +36,7 @@ _AFFORDABLE = 1e8  # entries of parameters
 _RATE = 0.01  # of the step that stands for a client's training
 
 
-def whole_run(recipe: Recipe, size: int, training: Training) -> Forecast:
+def forecast_federation(recipe: Recipe, size: int, training: Training) -> Forecast:
     """Forecast a federated run from a few simulated rounds; see `quorate.runs.forecast.forecast`."""
     if recipe.privacy.max_epsilon is not None:
         _require_budget(recipe, size, training)
@@ -46,9 +46,9 @@ def whole_run(recipe: Recipe, size: int, training: Training) -> Forecast:
     played = _LEAST_ROUNDS if federation.trains else max(_LEAST_ROUNDS, min(_ROUNDS, affordable))
     played = played if find_proofs(recipe.exchange) is None else _PROVEN_ROUNDS
     if rounds <= played:
-        return of_trace(recipe, federation.run(rounds), ())
+        return forecast_from_trace(recipe, federation.run(rounds), ())
     first, all_played = federation.run(1), federation.run(played)
-    return of_trace(recipe, extrapolated(first, all_played, (rounds - played) / (played - 1)), ())
+    return forecast_from_trace(recipe, extrapolate_totals(first, all_played, (rounds - played) / (played - 1)), ())
 
 
 def _require_budget(recipe: Recipe, size: int, training: Training) -> None:
@@ -57,7 +57,7 @@ def _require_budget(recipe: Recipe, size: int, training: Training) -> None:
     Raises:
         BudgetSpent: as the run would.
     """
-    with with_trial_budget(exchange_of(recipe, size, training), recipe) as (exchange, budget):
+    with with_trial_budget(build_simulated_exchange(recipe, size, training), recipe) as (exchange, budget):
         ShortFederations(recipe, size, training, exchange).run(1)
     if budget.refused is not None:
         raise budget.refused
@@ -76,7 +76,7 @@ class ShortFederations:
         self, recipe: Recipe, size: int, training: Training, exchange: Exchange | None = None, trains: bool = False
     ) -> None:
         self._recipe, self._size, self._training = recipe, size, training
-        given, exchange = exchange, exchange or exchange_of(recipe, size, training)
+        given, exchange = exchange, exchange or build_simulated_exchange(recipe, size, training)
         privacy = privacy_of(exchange)
         if privacy is not None:
             quiet: dict[str, Any] = {"example_clip_norm": None}  # which would take the gradient of each example
@@ -96,13 +96,13 @@ class ShortFederations:
         recipe, training, trace = self._recipe, self._training, Trace(self._size + 1)
         length = {"rounds" if "rounds" in recipe.program.keywords else "steps": rounds}
         clients = client_of(partial(recipe.program, **length), training, self._exchange, self._size)
-        recorder, train = IntervalRecorder(recipe.record), None if self.trains else self._train
-        simulator = simulator_of(recipe, clients, recorder=recorder, trace=trace, train=train)
+        recorder, train = IntervalRecorder(recipe.record), None if self.trains else self._imitate_training
+        simulator = build_federation_simulator(recipe, clients, recorder=recorder, trace=trace, train=train)
         with collecting_less_garbage(10_000), ignore_rounding():
-            simulator.run(program_of(recipe, self._size, training, self._exchange, length))
+            simulator.run(build_program(recipe, self._size, training, self._exchange, length))
         return trace.summary()
 
-    def _train(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError]:
+    def _imitate_training(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError]:
         """Return a cheap stand-in for each client's local training: its starting parameters after one gradient step."""
         results: list[Trained | QuorateError] = []
         for work in works:

@@ -13,7 +13,7 @@ from quorate.federated.client import Client
 from quorate.federated.pooled_measures import SUMS
 from quorate.federated.statistics import is_of_study
 from quorate.privacy.secure_aggregation import KINDS
-from quorate.runs.federation.agreement import configuration as configuration
+from quorate.runs.federation.agreement import configuration_hashes as configuration_hashes
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.partitions.iid import iid
 from quorate.training.training import Training
@@ -71,7 +71,7 @@ def request_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:
     return limits
 
 
-def training_of(recipe: Recipe, data: Path | None, clients: int | None = None) -> Training:
+def load_federated_training(recipe: Recipe, data: Path | None, clients: int | None = None) -> Training:
     """Load the task with the data that a server evaluates on, or that a client owns.
 
     Args:

@@ -41,7 +41,7 @@ _BUSY, _IDLE = ("asked", "sending", "replied"), ("waiting",)
 _TRAFFIC = ("sent", "received")
 
 
-def duration(count: float | None) -> str:
+def format_duration(count: float | None) -> str:
     """Format seconds with at most two units: `7 s`, `3 min 20 s`, `2 h 5 min`, `4 d 3 h`."""
     if count is None:
         return "-"
@@ -53,12 +53,12 @@ def duration(count: float | None) -> str:
     return f"{whole} s"
 
 
-def _plain(text: str) -> Text:
+def _sanitize_text(text: str) -> Text:
     """Return text without markup or control characters: a client may have chosen it."""
     return Text("".join(sign if sign.isprintable() else "?" for sign in text))
 
 
-def _measures(values: Mapping[str, float]) -> str:
+def _format_metrics(values: Mapping[str, float]) -> str:
     return "  ".join(f"{name} {value:.4f}" for name, value in values.items()) or "-"
 
 
@@ -68,9 +68,9 @@ def run_table(status: Status) -> Table:
     states = [client.state for client in status.clients]
     busy = sum(state in _BUSY for state in states)
     connected = busy + sum(state in _IDLE for state in states)
-    table.add_row("run", _plain(f"{status.run}, {_STATES.get(status.state, status.state)}"))
+    table.add_row("run", _sanitize_text(f"{status.run}, {_STATES.get(status.state, status.state)}"))
     if status.error:
-        table.add_row("reason", _plain(status.error))
+        table.add_row("reason", _sanitize_text(status.error))
     table.add_row("rounds", f"{status.round} of {status.rounds or '?'} done")
     if states:
         table.add_row("clients", f"{busy} busy, {connected} connected, {len(states)} in total")
@@ -78,8 +78,8 @@ def run_table(status: Status) -> Table:
     if states:
         exchanged = f", {size(status.bytes_from_peers)} between clients" if status.bytes_from_peers else ""
         table.add_row("traffic", f"{size(status.bytes_up)} up, {size(status.bytes_down)} down{exchanged}")
-    left = "" if status.state in _ENDED else f", {duration(status.eta)} left"
-    table.add_row("time", f"{duration(status.seconds)}{left}")
+    left = "" if status.state in _ENDED else f", {format_duration(status.eta)} left"
+    table.add_row("time", f"{format_duration(status.seconds)}{left}")
     return table
 
 
@@ -88,26 +88,26 @@ def clients_table(status: Status, limit: int = _CLIENTS) -> Table:
     table = Table(box=None, pad_edge=False)
     for name in ("client", "name", "state", "last message", "rounds", "up", "down", "violations", "valid"):
         table.add_column(name, justify="left" if name in ("name", "state") else "right")
-    clients = sorted(status.clients, key=lambda client: (_order(client.state), client.seen or 0.0, client.number))
+    clients = sorted(status.clients, key=lambda client: (_state_sort_key(client.state), client.seen or 0.0, client.number))
     for client in clients[:limit]:
-        seen = "never" if client.seen is None else f"{duration(client.seen)} ago"
+        seen = "never" if client.seen is None else f"{format_duration(client.seen)} ago"
         row = (str(client.rounds), size(client.bytes_up), size(client.bytes_down), str(client.violations or ""))
         left = "" if client.days_left is None else "expired" if client.days_left <= 0 else f"{client.days_left:.0f} d"
         state = _LABELS.get(client.state, client.state)
-        table.add_row(str(client.number), _plain(client.name), _plain(state), seen, *row, left)
+        table.add_row(str(client.number), _sanitize_text(client.name), _sanitize_text(state), seen, *row, left)
     if len(clients) > limit:
         table.add_row("", f"and {len(clients) - limit} more")
     return table
 
 
-def _order(state: str) -> int:
+def _state_sort_key(state: str) -> int:
     return 0 if state in _BUSY else 1 if state in _IDLE else 2 if state == "away" else 3
 
 
 def status_tables(status: Status) -> RenderableType:
     """Render the run table, the client table, and the problems that clients have reported."""
     failed = [client for client in status.clients if client.problem][:_CLIENTS]
-    reasons = [_plain(f"client {client.number} `{client.name}`: {client.problem}") for client in failed]
+    reasons = [_sanitize_text(f"client {client.number} `{client.name}`: {client.problem}") for client in failed]
     tables: list[RenderableType] = [run_table(status)]
     if status.clients:
         tables += ["", clients_table(status)]
@@ -164,9 +164,9 @@ class Rounds:
         row = (
             f"{round}/{self._rounds}",
             str(self._cohort),
-            _measures(evaluation) if evaluation != self._evaluation else "",
+            _format_metrics(evaluation) if evaluation != self._evaluation else "",
             *(size(measures[name]) if name in measures else "-" for name in _TRAFFIC),
-            duration(left),
+            format_duration(left),
         )
         if evaluation == self._evaluation:
             self._since = row

@@ -86,7 +86,7 @@ def resume_server(where: Path, progress: Progress | None = None) -> dict[str, An
         return dict(import_module(_VOLUNTEERS).resume(where, data, progress))
     ports = Ports(**facts["ports"])
     identity = ServerIdentity.load(Path(facts["identity"]))
-    return roles.serve(run_folder.recipe_of(where), identity, where, data, ports, progress)
+    return roles.serve(run_folder.read_run_recipe(where), identity, where, data, ports, progress)
 
 
 def launch_processes(where: Path, size: int, show: bool, poll: Callable[[], None] | None = None) -> dict[str, Any]:
@@ -104,7 +104,7 @@ def launch_processes(where: Path, size: int, show: bool, poll: Callable[[], None
         provisioning.init(identities, "local", [_LOCAL])
         for number in range(size):
             provisioning.invite(identities, f"client-{number}")
-        is_audited = has_auditors(run_folder.recipe_of(where))
+        is_audited = has_auditors(run_folder.read_run_recipe(where))
         if is_audited:
             provisioning.invite(identities, _AUDITOR)
             _create_keys(where, size)
@@ -113,7 +113,7 @@ def launch_processes(where: Path, size: int, show: bool, poll: Callable[[], None
             for number in range(size + 1 + is_audited)
         ]
         commands[size] += ["--show"] if show else []
-        launch(commands, Path(private), range(size), poll, pack_objects(run_folder.recipe_of(where)))
+        launch(commands, Path(private), range(size), poll, pack_objects(run_folder.read_run_recipe(where)))
     return dict(run_folder.read(where)["result"])
 
 
@@ -125,10 +125,10 @@ def _create_keys(where: Path, size: int) -> None:
 
 
 @asynccontextmanager
-async def _all_connected(server: FederationServer) -> AsyncIterator[None]:
+async def _wait_for_all_clients(server: FederationServer) -> AsyncIterator[None]:
     """Wait until all clients are connected, so that the first selection is from all of them, as in a simulation."""
     deadline = time.monotonic() + _START_SECONDS
-    watching = start_task(_end_with_clients(server), "check for ended clients")
+    watching = start_task(_fail_when_client_ends(server), "check for ended clients")
     clients = server.sessions.clients  # in a resumed run, some may be excluded, or have a request since before
     while any(each.stream is None and each.excluded is None for each in clients) and time.monotonic() < deadline:
         await asyncio.sleep(_POLL_SECONDS)
@@ -141,7 +141,7 @@ async def _all_connected(server: FederationServer) -> AsyncIterator[None]:
         watching.cancel()
 
 
-async def _end_with_clients(server: FederationServer) -> None:
+async def _fail_when_client_ends(server: FederationServer) -> None:
     """End the run when a client has ended because its task failed: here, all clients run the same task."""
     while (ended := next((each for each in server.sessions.clients if each.ended), None)) is None:
         await asyncio.sleep(_POLL_SECONDS)
@@ -155,7 +155,7 @@ def run_local_process(where: Path, number: int, private: Path, progress: Progres
         number: which process to run: a client's number; the number of clients for the server; one more for the auditor.
         private: a folder with the identities, where the server writes its port.
     """
-    recipe, facts = run_folder.recipe_of(where), run_folder.read(where)
+    recipe, facts = run_folder.read_run_recipe(where), run_folder.read(where)
     data = Path(facts["data"]) if facts["data"] else None
     port_file = private / "port"
     if has_auditors(recipe):
@@ -163,7 +163,7 @@ def run_local_process(where: Path, number: int, private: Path, progress: Progres
         recipe = replace(recipe, privacy=recipe.privacy.model_copy(update={"auditors": (auditor,)}))
     if number == recipe.workers:
 
-        def listening(port: int) -> None:
+        def write_port_file(port: int) -> None:
             write_atomically(port_file, str(port).encode())
 
         asyncio.run(
@@ -174,8 +174,8 @@ def run_local_process(where: Path, number: int, private: Path, progress: Progres
                 f"{_LOCAL}:0",
                 data=data,
                 progress=progress,
-                companion=_all_connected,
-                on_listening=listening,
+                companion=_wait_for_all_clients,
+                on_listening=write_port_file,
                 partitioned=True,
             )
         )

@@ -18,7 +18,7 @@ from quorate.federated.local import plain_lr
 from quorate.federated.private_updates import steps_of
 from quorate.privacy.differential.accounting import Release, epsilon, noise_for
 from quorate.privacy.differential.tree_noise import nodes
-from quorate.runs.federation.expected_privacy import REASONABLE, releases_of, replies
+from quorate.runs.federation.expected_privacy import REASONABLE, expected_releases, updates_per_round
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 
@@ -39,54 +39,54 @@ def effects_of_noise(recipe: Recipe, training: Training) -> list[str]:
     """
     found = list[str]()
     if recipe.privacy.noise_multiplier:
-        found.append(_on_clients(recipe, training))
+        found.append(_describe_client_noise(recipe, training))
     if recipe.privacy.example_noise_multiplier and _has_data(recipe, training):
-        found.append(_on_examples(recipe, training))
+        found.append(_describe_example_noise(recipe, training))
     return found
 
 
-def _on_clients(recipe: Recipe, training: Training) -> str:
+def _describe_client_noise(recipe: Recipe, training: Training) -> str:
     """Compare client-level noise with the clients' updates, and suggest a remedy if it drowns them."""
     settings, rounds = recipe.privacy, int(recipe.program.keywords["rounds"])
     assert settings.clip_norm is not None
-    numel, clients = training.layout.parameters.numel, replies(recipe)
-    noise = _of_sum(recipe, clients) * settings.noise_multiplier * settings.clip_norm * math.sqrt(numel) / clients
+    numel, clients = training.layout.parameters.numel, updates_per_round(recipe)
+    noise = _noise_factor(recipe, clients) * settings.noise_multiplier * settings.clip_norm * math.sqrt(numel) / clients
     summed = len(nodes(rounds)) if settings.noise == "tree" else rounds
-    ratio = noise * math.sqrt(summed) / (min(settings.clip_norm, _length_of_update(recipe, training)) * rounds)
+    ratio = noise * math.sqrt(summed) / (min(settings.clip_norm, _estimate_update_norm(recipe, training)) * rounds)
     if ratio <= _LONG:
-        return _compared(ratio, _LONG, "what clients learn", numel)
-    text, limit = _compared(ratio, _LONG, "what clients learn", numel), settings.max_epsilon or REASONABLE
-    least = noise_for(limit, Release(1.0), 1, settings.delta) * math.sqrt(numel) * _of_sum(recipe, recipe.workers)
+        return _describe_noise_ratio(ratio, _LONG, "what clients learn", numel)
+    text, limit = _describe_noise_ratio(ratio, _LONG, "what clients learn", numel), settings.max_epsilon or REASONABLE
+    least = noise_for(limit, Release(1.0), 1, settings.delta) * math.sqrt(numel) * _noise_factor(recipe, recipe.workers)
     power = 1 if settings.noise in ("central", "tree") else 2
     if least / recipe.workers > _LONG:
         needed = recipe.workers * (least / recipe.workers) ** power
         return Problem(
             f"{text}. No setting changes that with {recipe.workers} clients: hiding a whole client takes about"
-            f" {_rounded(needed)} clients. Protect their examples instead: `example_clip_norm = 1.0` and"
+            f" {_format_two_digits(needed)} clients. Protect their examples instead: `example_clip_norm = 1.0` and"
             " `example_noise_multiplier = 1.0` in [privacy], without `clip_norm` and `noise_multiplier`",
         )
     more = ratio**power
-    remedy = f"about {_rounded(recipe.workers * more)} clients, {_rounded(clients * more)} of them in a round"
+    remedy = f"about {_format_two_digits(recipe.workers * more)} clients, {_format_two_digits(clients * more)} of them in a round"
     less = settings.noise_multiplier / ratio
-    if less > _LEAST_NOISE and (cost := epsilon(releases_of(recipe, less), settings.delta)) <= limit:
+    if less > _LEAST_NOISE and (cost := epsilon(expected_releases(recipe, less), settings.delta)) <= limit:
         remedy = f"`noise_multiplier = {less:.2g}`, with an epsilon of {cost:.2g}, or {remedy}"
     return Problem(f"{text}; {remedy}, would make up for it")
 
 
-def _on_examples(recipe: Recipe, training: Training) -> str:
+def _describe_example_noise(recipe: Recipe, training: Training) -> str:
     """Compare DP-SGD's noise, averaged over clients, with the example gradients; suggest a remedy if it drowns them."""
     program, numel = recipe.program.keywords, training.layout.parameters.numel
     sizes = [len(shard) for shard in training.shards if len(shard)]
     samples = sum(sizes) / max(1, len(sizes))
     batch, steps = steps_of(samples, program.get("batch", 10), program.get("epochs", 1))
-    summed = steps * int(program["rounds"]) * min(replies(recipe), recipe.workers)
+    summed = steps * int(program["rounds"]) * min(updates_per_round(recipe), recipe.workers)
     ratio = recipe.privacy.example_noise_multiplier * math.sqrt(numel) / (batch * math.sqrt(summed))
-    text = _compared(ratio, _LONG_FOR_EXAMPLES, "what is learned from the examples", numel)
+    text = _describe_noise_ratio(ratio, _LONG_FOR_EXAMPLES, "what is learned from the examples", numel)
     if ratio <= _LONG_FOR_EXAMPLES:
         return text
     more = ratio / _LONG_FOR_EXAMPLES
     return Problem(
-        f"{text}; about {_rounded(samples * more)} examples per client, in batches of {_rounded(batch * more)}, or a"
+        f"{text}; about {_format_two_digits(samples * more)} examples per client, in batches of {_format_two_digits(batch * more)}, or a"
         " model with fewer trained parameters, would make up for it",
     )
 
@@ -96,22 +96,22 @@ def _has_data(recipe: Recipe, training: Training) -> bool:
     return len(training.shards) == recipe.workers and not training.task.train.absent
 
 
-def _of_sum(recipe: Recipe, clients: int) -> float:
+def _noise_factor(recipe: Recipe, clients: int) -> float:
     """Return the noise in a sum of `clients` updates, as a multiple of central noise."""
     settings = recipe.privacy
     return math.sqrt({"local": clients, "distributed": clients / settings.min_clients}.get(settings.noise, 1.0))
 
 
-def _compared(ratio: float, long: float, what: str, numel: int) -> str:
+def _describe_noise_ratio(ratio: float, long: float, what: str, numel: int) -> str:
     """Describe a ratio of noise to signal in words; above the threshold `long`, the noise hides the signal."""
     means = "hides" if ratio > long else "blurs" if ratio > _SMALL else "is small compared with"
     return (
-        f"noise {means} {what}: over all rounds, its norm is {_rounded(ratio)} times that of the largest possible"
+        f"noise {means} {what}: over all rounds, its norm is {_format_two_digits(ratio)} times that of the largest possible"
         f" update, with {numel:,} parameters"
     )
 
 
-def _length_of_update(recipe: Recipe, training: Training) -> float:
+def _estimate_update_norm(recipe: Recipe, training: Training) -> float:
     """Estimate the norm of a client's update as learning rate x local steps x first gradient; infinity if unknown."""
     program, sizes = recipe.program.keywords, [len(shard) for shard in training.shards if len(shard)]
     try:
@@ -125,6 +125,6 @@ def _length_of_update(recipe: Recipe, training: Training) -> float:
     return max(lr * steps * float(gradient.norm()), 1e-30)
 
 
-def _rounded(value: float) -> str:
+def _format_two_digits(value: float) -> str:
     """Format a number with two significant digits."""
     return f"{float(f'{value:.2g}'):,.10g}"

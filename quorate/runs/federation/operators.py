@@ -38,7 +38,7 @@ class Ports:
     address: str | None = None
     control: str | None = None
 
-    def of(self, identity: ServerIdentity) -> tuple[str, str]:
+    def resolve_addresses(self, identity: ServerIdentity) -> tuple[str, str]:
         """Return the client address and the control address as HOST:PORT, with defaults filled in.
 
         Raises:
@@ -82,7 +82,7 @@ def with_registry(status: Status, where: Path, identity: ServerIdentity) -> Stat
     return replace(status, run=str(where.resolve()), clients=tuple(clients))
 
 
-def reachable(host: str) -> str:
+def reachable_host(host: str) -> str:
     """Return the host by which this machine reaches a server that listens at `host`."""
     return _LOCAL if host in ("::", "0.0.0.0") else host
 
@@ -106,16 +106,16 @@ async def control_port(
         facts: additional entries for `run.json`.
         invited: see `remind`.
     """
-    _, control = ports.of(identity)
+    _, control = ports.resolve_addresses(identity)
     reminding = partial(remind, identity, Reminders(), invited, log)
     repeated = [
-        start_task(_repeat(end_revoked, REVOCATION_SECONDS), "check for revoked clients", log),
-        start_task(_repeat(reminding, INTERVAL), "certificate reminders", log),
+        start_task(_call_periodically(end_revoked, REVOCATION_SECONDS), "check for revoked clients", log),
+        start_task(_call_periodically(reminding, INTERVAL), "certificate reminders", log),
     ]
-    handlers = ControlHandlers(partial(_described, handlers.status, where, identity), handlers.stop)
+    handlers = ControlHandlers(partial(_status_with_registry, handlers.status, where, identity), handlers.stop)
     try:
         async with control_server(identity, control, handlers) as port:
-            own = format_address(reachable(parse_address(control, min_port=0)[0]), port)
+            own = format_address(reachable_host(parse_address(control, min_port=0)[0]), port)
             given = {"address": ports.address, "control": ports.control}
             at = {"identity": str(identity.folder.resolve()), "control": own, "ports": given}
             run_folder.update(where, {**facts, **at})
@@ -126,11 +126,11 @@ async def control_port(
             task.cancel()
 
 
-def _described(status: Callable[[], Status], where: Path, identity: ServerIdentity) -> Status:
+def _status_with_registry(status: Callable[[], Status], where: Path, identity: ServerIdentity) -> Status:
     return with_registry(status(), where, identity)
 
 
-async def _repeat(action: Callable[[], None], seconds: float) -> None:
+async def _call_periodically(action: Callable[[], None], seconds: float) -> None:
     while True:
         with suppress(QuorateError):  # of a registry that can't be read: the server rejects new connections then
             action()

@@ -17,7 +17,7 @@ from quorate.training.training import Training
 PERSONAL = "personal"
 
 
-def keep(where: Path, step: int, clients: Client, parameters: Tensor, memory: Callable[[int], Tree]) -> None:
+def save_personal_models(where: Path, step: int, clients: Client, parameters: Tensor, memory: Callable[[int], Tree]) -> None:
     """Save the state of each client whose personal parameters differ from the server's `parameters` (d,)."""
     own = {}
     for client in range(clients.size):
@@ -28,7 +28,7 @@ def keep(where: Path, step: int, clients: Client, parameters: Tensor, memory: Ca
         checkpoint.write(where / PERSONAL, step, 0, 1, {}, own, {})
 
 
-def of_client(run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int) -> Tensor:
+def load_personal_parameters(run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int) -> Tensor:
     """Load a client's personal parameters (d,); they are the server's if it has no personal model.
 
     Args:

@@ -12,7 +12,7 @@ from quorate.federated.protected_updates import protected_updates
 from quorate.federated.round_settings import FED_AVG
 from quorate.privacy.secure_aggregation import MAX_WEIGHT
 from quorate.runs.federation.encrypted_proofs import check_task
-from quorate.runs.federation.expected_privacy import LARGEST_DELTA, replies
+from quorate.runs.federation.expected_privacy import LARGEST_DELTA, updates_per_round
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.data.repeats import find_identical
 from quorate.training.training import Training
@@ -47,7 +47,7 @@ def check_private_training(recipe: Recipe, training: Training) -> None:
         check_task(recipe, training)
     elif protected is not None:
         is_late = "buffer" in program or program.get("late") == "buffer"
-        check_encoding(protected, recipe.workers * MAX_WEIGHT if is_late else replies(recipe))
+        check_encoding(protected, recipe.workers * MAX_WEIGHT if is_late else updates_per_round(recipe))
 
 
 def describe_scope(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
@@ -55,7 +55,7 @@ def describe_scope(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
     settings, lines = recipe.privacy, list[tuple[str, str]]()
     if settings.noise_multiplier:
         text = "all updates of one client; a person with data at several clients is protected less"
-        if settings.noise == "central" and replies(recipe) < recipe.workers:
+        if settings.noise == "central" and updates_per_round(recipe) < recipe.workers:
             text += "; this holds only against observers who don't know which clients were selected"
         lines.append(("epsilon protects", text))
     if settings.example_noise_multiplier:

@@ -33,7 +33,7 @@ RELEASES = 3
 _UNLIKELY = 1e-10  # probability that the name of a category leaves a site that a single row has
 
 
-def deviation(recipe: Recipe, columns: int) -> float:
+def count_noise_std(recipe: Recipe, columns: int) -> float:
     """Return the standard deviation of the noise that a site adds to the counts of `columns` columns; 0 without DP-SGD.
 
     Raises:
@@ -50,7 +50,7 @@ def deviation(recipe: Recipe, columns: int) -> float:
     return recipe.privacy.count_noise_multiplier * math.sqrt(columns) if is_private else 0.0
 
 
-def charges(recipe: Recipe, clients: Sequence[str], times: int = RELEASES) -> list[Charge]:
+def count_privacy_charges(recipe: Recipe, clients: Sequence[str], times: int = RELEASES) -> list[Charge]:
     """Return the clients' privacy charges for releasing row counts; [] if the counts are exact or not needed."""
     from quorate.tasks.columns.counting import shares
 
@@ -60,7 +60,7 @@ def charges(recipe: Recipe, clients: Sequence[str], times: int = RELEASES) -> li
     return [Charge(Release(recipe.privacy.count_noise_multiplier), tuple(clients), times, unit="example")]
 
 
-def told(recipe: Recipe, columns: ByName[Column], target: str, rows_per_person: int = 1) -> list[SharedColumn]:
+def describe_shared_columns(recipe: Recipe, columns: ByName[Column], target: str, rows_per_person: int = 1) -> list[SharedColumn]:
     """Return the description of its columns that a site shares; see `quorate.tasks.columns.shared.shared`.
 
     Args:
@@ -70,17 +70,17 @@ def told(recipe: Recipe, columns: ByName[Column], target: str, rows_per_person: 
     from quorate.tasks.columns.shared import disclose_columns
 
     known = recipe.tables["task"].get("categories")
-    if not deviation(recipe, 1):
+    if not count_noise_std(recipe, 1):
         return disclose_columns(columns, target, known)
 
     def least(count: int) -> float:
         """Return the smallest noisy count at which a category may be named, given the number of columns."""
-        return rows_per_person - NormalDist().inv_cdf(_UNLIKELY) * deviation(recipe, count)
+        return rows_per_person - NormalDist().inv_cdf(_UNLIKELY) * count_noise_std(recipe, count)
 
-    return disclose_columns(columns, target, known, least, lambda counts, count: noisy(counts, deviation(recipe, count)))
+    return disclose_columns(columns, target, known, least, lambda counts, count: add_count_noise(counts, count_noise_std(recipe, count)))
 
 
-def noisy(counts: np.ndarray, deviation: float) -> np.ndarray:
+def add_count_noise(counts: np.ndarray, deviation: float) -> np.ndarray:
     """Return counts (n,) with Gaussian noise."""
     found = torch.from_numpy(counts.astype(np.float64))
     add_gaussian(found, deviation, system_randomness())
@@ -103,5 +103,5 @@ def noisy_row_counts(
         data=data,
         task=task,
         columns=columns,
-        protect=lambda counts: noisy(counts, deviation),
+        protect=lambda counts: add_count_noise(counts, deviation),
     )

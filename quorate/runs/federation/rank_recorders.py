@@ -21,7 +21,7 @@ from quorate.engines.grpc.relay.client import Participation
 from quorate.engines.grpc.relay.protocol import Checkpoints, Commit
 from quorate.engines.trace import Trace
 from quorate.runs.open_run import OpenRun
-from quorate.runs.recorder import RunRecorder, is_due, parameters_of, restored
+from quorate.runs.recorder import RunRecorder, is_due, committed_parameters, restore_rank_state
 from quorate.training.training import Training
 
 _MOST_STEPS = 64  # that a client names
@@ -48,12 +48,12 @@ class ClientRecorder(NullRecorder):
         steps = None if self._stateless else tuple(checkpoint.steps(self._checkpoints, 1)[-_MOST_STEPS:])
         self._participation.report(Checkpoints(steps=steps))
         step = self.steps = self._participation.restored.result()
-        _forget_after(self._checkpoints, step)
+        _delete_later_checkpoints(self._checkpoints, step)
         if self._stateless or not step:
             return step, shared, own
         saved = checkpoint.read(self._checkpoints, step, 1)
         saved = saved if rank == 0 else replace(saved, shared=shared)
-        return restored(saved, rank, shared, own, self._training.layout)
+        return restore_rank_state(saved, rank, shared, own, self._training.layout)
 
     def should_checkpoint(self, step: int) -> bool:
         return is_due(self._start.checkpoint, step)
@@ -73,7 +73,7 @@ class ClientRecorder(NullRecorder):
     ) -> None:
         self.steps, measures = step, dict[str, float]()
         if rank == 0 and self.evaluates(step):
-            parameters = parameters_of(shared, own)
+            parameters = committed_parameters(shared, own)
             if parameters is None:
                 raise RunError(f"rank 0 committed no parameters to evaluate in step {step}")
             measures = self.measure(parameters)
@@ -108,7 +108,7 @@ class ServerRecorder:
     def resume(self, step: int) -> None:
         """Start recording after `step`: load its checkpoint, and delete later checkpoints."""
         checkpoints = self._folder / "checkpoints"
-        _forget_after(checkpoints, step)
+        _delete_later_checkpoints(checkpoints, step)
         self._resumed = checkpoint.read(checkpoints, step, 1) if step else None
         ranks, reported = range(self._size), lambda step: dict(self._measures.pop(step, {}))
         self.run = self._open.recorder(ranks, self._size, self._trace, self._resumed, reported=reported)
@@ -116,7 +116,7 @@ class ServerRecorder:
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         if self._resumed is None:
             return 0, shared, own
-        return restored(replace(self._resumed, shared=shared), rank, shared, own, self._open.training.layout)
+        return restore_rank_state(replace(self._resumed, shared=shared), rank, shared, own, self._open.training.layout)
 
     def should_checkpoint(self, step: int) -> bool:
         return is_due(self._settings.checkpoint, step)
@@ -165,7 +165,7 @@ class NoRecorder(NullRecorder):
         pass
 
 
-def _forget_after(checkpoints: Path, step: int) -> None:
+def _delete_later_checkpoints(checkpoints: Path, step: int) -> None:
     """Delete the checkpoints after `step`, which may be inconsistent with those of other ranks."""
     for later in checkpoint.steps(checkpoints, 1):
         if later > step:

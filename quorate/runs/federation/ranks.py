@@ -20,7 +20,7 @@ from quorate.tasks.partitions import keep_groups
 from quorate.training.training import Training
 
 
-def ranks_of(recipe: Recipe) -> Ranks:
+def assign_ranks(recipe: Recipe) -> Ranks:
     """Return who runs which rank: client i has rank i, and the server the last one, if the program has a server.
 
     Raises:
@@ -62,7 +62,7 @@ def require_registered(ranks: Ranks, registry: Registry, folder: Path) -> None:
         )
 
 
-def shard_of(recipe: Recipe, task: Task, part: tuple[int, int] | None) -> Tensor:
+def select_client_shard(recipe: Recipe, task: Task, part: tuple[int, int] | None) -> Tensor:
     """Return the samples on which a client trains, as indices (n,).
 
     Args:

@@ -25,10 +25,10 @@ from quorate.runs import run_folder
 from quorate.runs.devices import require_mps_support
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
-    base_model_of,
-    columns_of,
-    comparison_of,
-    configuration,
+    base_model_fingerprints,
+    column_fingerprints,
+    make_data_comparison,
+    configuration_hashes,
     fingerprints,
     require_common_scale,
 )
@@ -37,8 +37,8 @@ from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.home import private_home
 from quorate.runs.federation.operators import ENGINE
 from quorate.runs.federation.rank_recorders import ClientRecorder
-from quorate.runs.federation.ranks import ranks_of, shard_of, training_of_rank
-from quorate.runs.open_run import program_of
+from quorate.runs.federation.ranks import assign_ranks, select_client_shard, training_of_rank
+from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
 
@@ -93,7 +93,7 @@ async def run_rank(
     Raises:
         QuorateError: if the recipe or the data has an error, the server rejects this client, or the run has ended.
     """
-    ranks_of(recipe)
+    assign_ranks(recipe)
     if recipe.federation.hours is not None:
         name = recipe.tables["program"]["name"]
         raise RecipeError(
@@ -114,17 +114,17 @@ async def run_rank(
     require_settled(recipe)
     task = recipe.task(data)
     require_common_scale(task, recipe)
-    shard = shard_of(recipe, task, part)
+    shard = select_client_shard(recipe, task, part)
     if not len(shard):
         raise RunError("this client has no samples to train on", "another --data or --part")
-    known, compare = comparison_of(task, shard, recipe) if part is None else NOT_COMPARED
+    known, compare = make_data_comparison(task, shard, recipe) if part is None else NOT_COMPARED
     base = task.base_model or training_of_rank(recipe, task, [1]).base_model
-    known = known | base_model_of(base)
-    work = partial(_work, recipe, replace(task, base_model=base), shard, home, data, log, device, threads)
-    facts = {"samples": float(len(shard)), **fingerprints(recipe), **columns_of(task), **known}
+    known = known | base_model_fingerprints(base)
+    work = partial(_run_rank_program, recipe, replace(task, base_model=base), shard, home, data, log, device, threads)
+    facts = {"samples": float(len(shard)), **fingerprints(recipe), **column_fingerprints(task), **known}
     client = RelayClient(
         identity,
-        configuration(recipe),
+        configuration_hashes(recipe),
         facts,
         work,
         recipe.federation,
@@ -159,7 +159,7 @@ def _require_model(home: Path, run: str) -> None:
         )
 
 
-def _work(
+def _run_rank_program(
     recipe: Recipe,
     task: Task,
     shard: Tensor,
@@ -172,7 +172,7 @@ def _work(
 ) -> Finished:
     """Run the program of this client's rank to its end."""
     endpoint, folder, began = participation.endpoint, home / participation.run, time.monotonic()
-    rank, trace, ranks = endpoint.rank, Trace(endpoint.size), ranks_of(recipe)
+    rank, trace, ranks = endpoint.rank, Trace(endpoint.size), assign_ranks(recipe)
     if (endpoint.size, len(participation.start.samples)) != (ranks.size, ranks.clients):
         raise RunError(f"the server has started {endpoint.size} ranks, but the recipe has {ranks.size}")
     if not (folder / "run.json").exists():
@@ -180,7 +180,7 @@ def _work(
         base = {} if task.base_model is None else task.base_model.to_facts()
         run_folder.create(folder, recipe, ENGINE, recipe.workers, data, {"rank": rank, **base})
     torch.set_num_threads(threads)  # of the thread that runs the program
-    with run_folder.held(folder, {"device": device, "threads": threads}):
+    with run_folder.hold_while_running(folder, {"device": device, "threads": threads}):
         training = training_of_rank(recipe, task, participation.start.samples, rank, shard)
         if device != "cpu":
             training.move_to(device, model_only=True)
@@ -188,12 +188,12 @@ def _work(
         recorder = ClientRecorder(folder, training, trace, participation)
         node = RelayNode(endpoint, recorder, trace, recipe.federation.answer, lambda: time.monotonic() - began)
         old_rules = run_folder.has_old_rules(run_folder.read(folder))
-        parameters = node.run(program_of(recipe, recipe.workers, training, old_rules=old_rules)(node))
+        parameters = node.run(build_program(recipe, recipe.workers, training, old_rules=old_rules)(node))
         run_folder.save_parameters(folder, parameters, training.layout, training.untrained_state(parameters))
         measures = recorder.measure(parameters) if rank == 0 else {}
         digest = run_folder.sha256(*training.layout.views(parameters).values())
         seconds = time.monotonic() - began
-        result = run_folder.result_of(folder, digest, measures, recorder.steps, trace.summary(), seconds)
+        result = run_folder.build_result(folder, digest, measures, recorder.steps, trace.summary(), seconds)
         run_folder.update(folder, {"status": "finished", "result": result})
     log(f"the trained model is in {folder}; `quorate export` and `quorate predict` take this folder")
     return Finished(sha256=digest, measures=measures, not_measured=recorder.not_measured)

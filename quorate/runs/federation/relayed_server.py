@@ -27,10 +27,10 @@ from quorate.network.signals import run_until_signal
 from quorate.programs import require_trainable
 from quorate.runs import run_folder
 from quorate.runs.federation.agreement import (
-    base_model_of,
-    columns_of,
-    configuration,
-    description_of,
+    base_model_fingerprints,
+    column_fingerprints,
+    configuration_hashes,
+    describe_test_data,
     fingerprints,
     require_common_scale,
 )
@@ -38,9 +38,9 @@ from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.federation.rank_recorders import NoRecorder, ServerRecorder
-from quorate.runs.federation.ranks import ranks_of, require_registered, training_of_rank
-from quorate.runs.federation.server import measures_of, require_same_recipe
-from quorate.runs.open_run import OpenRun, program_of
+from quorate.runs.federation.ranks import assign_ranks, require_registered, training_of_rank
+from quorate.runs.federation.server import metrics_for_clients, require_same_recipe
+from quorate.runs.open_run import OpenRun, build_program
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 
@@ -71,9 +71,9 @@ def serve(
         QuorateError: see `run_server`.
     """
     ports = ports or Ports()
-    address, _ = ports.of(identity)
+    address, _ = ports.resolve_addresses(identity)
 
-    def operated(server: RelayServer) -> AbstractAsyncContextManager[None]:
+    def open_control_port(server: RelayServer) -> AbstractAsyncContextManager[None]:
         def stop() -> None:
             server.fail(Stopped("an operator has stopped the server", f"quorate resume {quote_path(where)}"))
 
@@ -88,7 +88,7 @@ def serve(
         data=data,
         progress=progress,
         log=log,
-        companion=operated,
+        companion=open_control_port,
         on_listening=listening_log(identity, address, log),
     )
     return run_until_signal(serving)
@@ -134,10 +134,10 @@ async def run_server(
         QuorateError: if the recipe, the data or the task has an error, or a client has left without which the program
             can't continue; the folder is kept, and the run can be resumed.
     """
-    ranks = ranks_of(recipe)
+    ranks = assign_ranks(recipe)
     require_registered(ranks, identity.registry, identity.folder)
     require_settled(recipe)
-    recipe = run_folder.as_begun(recipe, where)
+    recipe = run_folder.with_original_loading(recipe, where)
     task = recipe.task(data)
     require_common_scale(task, recipe)
     training = training_of_rank(recipe, task, [1] * ranks.clients)
@@ -146,17 +146,17 @@ async def run_server(
         require_same_recipe(where, recipe)
         facts = run_folder.read(where)
         if facts["status"] == "finished":
-            with run_folder.locked(where):
-                await inform(where, recipe, identity, address, log, on_listening)
+            with run_folder.lock_folder(where):
+                await notify_waiting_clients(where, recipe, identity, address, log, on_listening)
             return dict(facts["result"])
     else:
         facts = {"id": token_hex(16), "batching": None, "parameters": training.layout.numel}
-        run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts | run_folder.base_model_of(training))
-    with run_folder.held(where, {"data": str(data.resolve()) if data else None}):
+        run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts | run_folder.base_model_facts(training))
+    with run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None}):
         name = run_folder.read(where)["id"]
-        agreed = fingerprints(recipe) | columns_of(task) | base_model_of(training.base_model, of_server=True)
-        data_of, settings = description_of(task, recipe), recipe.federation
-        rules = SessionRules(name, configuration(recipe), lambda kind: {}, settings, log, agreed, data_of)
+        agreed = fingerprints(recipe) | column_fingerprints(task) | base_model_fingerprints(training.base_model, of_server=True)
+        data_of, settings = describe_test_data(task, recipe), recipe.federation
+        rules = SessionRules(name, configuration_hashes(recipe), lambda kind: {}, settings, log, agreed, data_of)
         trace, run = Trace(ranks.size), OpenRun(where, recipe, ranks.size, lambda: training, progress, log)
         with closing(ServerRecorder(run, trace)) as recorder:
             server = RelayServer(ranks, identity, rules, recipe.record, recorder, trace, recipe.steps)
@@ -167,7 +167,7 @@ async def run_server(
                     try:
                         start = await server.gather()
                         seen = await asyncio.to_thread(training_of_rank, recipe, task, start.samples)
-                        finished = await server.run(program_of(recipe, ranks.size, seen) if ranks.hosted else None)
+                        finished = await server.run(build_program(recipe, ranks.size, seen) if ranks.hosted else None)
                     except BaseException as error:
                         why = error.problem if isinstance(error, QuorateError) else "the server was stopped"
                         server.fail(RunError(why))
@@ -177,11 +177,11 @@ async def run_server(
                     recorder.run.end(finished.measures)
                     recorder.run.not_measured = finished.not_measured
                     result = recorder.run.write_result(recipe, finished.sha256, finished.measures, trace.summary())
-                    await server.end(measures_of(result))
+                    await server.end(metrics_for_clients(result))
                     return result
 
 
-async def inform(
+async def notify_waiting_clients(
     where: Path,
     recipe: Recipe,
     identity: ServerIdentity,
@@ -190,13 +190,13 @@ async def inform(
     on_listening: Callable[[int], None] = lambda port: None,
 ) -> None:
     """Tell waiting clients that the run has finished, for `reconnect_grace` seconds or until all have connected."""
-    ranks, facts = ranks_of(recipe), run_folder.read(where)
+    ranks, facts = assign_ranks(recipe), run_folder.read(where)
     settings, prints = recipe.federation, fingerprints(recipe)
-    rules = SessionRules(facts["id"], configuration(recipe), lambda kind: {}, settings, log, prints)
+    rules = SessionRules(facts["id"], configuration_hashes(recipe), lambda kind: {}, settings, log, prints)
     server = RelayServer(ranks, identity, rules, recipe.record, NoRecorder(), Trace(ranks.size))
     async with listening(
         RelayServicer(server, identity, rules).serve, ranks.clients, identity, settings, address
     ) as port:
         on_listening(port)
         log(f"the run is finished; clients that connect within {settings.reconnect_grace:g} seconds are informed of it")
-        await server.end(measures_of(facts["result"]), settings.reconnect_grace)
+        await server.end(metrics_for_clients(facts["result"]), settings.reconnect_grace)

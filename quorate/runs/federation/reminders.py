@@ -23,11 +23,11 @@ def remind(identity: ServerIdentity, reminders: Reminders, invited: bool, log: L
         invited: whether the clients were invited, so that the operator renews certificates that they can't renew
             themselves.
     """
-    for line in _due(identity, reminders, invited):
+    for line in _due_reminders(identity, reminders, invited):
         log(Problem(line))
 
 
-def _due(identity: ServerIdentity, reminders: Reminders, invited: bool) -> Iterator[str]:
+def _due_reminders(identity: ServerIdentity, reminders: Reminders, invited: bool) -> Iterator[str]:
     """Return the reminders that are due and were not given yet."""
     signs, folder = (identity.folder / "ca.key").exists(), quote_path(identity.folder)
     where = "" if signs else "on the machine that has `ca.key`, "

@@ -34,17 +34,17 @@ def with_last_round(algorithm: Algorithm, log: Callable[[str], None]) -> Callabl
         log: callback that receives a line of text when the client repeats rounds.
     """
 
-    def noticing(handle: Handle, memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
+    def handle_with_round_tracking(handle: Handle, memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
         """Handle a request, rewinding the client's state if the round is repeated, and store the round in the new
         state.
         """
-        known, last = _split(memory)
+        known, last = _split_off_round(memory)
         if request.kind != "train":
             return memory, handle(known, request)[1]
         if request.round == last and request.numbers.get(ATTEMPT) and _EARLIER in memory:
-            known, last = _split(branch(memory, _EARLIER))
+            known, last = _split_off_round(branch(memory, _EARLIER))
         if request.round <= last and not request.numbers.get(ATTEMPT):
-            known = _before(known, algorithm, request.round, last)
+            known = _rewind_state(known, algorithm, request.round, last)
             log(
                 f"the server has resumed from a backup: this client repeats the rounds {request.round + 1} to"
                 f" {last + 1}"
@@ -55,16 +55,16 @@ def with_last_round(algorithm: Algorithm, log: Callable[[str], None]) -> Callabl
         earlier: Tree = {_EARLIER: {**known, _ROUND: torch.tensor(last)}} if TERMS in request.numbers else {}
         return {**after, **earlier, _ROUND: torch.tensor(request.round)}, reply
 
-    return lambda handle: partial(noticing, handle)
+    return lambda handle: partial(handle_with_round_tracking, handle)
 
 
-def _split(memory: Tree) -> tuple[Tree, int]:
+def _split_off_round(memory: Tree) -> tuple[Tree, int]:
     """Return a client's state without the round bookkeeping, and the last round that it includes (-1 if none)."""
     known = {name: each for name, each in memory.items() if name not in (_ROUND, _EARLIER)}
     return known, int(leaf(memory, _ROUND)) if _ROUND in memory else -1
 
 
-def _before(memory: Tree, algorithm: Algorithm, round: int, last: int) -> Tree:
+def _rewind_state(memory: Tree, algorithm: Algorithm, round: int, last: int) -> Tree:
     """Return the client's state without codec residuals, so that earlier rounds can be repeated.
 
     Raises:

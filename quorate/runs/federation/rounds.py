@@ -93,7 +93,7 @@ class Rounds:
 
 
 @contextmanager
-def recorded_rounds(
+def open_round_records(
     run: OpenRun,
     exchange: Exchange,
     trace: Trace,
@@ -127,5 +127,5 @@ def recorded_rounds(
             more=lambda parameters: {**measure(parameters), **epsilons(charged)},
             **more,
         )
-        with run.recorded(record, range(1), exchange=charged) as records:
+        with run.open_records(record, range(1), exchange=charged) as records:
             yield Rounds(records, clients, charged, log)

@@ -35,22 +35,22 @@ from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder, workloads
 from quorate.runs.federation.agreement import (
     WAITING,
-    base_model_of,
-    columns_of,
-    configuration,
-    description_of,
+    base_model_fingerprints,
+    column_fingerprints,
+    configuration_hashes,
+    describe_test_data,
     fingerprints_and_limits,
-    protection_of,
+    buffer_protection_facts,
     require_common_scale,
 )
 from quorate.runs.federation.auditor_keys import has_auditors, list_auditors
-from quorate.runs.federation.common_task import agree, answer_of, is_settled, settled_of
-from quorate.runs.federation.description import without_effect
+from quorate.runs.federation.common_task import agree_as_server, make_settled_answer, is_settled, agreed_task_settings
+from quorate.runs.federation.description import describe_weak_settings
 from quorate.runs.federation.encryption_handshake import describe_library
 from quorate.runs.federation.encryption_library import require_library
-from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, require_federated, training_of
+from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, require_federated, load_federated_training
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
-from quorate.runs.federation.rounds import recorded_rounds
+from quorate.runs.federation.rounds import open_round_records
 from quorate.runs.federation.site_names import name_sites_in_errors
 from quorate.runs.federation.stopping_measure import require_client_measure
 from quorate.runs.federation.study import conduct_study, has_study, record_study
@@ -79,13 +79,13 @@ def serve(
 ) -> dict[str, Any]:
     """Run a federation's server until training ends or a signal arrives; see `operated_server`."""
     return run_until_signal(
-        operated_server(
+        serve_with_control_port(
             recipe, identity, where, data, ports, progress, log, companion=companion, partitioned=partitioned
         )
     )
 
 
-async def operated_server(
+async def serve_with_control_port(
     recipe: Recipe,
     identity: ServerIdentity,
     where: Path,
@@ -115,14 +115,14 @@ async def operated_server(
         QuorateError: see `run_server`.
     """
     ports = ports or Ports()
-    address, _ = ports.of(identity)
+    address, _ = ports.resolve_addresses(identity)
     running: list[FederationServer] = []
 
     def stop() -> None:
         running[0].stop("an operator has stopped the server")
 
     @asynccontextmanager
-    async def operated(server: FederationServer) -> AsyncIterator[None]:
+    async def open_control_port(server: FederationServer) -> AsyncIterator[None]:
         running.append(server)
         handlers, end_revoked = ControlHandlers(server.status, stop), partial(_disconnect_revoked, server, identity)
         async with (
@@ -146,7 +146,7 @@ async def operated_server(
             data=data,
             progress=round_done,
             log=log,
-            companion=operated,
+            companion=open_control_port,
             on_listening=listening_log(identity, address, log),
             partitioned=partitioned,
         )
@@ -210,49 +210,49 @@ async def run_server(
         list_auditors(recipe)  # or say now that the recipe names none
     if not is_settled(recipe):
         if (where / "run.json").exists():
-            recipe = recipe.with_task(settled_of(run_folder.recipe_of(where)))
+            recipe = recipe.with_task(agreed_task_settings(run_folder.read_run_recipe(where)))
         else:
-            recipe, address = await agree(run_server, recipe, identity, address, log, on_listening)
-            on_listening = _known
+            recipe, address = await agree_as_server(run_server, recipe, identity, address, log, on_listening)
+            on_listening = _ignore_port
     if (where / "run.json").exists():
-        recipe = run_folder.as_begun(recipe, where)
+        recipe = run_folder.with_original_loading(recipe, where)
         require_same_recipe(where, recipe)
         if run_folder.is_over(where):
-            with run_folder.locked(where):
-                await inform(where, recipe, identity, address, log, on_listening)
+            with run_folder.lock_folder(where):
+                await notify_absent_clients(where, recipe, identity, address, log, on_listening)
             return dict(run_folder.read(where)["result"])
     require_library(recipe)
     if recipe.availability is not None:
         log("[availability] is ignored: it applies to simulated clients only")
-    for warning in without_effect(recipe):
+    for warning in describe_weak_settings(recipe):
         log(Problem(warning))
     audited = bool(recipe.program.keywords.get("audits")) and not recipe.plan(recipe.workers).replicated_data
     audited = audited and not has_auditors(recipe)
-    training = training_of(recipe, data, recipe.workers if partitioned and audited else None)
+    training = load_federated_training(recipe, data, recipe.workers if partitioned and audited else None)
     require_common_scale(training.task, recipe)
     require_client_measure(recipe, training)
-    kind = workloads.of(recipe, recipe.workers)
-    for line in (*kind.expected(recipe, training), *warn_of_shortage(recipe, recipe.workers, training, "server")):
+    kind = workloads.workload_for_recipe(recipe, recipe.workers)
+    for line in (*kind.describe_expected_effects(recipe, training), *warn_of_shortage(recipe, recipe.workers, training, "server")):
         log(line)
     for line in check_study(recipe, training, has_all_rows=False):
         log(line)
     if audited:
         require_data(training, recipe.workers)
     if not (where / "run.json").exists():
-        facts = {"batching": "exact", "parameters": training.layout.numel, **run_folder.base_model_of(training)}
+        facts = {"batching": "exact", "parameters": training.layout.numel, **run_folder.base_model_facts(training)}
         facts |= Findings(notes=[AT_CLIENTS]).as_facts()
         run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts)
-    with run_folder.held(where, {"data": str(data.resolve()) if data else None}):
+    with run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None}):
         run = OpenRun(where, recipe, recipe.workers, lambda: training, progress, log)
         initial = InitialParameters(training, where)
-        return await _serve(run, identity, address, companion, on_listening, answer or answer_of(recipe), initial)
+        return await _serve(run, identity, address, companion, on_listening, answer or make_settled_answer(recipe), initial)
 
 
-def _known(port: int) -> None:
+def _ignore_port(port: int) -> None:
     """Do nothing: the port was already reported while the clients agreed on their columns."""
 
 
-async def inform(
+async def notify_absent_clients(
     where: Path,
     recipe: Recipe,
     identity: ServerIdentity,
@@ -264,21 +264,21 @@ async def inform(
 ) -> None:
     """Tell clients that missed the end of a run that it has finished; see `inform_absent_clients`."""
     rules = SessionRules(
-        "", configuration(recipe), lambda kind: {}, recipe.federation, log, fingerprints_and_limits(recipe)
+        "", configuration_hashes(recipe), lambda kind: {}, recipe.federation, log, fingerprints_and_limits(recipe)
     )
-    store, measures = where / "federation", measures_of(run_folder.read(where)["result"])
+    store, measures = where / "federation", metrics_for_clients(run_folder.read(where)["result"])
     await inform_absent_clients(
         store, recipe.workers, rules, identity, address, measures, on_listening, started_again=started_again
     )
 
 
-def _patient(recipe: Recipe) -> Recipe:
+def _without_timeouts(recipe: Recipe) -> Recipe:
     """Return the recipe without the server's timeouts, which may change when a run is resumed."""
     program = {key: each for key, each in recipe.tables["program"].items() if key not in WAITING}
     return replace(recipe, tables={**recipe.tables, "program": program})
 
 
-def measures_of(result: Mapping[str, Any]) -> dict[str, float | None]:
+def metrics_for_clients(result: Mapping[str, Any]) -> dict[str, float | None]:
     """Return the metrics of a run's result that are sent to the clients: accuracy and loss."""
     return {"accuracy": result["accuracy"], "loss": result["loss"]}
 
@@ -292,7 +292,7 @@ def require_same_recipe(where: Path, recipe: Recipe) -> None:
     facts = run_folder.read(where)
     if facts["engine"] != ENGINE:
         raise RunError(f"`{where}` holds a run of another kind (`{facts['engine']}`)", "name another folder with --out")
-    stored, given = configuration(_patient(run_folder.recipe_of(where))), configuration(_patient(recipe))
+    stored, given = configuration_hashes(_without_timeouts(run_folder.read_run_recipe(where))), configuration_hashes(_without_timeouts(recipe))
     differ = differing_keys(stored, given)
     if differ:
         raise RunError(
@@ -323,7 +323,7 @@ async def _serve(
     recipe, where, size, trace = run.recipe, run.where, run.size, Trace(run.size + 1)
     server: FederationServer | None = None
 
-    def evaluated(step: int, measures: dict[str, float]) -> None:
+    def report_evaluation(step: int, measures: dict[str, float]) -> None:
         if server is not None:
             server.record_accuracy(measures)
         if run.progress is not None:
@@ -336,15 +336,15 @@ async def _serve(
         facts: Mapping[str, Any] = {} if checkpoint is None else checkpoint.facts
         exchange, resumed = recipe.attacked(recipe.exchange, size), None if checkpoint is None else checkpoint.to_run_checkpoint()
         settings = recipe.record.model_copy(update={"checkpoint": 0})  # the store has them
-        more: dict[str, Any] = {"progress": evaluated, "settings": settings, "initial": initial}
-        with recorded_rounds(run, exchange, trace, resumed, ledger, **more) as rounds:
+        more: dict[str, Any] = {"progress": report_evaluation, "settings": settings, "initial": initial}
+        with open_round_records(run, exchange, trace, resumed, ledger, **more) as rounds:
             clients, records = rounds.clients, rounds.records
-            agreed = fingerprints_and_limits(recipe) | columns_of(run.training.task) | protection_of(clients)
-            agreed |= base_model_of(clients.training.base_model, of_server=True) | describe_library(recipe)
-            data = description_of(run.training.task, recipe)
+            agreed = fingerprints_and_limits(recipe) | column_fingerprints(run.training.task) | buffer_protection_facts(clients)
+            agreed |= base_model_fingerprints(clients.training.base_model, of_server=True) | describe_library(recipe)
+            data = describe_test_data(run.training.task, recipe)
             rules = SessionRules(
                 store.run,
-                configuration(recipe),
+                configuration_hashes(recipe),
                 reply_limits(clients),
                 recipe.federation,
                 run.log,
@@ -368,7 +368,7 @@ async def _serve(
             auditors = None
             if clients.openings is not None:
                 tolerance, patience = clients.openings.tolerance, recipe.program.keywords["patience"]
-                named, settled = list_auditors(recipe), settled_of(recipe)
+                named, settled = list_auditors(recipe), agreed_task_settings(recipe)
                 server.auditors = auditors = AuditorSessions(
                     server, identity, rules, named, tolerance, patience, settled
                 )
@@ -409,5 +409,5 @@ async def _serve(
                     result = records.result(traffic)
                     if auditors is not None:
                         await auditors.end_run()
-                    await server.end_run(measures_of(result))
+                    await server.end_run(metrics_for_clients(result))
                     return result

@@ -21,8 +21,8 @@ from quorate.federated.client import Client
 from quorate.federated.comparison import COMPARING, FOLDER, Comparison
 from quorate.federated.local import Train
 from quorate.runs import run_folder
-from quorate.runs.federation.personal_models import keep
-from quorate.runs.federation.rounds import recorded_rounds
+from quorate.runs.federation.personal_models import save_personal_models
+from quorate.runs.federation.rounds import open_round_records
 from quorate.runs.federation.site_names import name_local_sites
 from quorate.runs.federation.study import has_study, is_evaluated, record_study, simulate_study
 from quorate.runs.open_run import OpenRun
@@ -41,21 +41,21 @@ def simulate(run: OpenRun) -> dict[str, Any]:
     trace, resumed = Trace(size + 1), checkpoint.latest(where / "checkpoints", 1)
     trainer = CohortTrainer(training.gradient, recipe.is_exact(size), recipe.simulator.processes)
 
-    def during(parameters: Tensor) -> Mapping[str, float]:
+    def comparison_during_training(parameters: Tensor) -> Mapping[str, float]:
         """Return the clients' comparison metrics for intermediate parameters; {} unless the recipe asks for them."""
         return comparison.metrics(parameters, simulator.memory) if recipe.comparison.during else {}
 
-    exchange, progress = exchange_of(recipe, size, training), _with_bytes(run.progress, trace)
+    exchange, progress = build_simulated_exchange(recipe, size, training), _add_traffic_to_progress(run.progress, trace)
     with (
         closing(trainer),
-        recorded_rounds(run, exchange, trace, resumed, measure=during, progress=progress) as rounds,
+        open_round_records(run, exchange, trace, resumed, measure=comparison_during_training, progress=progress) as rounds,
         collecting_less_garbage(10_000),
     ):
         clients = rounds.clients
         train = trainer if training.own_code is None else clients.train
         keeps_models = is_evaluated(recipe, clients, is_simulated=True)
         comparison = Comparison(clients, training.shards, recipe.comparison, train, keeps_models)
-        simulator = simulator_of(
+        simulator = build_federation_simulator(
             recipe,
             clients,
             recorder=rounds.records.recorder,
@@ -67,7 +67,7 @@ def simulate(run: OpenRun) -> dict[str, Any]:
         )
         parameters = rounds.unpack(simulator.run(rounds.program))
         rounds.end(parameters)
-        keep(where, rounds.records.record.steps, clients, parameters, simulator.memory)
+        save_personal_models(where, rounds.records.record.steps, clients, parameters, simulator.memory)
         if trains_folds(recipe):
             _train_folds(run, clients, train)
         if recipe.compares_clients:
@@ -88,18 +88,18 @@ def _train_folds(run: OpenRun, clients: Client, train: Train) -> None:
 
     folds = FederatedFolds(run.recipe, run.where, name_local_sites(run.recipe, clients.training.task))
     for fold in folds.list_untrained():
-        simulator = simulator_of(run.recipe, replace(clients), train=train)  # the copy has new keys
+        simulator = build_federation_simulator(run.recipe, replace(clients), train=train)  # the copy has new keys
         simulator.run(partial(folds.train, run=run, fold=fold, saves_rounds=False))
 
 
-def exchange_of(recipe: Recipe, size: int, training: Training) -> Exchange:
+def build_simulated_exchange(recipe: Recipe, size: int, training: Training) -> Exchange:
     """Build the exchange of a simulated federation, with the recipe's attack and noise that is derived from the
     seed.
     """
     return with_simulated_noise(recipe.attacked(recipe.exchange, size), training.rand)
 
 
-def simulator_of(recipe: Recipe, clients: Client, **more: Any) -> FederationSimulator:
+def build_federation_simulator(recipe: Recipe, clients: Client, **more: Any) -> FederationSimulator:
     """Return the simulator of a recipe's federation.
 
     Args:
@@ -118,7 +118,7 @@ def simulator_of(recipe: Recipe, clients: Client, **more: Any) -> FederationSimu
     )
 
 
-def _with_bytes(progress: Progress | None, trace: Trace) -> Progress | None:
+def _add_traffic_to_progress(progress: Progress | None, trace: Trace) -> Progress | None:
     """Wrap a progress callback so that it also gets the bytes that clients have sent and received, from the trace."""
     if progress is None:
         return None

@@ -45,10 +45,10 @@ def is_evaluated(recipe: Recipe, clients: Client, is_simulated: bool) -> bool:
 
 def has_study(recipe: Recipe, clients: Client, is_simulated: bool) -> bool:
     """Return whether `conduct_study` has anything to do."""
-    return is_evaluated(recipe, clients, is_simulated) or _is_described(recipe, clients) or trains_folds(recipe)
+    return is_evaluated(recipe, clients, is_simulated) or _describes_cohort(recipe, clients) or trains_folds(recipe)
 
 
-def _is_described(recipe: Recipe, clients: Client) -> bool:
+def _describes_cohort(recipe: Recipe, clients: Client) -> bool:
     return bool(recipe.study.describe) and clients.trains and clients.schema is not None
 
 
@@ -87,7 +87,7 @@ async def conduct_study(
             notes.append(f"{what} has failed: {error.problem if isinstance(error, QuorateError) else repr(error)}")
             return None
 
-    if _is_described(recipe, clients):
+    if _describes_cohort(recipe, clients):
         description = await attempt("the cohort's description", cohort.describe(schema, recipe.study, clients.size))
         found |= {} if description is None else description._asdict()
     folds = FederatedFolds(recipe, where, names)  # first, since the first query decides which sites take part

@@ -33,20 +33,20 @@ from quorate.federated.client import ClientTask, client_of
 from quorate.federated.remote_evaluation import compare
 from quorate.federated.statistics.catalog import trains_model
 from quorate.runs import run_folder
-from quorate.runs.federation.agreement import base_model_of, require_common_scale
-from quorate.runs.federation.client import secrets_of
+from quorate.runs.federation.agreement import base_model_fingerprints, require_common_scale
+from quorate.runs.federation.client import load_client_secrets
 from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.encryption_handshake import add_library
 from quorate.runs.federation.encryption_library import describe_fallback, require_library
 from quorate.runs.federation.handshake import (
-    configuration,
+    configuration_hashes,
     log_to_stderr,
     reply_limits,
     request_limits,
     require_federated,
-    training_of,
+    load_federated_training,
 )
-from quorate.runs.federation.rounds import recorded_rounds
+from quorate.runs.federation.rounds import open_round_records
 from quorate.runs.open_run import OpenRun
 from quorate.runs.privacy_ledger import with_own_budget
 from quorate.runs.recipe.recipe import Recipe, load
@@ -77,7 +77,7 @@ def server_app(recipe: Path) -> Any:
                 "--run-config 'out=\"/srv/runs/first\"'",
             )
         with use_trackers(os.environ.get(VARIABLE)):
-            result = serve(out, load(recipe), grid, _data(context.run_config))
+            result = serve(out, load(recipe), grid, _data_folder(context.run_config))
         log_to_stderr(f"test loss {result['loss']}, accuracy {result['accuracy']}; run: {out}")
 
     return app
@@ -94,21 +94,21 @@ def client_app(recipe: Path) -> Any:
 
     @app.query()  # type: ignore[untyped-decorator]
     def identify(message: Any, context: Any) -> Any:
-        return Message(client(load(recipe), context.node_config).identify(message.content), reply_to=message)
+        return Message(build_flower_client(load(recipe), context.node_config).identify(message.content), reply_to=message)
 
     @app.train()  # type: ignore[untyped-decorator]
     def handle(message: Any, context: Any) -> Any:
-        return Message(client(load(recipe), context.node_config).handle(message.content), reply_to=message)
+        return Message(build_flower_client(load(recipe), context.node_config).handle(message.content), reply_to=message)
 
     return app
 
 
-def _data(config: Mapping[str, Any]) -> Path | None:
+def _data_folder(config: Mapping[str, Any]) -> Path | None:
     data = str(config.get("data", "")) or os.environ.get("QUORATE_DATA", "")
     return Path(data).expanduser() if data else None
 
 
-def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
+def build_flower_client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
     """Build the Quorate client for a Flower node.
 
     Args:
@@ -120,7 +120,7 @@ def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
     require_federated(recipe)
     refuse_study(recipe, "on Flower")
     torch.set_num_threads(1)
-    data, number, count = _data(node), node.get("partition-id"), node.get("num-partitions")
+    data, number, count = _data_folder(node), node.get("partition-id"), node.get("num-partitions")
     for name, value, least in (("partition-id", number, 0), ("num-partitions", 1 if count is None else count, 1)):
         if not isinstance(value, int) or isinstance(value, bool) or value < least:
             raise RunError(
@@ -130,7 +130,7 @@ def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
     assert isinstance(number, int)
     if count is None:
         require_settled(recipe)
-        training, place = training_of(recipe, data), 0
+        training, place = load_federated_training(recipe, data), 0
     elif number < count:
         training = recipe.poisoned(Training(recipe.task(data), recipe.partition, count, Rand(recipe.seed)))
         place = number
@@ -139,7 +139,7 @@ def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
     require_common_scale(training.task, recipe)
     exchange = recipe.attacked(recipe.exchange, recipe.workers)
     home, shard = Path(str(node.get("home") or HOMES)).expanduser(), training.shards[place]
-    secrets = secrets_of(recipe, home / f"client-{number}")
+    secrets = load_client_secrets(recipe, home / f"client-{number}")
     participants = None if secrets is None else secrets.participant
     clients = client_of(recipe.program, training, exchange, recipe.workers, participants)
 
@@ -147,8 +147,8 @@ def client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient:
         with with_own_budget(exchange, recipe, number, home / f"client-{number}") as charged:
             return replace(clients, uplink=charged)(ClientTask(number, memory, request, shard))
 
-    facts = {"samples": float(clients.samples(number, shard)), **base_model_of(training.base_model)}
-    runtime = ClientRuntime(handle, request_limits(clients), configuration(recipe), facts)
+    facts = {"samples": float(clients.samples(number, shard)), **base_model_fingerprints(training.base_model)}
+    runtime = ClientRuntime(handle, request_limits(clients), configuration_hashes(recipe), facts)
     runtime = add_library(runtime, recipe, clients, log_to_stderr)
     return FlowerClient(number, runtime if secrets is None else replace(runtime, enter=secrets.use_run_vault), home)
 
@@ -183,11 +183,11 @@ def serve(
         name = recipe.tables["program"]["name"]
         raise RunError(f"`{name}` does not run on Flower", "quorate federation serve RECIPE")
     torch.set_num_threads(1)
-    recipe = run_folder.as_begun(recipe, where)
+    recipe = run_folder.with_original_loading(recipe, where)
     require_library(recipe)
     for warning in describe_fallback(recipe):
         log(warning)
-    training = training_of(recipe, data)
+    training = load_federated_training(recipe, data)
     require_common_scale(training.task, recipe)
     if recipe.program.keywords.get("audits") and not recipe.plan(recipe.workers).replicated_data:
         require_data(training, recipe.workers)
@@ -196,15 +196,15 @@ def serve(
         if run_folder.is_over(where):
             return dict(run_folder.read(where)["result"])
     else:
-        facts = {"batching": "exact", "parameters": training.layout.numel, **run_folder.base_model_of(training)}
+        facts = {"batching": "exact", "parameters": training.layout.numel, **run_folder.base_model_facts(training)}
         run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts)
-    with run_folder.held(where, {"data": str(data.resolve()) if data else None}):
+    with run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None}):
         return _serve(OpenRun(where, recipe, recipe.workers, lambda: training, log=log), grid, poll)
 
 
 def _require_same_recipe(where: Path, recipe: Recipe) -> None:
     engine = run_folder.read(where)["engine"]
-    stored, given = configuration(run_folder.recipe_of(where)), configuration(recipe)
+    stored, given = configuration_hashes(run_folder.read_run_recipe(where)), configuration_hashes(recipe)
     differ = [key for key in sorted({*stored, *given}) if stored.get(key) != given.get(key)]
     if engine != ENGINE or differ:
         what = f"of another recipe; it differs in {', '.join(differ)}" if differ else f"of another kind (`{engine}`)"
@@ -219,13 +219,13 @@ def _serve(run: OpenRun, grid: Any, poll: float) -> dict[str, Any]:
         last, exchange = store.checkpoint(), recipe.attacked(recipe.exchange, size)
         resumed = None if last is None else last.to_run_checkpoint()
         settings = recipe.record.model_copy(update={"checkpoint": 0})  # the store has them
-        with recorded_rounds(run, exchange, trace, resumed, settings=settings) as rounds:
+        with open_round_records(run, exchange, trace, resumed, settings=settings) as rounds:
             clients, records = rounds.clients, rounds.records
-            base = base_model_of(clients.training.base_model, of_server=True)
+            base = base_model_fingerprints(clients.training.base_model, of_server=True)
             server = FlowerServer(
                 grid,
                 store,
-                NodeLimits(configuration(recipe), reply_limits(clients), recipe.federation, base),
+                NodeLimits(configuration_hashes(recipe), reply_limits(clients), recipe.federation, base),
                 size,
                 recorder=records.recorder,
                 trace=trace,

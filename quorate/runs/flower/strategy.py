@@ -60,17 +60,17 @@ def mod(codec: Codec, seed: int = 0) -> Mod:
     """
     coding = UpdateCodec(codec, seed)
 
-    def encoded(message: Any, context: Any, call_next: Callable[[Any, Any], Any]) -> Any:
+    def encode_reply(message: Any, context: Any, call_next: Callable[[Any, Any], Any]) -> Any:
         """Call the ClientApp and, for a `train` message, encode the update in its reply."""
         if message.metadata.message_type.partition(".")[0] != "train":
             return call_next(message, context)
-        _, start = arrays_of(message.content)
+        _, start = single_array_record(message.content)
         reply = call_next(message, context)
         if not reply.has_error():
             coding.encode(start, reply.content, context.state, context.node_id)
         return reply
 
-    return encoded
+    return encode_reply
 
 
 def strategy(
@@ -123,7 +123,7 @@ class WrappedStrategy(Strategy):  # type: ignore[misc]
             valid.append(reply)
             vectors.append(vector)
             weights.append(weight)
-        integers = arrays_of(valid[0].content)[1].copy() if valid else None
+        integers = single_array_record(valid[0].content)[1].copy() if valid else None
         arrays, metrics = self._base.aggregate_train(server_round, [*valid, *failed])
         if integers is None or arrays is None:
             return arrays, metrics
@@ -131,9 +131,9 @@ class WrappedStrategy(Strategy):  # type: ignore[misc]
             return with_floats(integers, arrays), metrics
         total = sum(weights)
         shares = torch.tensor([each / total if total else 1 / len(valid) for each in weights], dtype=torch.float64)
-        start = flat(self._start)
+        start = flatten_floats(self._start)
         updates = torch.stack([start - vector for vector in vectors])
-        return replaced(integers, start - self._aggregator(updates, shares)), metrics
+        return unflatten_floats(integers, start - self._aggregator(updates, shares)), metrics
 
     def _decode(self, reply: Any) -> tuple[Tensor, float]:
         """Decode a reply in place, validate it, and return the client's parameters (d,) and its weight.
@@ -143,10 +143,10 @@ class WrappedStrategy(Strategy):  # type: ignore[misc]
         """
         if self._coding is not None:
             reply.content = self._coding.decode(self._start, reply.content, reply.metadata.src_node_id)
-        _, arrays = arrays_of(reply.content)
-        if likeness(arrays) != likeness(self._start):
+        _, arrays = single_array_record(reply.content)
+        if array_schema(arrays) != array_schema(self._start):
             raise RunError("arrays with other names, dtypes or shapes than the model's")
-        vector = flat(arrays)
+        vector = flatten_floats(arrays)
         if not vector.isfinite().all():
             raise RunError("NaN or infinity")
         key = getattr(self._base, "weighted_by_key", "num-examples")
@@ -213,13 +213,13 @@ class UpdateCodec:
             state: the RecordDict of the client's context, which holds the codec's state.
             node: the client's node id.
         """
-        key, arrays = arrays_of(content)
-        if likeness(arrays) != likeness(start):
+        key, arrays = single_array_record(content)
+        if array_schema(arrays) != array_schema(start):
             raise RunError("the client's reply has arrays with other names, dtypes or shapes than the request")
-        before, exchange = flat(start), Exchange(self.codec)
+        before, exchange = flatten_floats(start), Exchange(self.codec)
         step = int(state[_HEADER]["step"]) if _HEADER in state else 0
         stored: Tree = nest(_tensors(state[_STATE])) if _STATE in state else {}
-        update = before - flat(arrays)
+        update = before - flatten_floats(arrays)
         message, after = exchange.encode(update, stored or exchange.init(before), self._context(step, node))
         blob = Blob({UPDATE: message}, _CHUNK)
         header = EncodedUpdateHeader(step=step, tensors=blob.specs, bytes=blob.bytes)
@@ -241,15 +241,15 @@ class UpdateCodec:
         Raises:
             QuorateError: if it holds no message of the codec.
         """
-        key, arrays = arrays_of(content)
+        key, arrays = single_array_record(content)
         header = cast(EncodedUpdateHeader, read_record(content, (EncodedUpdateHeader,))[0])
         encoded = arrays.get(_ENCODED)
         if encoded is None:
             raise MalformedMessage("arrays without an encoded update")
-        before, exchange, data = flat(start), Exchange(self.codec), bytes(encoded.data)
+        before, exchange, data = flatten_floats(start), Exchange(self.codec), bytes(encoded.data)
         validate_tensors(header.tensors, header.bytes, data, {UPDATE: exchange.emits(before)})
         message = read_tensors(header.tensors, data)[UPDATE]
-        floats = replaced(start, before - exchange.decode(message, before, self._context(header.step, node)))
+        floats = unflatten_floats(start, before - exchange.decode(message, before, self._context(header.step, node)))
         whole = ArrayRecord({name: arrays.get(name, array) for name, array in floats.items()})
         others = {name: each for name, each in content.items() if name not in (key, _HEADER)}
         return RecordDict({**others, key: whole})
@@ -259,7 +259,7 @@ def _tensors(arrays: Any) -> Mapping[str, Tensor]:
     return {name: torch.from_numpy(np.array(array.numpy())) for name, array in arrays.items()}
 
 
-def arrays_of(content: Any) -> tuple[str, Any]:
+def single_array_record(content: Any) -> tuple[str, Any]:
     """Return the name and the ArrayRecord of a RecordDict that holds exactly one.
 
     Raises:
@@ -271,22 +271,22 @@ def arrays_of(content: Any) -> tuple[str, Any]:
     return cast("tuple[str, Any]", records[0])
 
 
-def _floats(arrays: Any) -> dict[str, Any]:
+def _float_arrays(arrays: Any) -> dict[str, Any]:
     return {name: held for name, array in arrays.items() if (held := array.numpy()).dtype.kind == "f"}
 
 
-def flat(arrays: Any) -> Tensor:
+def flatten_floats(arrays: Any) -> Tensor:
     """Return all floats of an ArrayRecord as one vector (d,) of float32, in the order of their names."""
     parts = [
-        torch.from_numpy(np.array(held, dtype=np.float32)).reshape(-1) for _, held in sorted(_floats(arrays).items())
+        torch.from_numpy(np.array(held, dtype=np.float32)).reshape(-1) for _, held in sorted(_float_arrays(arrays).items())
     ]
     return torch.cat(parts) if parts else torch.zeros(0)
 
 
-def replaced(arrays: Any, vector: Tensor) -> Any:
+def unflatten_floats(arrays: Any, vector: Tensor) -> Any:
     """Return the ArrayRecord with its float arrays filled from a vector (d,), in their own dtypes; see `flat`."""
     offset, new = 0, dict[str, Any]()
-    for name, held in sorted(_floats(arrays).items()):
+    for name, held in sorted(_float_arrays(arrays).items()):
         part = vector[offset : offset + held.size].numpy().astype(held.dtype).reshape(held.shape)
         new[name], offset = Array(np.ascontiguousarray(part)), offset + held.size
     return ArrayRecord({name: new.get(name, array) for name, array in arrays.items()})
@@ -294,9 +294,9 @@ def replaced(arrays: Any, vector: Tensor) -> Any:
 
 def with_floats(arrays: Any, floats: Any) -> Any:
     """Return the ArrayRecord with its float arrays replaced by those of the same name in `floats`."""
-    return ArrayRecord({name: floats[name] if name in _floats(arrays) else each for name, each in arrays.items()})
+    return ArrayRecord({name: floats[name] if name in _float_arrays(arrays) else each for name, each in arrays.items()})
 
 
-def likeness(arrays: Any) -> dict[str, tuple[str, tuple[int, ...]]]:
+def array_schema(arrays: Any) -> dict[str, tuple[str, tuple[int, ...]]]:
     """Return dtype and shape of each array, by name."""
     return {name: (array.dtype, tuple(array.shape)) for name, array in arrays.items()}

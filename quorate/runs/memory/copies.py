@@ -22,7 +22,7 @@ from quorate.core.prng import Rand
 from quorate.core.settings import EarlyStoppingSettings, PrivacySettings, TrainingSettings
 from quorate.core.trees import Tree, leaves
 from quorate.engines.simulator.batching import Batching
-from quorate.runs.engines.simulator import play
+from quorate.runs.engines.simulator import simulate_recipe
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import IntervalRecorder
 from quorate.runs.step_forecast import find_periods
@@ -74,7 +74,7 @@ class CopyCounts(NamedTuple):
     side: int
     parameters: int
 
-    def of(self, workers: float) -> Copies:
+    def extrapolate_to(self, workers: float) -> Copies:
         """Extrapolate the copies to a simulation with `workers` workers, or a round with that many clients."""
         share = (workers - self.sizes[0]) / (self.sizes[1] - self.sizes[0])
         return Copies(*(first + share * max(0.0, second - first) for first, second in zip(*self.copies, strict=True)))
@@ -92,7 +92,7 @@ def count_copies(recipe: Recipe, size: int, parameters: int, training: TrainingS
     for sizes in dict.fromkeys(each for each in candidates if each[0] <= _MOST_WORKERS):
         side = _WIDE if parameters > _PIECE and sizes[1] <= 8 else _NARROW
         with suppress(Exception):  # any component may refuse the stand-in, or so few workers
-            first, second = (_simulate(recipe, each, side, parameters, training) for each in sizes)
+            first, second = (_simulate_copies(recipe, each, side, parameters, training) for each in sizes)
             return CopyCounts(sizes, (first, second), side, parameters)
     return None
 
@@ -106,12 +106,12 @@ def count_roles(recipe: Recipe, counts: CopyCounts, cohort: int, training: Train
     """
     one, servers = 4 * _LAYERS * counts.side**2, list[Copies]()
     for size in counts.sizes:
-        small, real = _shrink(recipe, size), _RealRoles()
-        with _imitate(counts.side, counts.parameters), real.server:
+        small, real = _shrink_recipe(recipe, size), _RealRoles()
+        with _imitate_real_model(counts.side, counts.parameters), real.server:
             stand_in = _prepare_stand_in(small, counts.side, training, real.note_pass)
-            _play_rounds(small, size, stand_in, real)
+            _simulate_rounds(small, size, stand_in, real)
             servers.append(Copies(real.between / one, real.server.peak / one))
-    server = counts._replace(copies=(servers[0], servers[1])).of(cohort)
+    server = counts._replace(copies=(servers[0], servers[1])).extrapolate_to(cohort)
     if recipe.exchange.needs_individual_updates:  # it maps the files of all replies
         server = server._replace(peak=server.peak + cohort)
     client = Copies(*(each / one for each in real.client))
@@ -141,7 +141,7 @@ class _StandIn(nn.Module):
         return sum((layer(x) for layer in self.layers), torch.zeros(()))
 
 
-def _weigh(tensor: Tensor, size: int) -> int:
+def _counted_bytes(tensor: Tensor, size: int) -> int:
     """Return an allocation's size, or 0 for a multiple of 4096: a fixed-size buffer that doesn't grow with the
     model.
     """
@@ -149,7 +149,7 @@ def _weigh(tensor: Tensor, size: int) -> int:
 
 
 @contextmanager
-def _imitate(side: int, parameters: int) -> Iterator[None]:
+def _imitate_real_model(side: int, parameters: int) -> Iterator[None]:
     """Make the stand-in take the size-dependent code paths of the real model, and suppress warnings."""
     with warnings.catch_warnings(), stand_in_for_larger(parameters / (_LAYERS * side**2)):
         warnings.simplefilter("ignore")
@@ -166,17 +166,17 @@ def _prepare_stand_in(recipe: Recipe, side: int, settings: TrainingSettings, on_
     return training
 
 
-def _simulate(recipe: Recipe, size: int, side: int, parameters: int, settings: TrainingSettings) -> Copies:
+def _simulate_copies(recipe: Recipe, size: int, side: int, parameters: int, settings: TrainingSettings) -> Copies:
     """Simulate a few steps of the recipe with the stand-in model, and return the parameter copies that it held."""
-    recipe, one = _shrink(recipe, size), 4 * _LAYERS * side**2
-    allocations, held = Allocations(_weigh), list[float]()
-    with _imitate(side, parameters), allocations:
+    recipe, one = _shrink_recipe(recipe, size), 4 * _LAYERS * side**2
+    allocations, held = Allocations(_counted_bytes), list[float]()
+    with _imitate_real_model(side, parameters), allocations:
         training = _prepare_stand_in(recipe, side, settings, lambda: held.append(allocations.held))
-        states = (_play_rounds if recipe.plan(size).federated else _play_steps)(recipe, size, training)
+        states = (_simulate_rounds if recipe.plan(size).federated else _simulate_steps)(recipe, size, training)
     return Copies(max(held) / one, allocations.peak / one, **{name: each / one for name, each in states.items()})
 
 
-def _shrink(recipe: Recipe, size: int) -> Recipe:
+def _shrink_recipe(recipe: Recipe, size: int) -> Recipe:
     """Return the recipe cut down to a few steps and workers, without settings that need the real task or machines."""
     program = dict(recipe.tables["program"])
     small = {"steps": _STEPS, "rounds": _STEPS, "cohort": size, "buffer": size, "batch": 2, "epochs": 1}
@@ -217,34 +217,34 @@ class _StateSizes(IntervalRecorder):
         return {kind: sum(size for key, size in every.items() if key[0] == kind) for kind in _STATES.values()}
 
 
-def _play_steps(recipe: Recipe, size: int, training: Training) -> dict[str, float]:
+def _simulate_steps(recipe: Recipe, size: int, training: Training) -> dict[str, float]:
     """Simulate a few steps, each with a synchronisation, and return the bytes of optimizer and codec state."""
     settings: Mapping[str, Any] = dict.fromkeys(find_periods(recipe), lambda step: True)
     recorder = _StateSizes(recipe)
     batching = Batching(exact=True)
     if recipe.plan(size).updates_in_place:  # a run keeps the initial parameters in a file then
         batching.owners = size
-    play(recipe, size, training, settings=settings, recorder=recorder, batching=batching)
+    simulate_recipe(recipe, size, training, settings=settings, recorder=recorder, batching=batching)
     return recorder.add_up()
 
 
-def _play_rounds(recipe: Recipe, size: int, training: Training, real: _RealRoles | None = None) -> dict[str, float]:
+def _simulate_rounds(recipe: Recipe, size: int, training: Training, real: _RealRoles | None = None) -> dict[str, float]:
     """Simulate a federation, and return the bytes of state that a client keeps between rounds."""
     from quorate.engines.local_training.trainer import CohortTrainer
     from quorate.federated.client import client_of
-    from quorate.runs.federation.simulation import exchange_of, simulator_of
-    from quorate.runs.open_run import program_of
+    from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
+    from quorate.runs.open_run import build_program
 
-    exchange = exchange_of(recipe, size, training)
+    exchange = build_simulated_exchange(recipe, size, training)
     with closing(CohortTrainer(training.gradient, True, 1)) as trainer:
         clients = client_of(recipe.program, training, exchange, size)
         clients = clients if real is None else real.watch(clients)
-        simulator = simulator_of(recipe, clients, recorder=IntervalRecorder(recipe.record), train=trainer)
-        simulator.run(program_of(recipe, size, training, exchange))
-    return {"kept": max(_count_state(simulator.memory(client)) for client in range(size))}
+        simulator = build_federation_simulator(recipe, clients, recorder=IntervalRecorder(recipe.record), train=trainer)
+        simulator.run(build_program(recipe, size, training, exchange))
+    return {"kept": max(_state_bytes(simulator.memory(client)) for client in range(size))}
 
 
-def _count_state(state: Tree) -> int:
+def _state_bytes(state: Tree) -> int:
     return sum(each.nbytes for _, each in leaves(state))
 
 
@@ -258,7 +258,7 @@ class _RealRoles:
     """
 
     def __init__(self) -> None:
-        self.server = Allocations(lambda tensor, size: 0 if self._own is not None else _weigh(tensor, size))
+        self.server = Allocations(lambda tensor, size: 0 if self._own is not None else _counted_bytes(tensor, size))
         self.client = Copies(0.0, 0.0)
         self._own: Allocations | None = None
         self._given = 0
@@ -281,7 +281,7 @@ class _RealRoles:
 
         def run(task: ClientTask) -> tuple[Tree, InMemoryReply]:
             """Run one client's task while tracking its allocations, and return its state and reply."""
-            self._own, kept = Allocations(_weigh), _count_state(task.memory)
+            self._own, kept = Allocations(_counted_bytes), _state_bytes(task.memory)
             self._given = clients.training.initial().nbytes + task.request.bytes + kept
             self.between = max(self.between, self.server.held)
             with self._own:

@@ -52,7 +52,7 @@ def forecast_memory(recipe: Recipe, size: int, task: Task, model: nn.Module) -> 
         size: The number of workers or clients.
         model: The task's model, with or without weights. It is not changed.
     """
-    return _Run(recipe, size, task, model, recipe.plan(size).trainers).forecast()
+    return _MemoryForecaster(recipe, size, task, model, recipe.plan(size).trainers).forecast()
 
 
 def forecast_unbuilt(recipe: Recipe, task: Any) -> tuple[MemoryForecast | None, RecipeError | None]:
@@ -81,13 +81,13 @@ def forecast_loaded(recipe: Recipe, size: int, training: PreparedTask) -> Memory
     """Forecast the peak memory of a run whose task is loaded; None if its kind of model is not covered."""
     if not isinstance(training, Training) or recipe.plan(size).by_columns or not recipe.plan(size).trains:
         return None
-    run = _Run(recipe, size, training.task, training.gradient.objective.model, training.size)
+    run = _MemoryForecaster(recipe, size, training.task, training.gradient.objective.model, training.size)
     if is_pipeline(recipe) and isinstance(training, DividedTraining):
         return run.forecast_pipeline(training)
     return run.forecast()
 
 
-class _Run:
+class _MemoryForecaster:
     """Adds up the memory forecast of one run.
 
     Args:
@@ -107,12 +107,12 @@ class _Run:
         if self._plan.federated:
             simulation, roles = self._count_federation()
         elif self._recipe.tables["program"]["name"] == "sharded_sgd":
-            worker = self._count_share()
+            worker = self._count_sharded_worker()
             every = Copies(*(size * each for each in worker))
-            simulation, roles = self._add_up(every), {"worker": self._add_up(worker, size)}
+            simulation, roles = self._estimate_peak(every), {"worker": self._estimate_peak(worker, size)}
         else:
-            simulation, roles = self._add_up(self._count(size)), {"worker": self._add_up(self._count_worker(), size)}
-        return self._finish(simulation, roles)
+            simulation, roles = self._estimate_peak(self._count_simulated_copies(size)), {"worker": self._estimate_peak(self._count_worker(), size)}
+        return self._build_forecast(simulation, roles)
 
     def forecast_pipeline(self, training: DividedTraining) -> MemoryForecast:
         """Return the memory forecast of a pipeline, from the estimates that are used to cut it into stages."""
@@ -122,9 +122,9 @@ class _Run:
         every = sum(stage.memory * len(stage.ranks) for stage in stages)
         largest = Estimate(fixed | {"the largest stage": max(stage.memory for stage in stages)}, self._size)
         self._omissions.append("messages between stages, and temporary copies, are not counted")
-        return self._finish(Estimate(fixed | {"stages": every}), {"worker": largest})
+        return self._build_forecast(Estimate(fixed | {"stages": every}), {"worker": largest})
 
-    def _finish(self, simulation: Estimate, roles: dict[str, Estimate]) -> MemoryForecast:
+    def _build_forecast(self, simulation: Estimate, roles: dict[str, Estimate]) -> MemoryForecast:
         """Add the launcher process, the assumptions and the omissions to the estimates, and return the forecast."""
         whole = {FROZEN: self._weights.frozen, TRAINED: self._weights.trained} if self._plan.federated else {}
         fixed = count_fixed(self._task)
@@ -198,16 +198,16 @@ class _Run:
             )
         return found
 
-    def _count(self, workers: int) -> Copies:
+    def _count_simulated_copies(self, workers: int) -> Copies:
         """Return the parameter copies in a simulation of `workers` workers."""
         if self._counts is not None:
-            return self._counts.of(workers)
+            return self._counts.extrapolate_to(workers)
         state = self._optimizer_copies
         return Copies(1 + state + workers, 1 + state + workers, optimizer=state)
 
     def _count_worker(self) -> Copies:
         """Return the parameter copies in a real worker, including the updates that it receives from other workers."""
-        own, exchange, size = self._count(1), self._recipe.exchange, self._size
+        own, exchange, size = self._count_simulated_copies(1), self._recipe.exchange, self._size
         if size == 1 or not self._plan.collective or self._counts is None:
             return own
         if exchange.runs_own_collective:
@@ -221,7 +221,7 @@ class _Run:
         decoded = size if exchange.needs_individual_updates else 0
         return own._replace(peak=own.peak + received + decoded)
 
-    def _count_share(self) -> Copies:
+    def _count_sharded_worker(self) -> Copies:
         """Return the parameter copies in a worker of `sharded_sgd`."""
         self._omissions.append("the tensors that `sharded_sgd` gathers temporarily are not counted")
         state, whole = self._optimizer_copies, _WHOLE[self._recipe.tables["program"]["shards"]]
@@ -232,21 +232,21 @@ class _Run:
         """Return the memory estimates of a federation: for its simulation, and for its real server and client."""
         program, size = self._recipe.program.keywords, self._size
         cohort = min(size, int(program.get("cohort") or program.get("concurrency") or size))
-        in_round = self._count(cohort)
+        in_round = self._count_simulated_copies(cohort)
         waiting = in_round.kept * (min(size, cohort * int(program.get("rounds", size))) - cohort)
         simulated = in_round._replace(
             in_pass=in_round.in_pass + waiting, peak=in_round.peak + waiting, kept=in_round.kept * cohort + waiting
         )
-        server = client = self._count(1)
+        server = client = self._count_simulated_copies(1)
         if self._counts is not None:
             try:
                 server, client = count_roles(self._recipe, self._counts, cohort, self._task.training)
             except Exception:  # a protocol may need the clients to work together
                 self._assumptions.append("the server and each client need as much memory as a simulation of one client")
-        roles = {"server": self._add_up(server, trains=False), "client": self._add_up(client, size)}
-        return self._add_up(simulated), roles
+        roles = {"server": self._estimate_peak(server, trains=False), "client": self._estimate_peak(client, size)}
+        return self._estimate_peak(simulated), roles
 
-    def _add_up(self, copies: Copies, processes: int = 1, *, trains: bool = True) -> Estimate:
+    def _estimate_peak(self, copies: Copies, processes: int = 1, *, trains: bool = True) -> Estimate:
         """Estimate a process's peak memory as the largest of a backward pass, a parameter update and an evaluation."""
         one, evaluation = self._weights.trained, self._evaluation
         gradient = self._gradient if trains else PassMemory()

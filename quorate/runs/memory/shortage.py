@@ -51,11 +51,11 @@ def find_shortages(recipe: Recipe, found: MemoryForecast, where: str, device: st
         one = found.trainer if where == "one_machine" or is_federated else estimate
         if is_federated and where == "one_machine":  # the clients share one
             one = Estimate({name: size * one.processes for name, size in one.parts.items()})
-        moved = (estimates.ACTIVATIONS, estimates.EVALUATION) if is_federated else _keep_tensors(estimate).parts
+        moved = (estimates.ACTIVATIONS, estimates.EVALUATION) if is_federated else _without_python_and_data(estimate).parts
         on_host = {name: size for name, size in estimate.parts.items() if name not in moved}
         needs = [
             (subject, Estimate(on_host), limits.machine_memory(), "this machine allows"),
-            ("the training", _keep_tensors(one), on_gpu, "the GPU has"),
+            ("the training", _without_python_and_data(one), on_gpu, "the GPU has"),
         ]
     return [
         _describe_shortage(recipe, found, f"{who} would take", needed, available, f"{owner} {{}}", where)
@@ -84,7 +84,7 @@ def find_smallest_machine(recipe: Recipe) -> tuple[float, int] | None:
 
 def _find_cluster_shortage(recipe: Recipe, found: MemoryForecast) -> list[Problem]:
     """Return a warning if the training does not fit into a machine of [cluster]."""
-    smallest, needed = find_smallest_machine(recipe), _keep_tensors(found.trainer)
+    smallest, needed = find_smallest_machine(recipe), _without_python_and_data(found.trainer)
     is_cut_to_fit = recipe.tables["program"]["name"] == "pipeline"  # each stage for its own machine
     if smallest is None or needed.total <= smallest[0] or is_cut_to_fit:
         return []
@@ -104,7 +104,7 @@ def warn_of_shortage(
         bound = _bound_memory(recipe, training, copies, copies + 1 if where == "one_machine" else 1)
         if bound <= min(limits.machine_memory(), measure_gpu(device) or bound):
             return []
-        found = workloads.of(recipe, size).forecast_memory(recipe, size, training)
+        found = workloads.workload_for_recipe(recipe, size).forecast_memory(recipe, size, training)
         return [] if found is None else find_shortages(recipe, found, where, device)
     except Exception:  # of the user's data or recipe; the run raises it again, at its place
         return []
@@ -134,7 +134,7 @@ def describe_forecast(found: MemoryForecast, details: bool = False) -> list[tupl
     return lines + [("", each) for each in found.omissions]
 
 
-def _keep_tensors(estimate: Estimate) -> Estimate:
+def _without_python_and_data(estimate: Estimate) -> Estimate:
     return Estimate(
         {name: size for name, size in estimate.parts.items() if name not in (estimates.PYTHON, estimates.DATA)}
     )

@@ -17,7 +17,7 @@ from quorate.runs import run_folder
 
 
 @contextmanager
-def observed(recorder: Recorder, where: Path, ranks: Sequence[int], size: int) -> Iterator[Recorder]:
+def attach_observers(recorder: Recorder, where: Path, ranks: Sequence[int], size: int) -> Iterator[Recorder]:
     """Yield a run's recorder, wrapped in the observers that its `run.json` names.
 
     Args:

@@ -38,11 +38,11 @@ class _Observer:
         if rank == 0:
             way = Way.from_state(branch(shared, CHOICE))
             if self._last is None or way.should_report_after(self._last):
-                self._note(step, way)
+                self._record_strategy(step, way)
             self._last = way
         self._recorder.commit(rank, step, now, loss, shared, own, metrics)
 
-    def _note(self, step: int, way: Way) -> None:
+    def _record_strategy(self, step: int, way: Way) -> None:
         """Append a new strategy to `run.json` and print it, unless a resumed run merely continues its last strategy."""
         before = [each for each in run_folder.read(self._where)[CHOICE] if each["step"] < step]
         entry = {"step": step, "way": str(way), "speedup": way.gain or None}

@@ -55,9 +55,9 @@ class LoopSettings:
             warnings.warn(f"`{name}` has no effect in your own loop: {_OF_LOOP[name]}", QuorateWarning, stacklevel=4)
             del settings[name]
         self._facts = {
-            "the program": _describe(program),
-            "the codec": _describe(codec),
-            "a setting": _describe(settings),
+            "the program": _canonical_text(program),
+            "the codec": _canonical_text(codec),
+            "a setting": _canonical_text(settings),
         }
         self.seed: int = registry.convert_value("`seed`", int, settings.pop("seed", 0), "seed=0")
         self.exchange = _build_exchange(codec, {name: settings.pop(name) for name in _OF_EXCHANGE if name in settings})
@@ -88,14 +88,14 @@ class LoopSettings:
                 )
 
 
-def _describe(value: Any) -> str:
+def _canonical_text(value: Any) -> str:
     """Return a text for a value that is equal on all processes with equal arguments, without object addresses."""
     if isinstance(value, Mapping):
-        return str({key: _describe(each) for key, each in sorted(value.items())})
+        return str({key: _canonical_text(each) for key, each in sorted(value.items())})
     if isinstance(value, list | tuple):
-        return str([_describe(each) for each in value])
+        return str([_canonical_text(each) for each in value])
     if isinstance(value, partial):
-        return _describe([value.func, value.args, value.keywords])
+        return _canonical_text([value.func, value.args, value.keywords])
     text = repr(value)
     return str(getattr(value, "__qualname__", type(value).__qualname__)) if " at 0x" in text else text
 
@@ -124,7 +124,7 @@ def _build_codec(kind: str, value: Any) -> Codec:
         if not hasattr(value, "laid_out"):
             raise RecipeError(f"`{kind}` must be a codec, its name or its table, got {value!r}", f'{kind}="int8"')
         return value  # type: ignore[no-any-return]
-    codec = builders.codec_of(kind, _to_tables(value), Path.cwd())
+    codec = builders.build_codec_chain(kind, _to_tables(value), Path.cwd())
     return with_error_feedback(codec) if isinstance(value, str | Mapping) else codec
 
 
@@ -139,7 +139,7 @@ def _build_exchange(codec: Any, given: Mapping[str, Any]) -> Exchange:
     }
     if isinstance(codec, Exchange):
         return codec
-    exchange = builders.exchange_of({**tables, "codec": [], "sparse_collective": {"name": "gather"}}, Path.cwd())
+    exchange = builders.build_exchange({**tables, "codec": [], "sparse_collective": {"name": "gather"}}, Path.cwd())
     sparse = registry.build("sparse_collective", tables["sparse_collective"], folder=Path.cwd())
     chosen = exchange.codec if codec is None else _build_codec("codec", codec)
     return replace(exchange, **{"codec": chosen, "sparse_collective": sparse, **objects})
@@ -163,7 +163,7 @@ def _build_part(kind: str, value: Any) -> Any:
 
 def _build_program(name: str, settings: Mapping[str, Any]) -> Any:
     function = registry.find("program", name, Path.cwd())
-    kinds, accepted = schema.parts_of(function), registry.settings(function)
+    kinds, accepted = schema.component_arguments(function), registry.settings(function)
     if name not in IN_LOOPS and name in registry.names("program"):
         raise RecipeError(
             f"`{name}` can't run in your own loop",

@@ -14,7 +14,7 @@ def is_pipeline(recipe: Recipe) -> bool:
     return bool(recipe.tables["program"]["name"] == "pipeline")
 
 
-def changed(recipe: Recipe, **tables: Mapping[str, Any]) -> Recipe:
+def override_tables(recipe: Recipe, **tables: Mapping[str, Any]) -> Recipe:
     """Return the recipe with settings of some tables overridden; a table with a `name` replaces the old table."""
     made = {
         kind: dict(table) if "name" in table else {**recipe.tables[kind], **table} for kind, table in tables.items()

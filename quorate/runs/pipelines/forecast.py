@@ -67,18 +67,18 @@ def forecast(
     """
     settings, found = recipe.program.keywords, division(recipe, size, training)
     copies, period = settings["mesh"].shape(size).data, settings["local_steps"]
-    lasts = _times(recipe, size, training, found, times)
-    exchange = [_exchange(recipe, size, copies, stage.parameters) for stage in found.stages]
+    lasts = _make_action_timer(recipe, size, training, found, times)
+    exchange = [_replica_exchange_cost(recipe, size, copies, stage.parameters) for stage in found.stages]
     model = StepModel(
         found.actions,
         found.holders,
-        _outputs(recipe, training, found),
-        _ties(training, found, settings["exact_ties"]),
+        _activation_bytes(recipe, training, found),
+        _find_tied_parameters(training, found, settings["exact_ties"]),
         lasts,
         [seconds / period for seconds, _ in exchange],
         settings["optimizer"].clip_norm is not None,
     )
-    simulator = Simulator(len(found.stages), _one_copy(recipe.cluster, [stage.ranks for stage in found.stages]))
+    simulator = Simulator(len(found.stages), _single_replica_cluster(recipe.cluster, [stage.ranks for stage in found.stages]))
     ends = simulator.run(lambda node: model.simulate(node, _STEPS))[0]
     return Forecast(
         (ends[-1] - ends[0]) / (_STEPS - 1),
@@ -108,8 +108,8 @@ def forecast_evaluation(
     stages.
     """
     samples, division = len(training.task.test), found.division
-    lasts, outputs = _times(recipe, size, training, division, times), _outputs(recipe, training, division)
-    cluster = _one_copy(recipe.cluster, [stage.ranks for stage in division.stages])
+    lasts, outputs = _make_action_timer(recipe, size, training, division, times), _activation_bytes(recipe, training, division)
+    cluster = _single_replica_cluster(recipe.cluster, [stage.ranks for stage in division.stages])
     taken, sent, holders = list[float](), 0.0, division.holders
     for part, holder in enumerate(holders):
         taken.append(lasts(Action(Kind.FORWARD, part, 0)) / division.samples)
@@ -121,7 +121,7 @@ def forecast_evaluation(
     return samples * sum(taken), samples * sent
 
 
-def _times(
+def _make_action_timer(
     recipe: Recipe, size: int, training: DividedTraining, found: Division, times: Mapping[str, UnitTimes] | None
 ) -> Callable[[Action], float]:
     """Return a function that gives the seconds of a pipeline action, from measured or from modelled times."""
@@ -129,11 +129,11 @@ def _times(
     slowest = [max(speeds[rank] for rank in stage.ranks) for stage in found.stages]
     work = [max(sum(training.costs[unit] for unit in its), 1e-9) for its in found.units]
 
-    def described(action: Action) -> float:
+    def modelled_seconds(action: Action) -> float:
         share = work[action.part] / sum(work)
         return _SHARES[action.kind] * share * found.samples * slowest[found.holders[action.part]]
 
-    def measured(action: Action) -> float:
+    def measured_seconds(action: Action) -> float:
         assert times is not None
         kind, part, _ = action
         passes = [times[unit].forward if kind == Kind.FORWARD else times[unit].backward for unit in found.units[part]]
@@ -142,10 +142,10 @@ def _times(
         slower *= recipe.cluster.measured_factor if recipe.cluster.seconds_per_sample == "measured" else 1.0
         return half * slower * sum(each.seconds(found.samples) for each in passes)
 
-    return described if times is None else measured
+    return modelled_seconds if times is None else measured_seconds
 
 
-def _outputs(recipe: Recipe, training: DividedTraining, found: Division) -> list[float]:
+def _activation_bytes(recipe: Recipe, training: DividedTraining, found: Division) -> list[float]:
     """Return the bytes in which each part's output for one micro-batch is sent, after the activation codec."""
     like = dict(zip(training.units, training.outputs_like(1), strict=True))
     outputs = [like[its[-1]] for its in found.units]
@@ -154,7 +154,7 @@ def _outputs(recipe: Recipe, training: DividedTraining, found: Division) -> list
     return [sent_bytes(codec, size) for size in sizes[:-1]] + sizes[-1:]  # an evaluation sends the last as it is
 
 
-def _ties(training: DividedTraining, found: Division, exact: bool) -> list[Tie]:
+def _find_tied_parameters(training: DividedTraining, found: Division, exact: bool) -> list[Tie]:
     """Return the tied parameters that two different model parts share."""
     part_of = {unit: part for part, its in enumerate(found.units) for unit in its}
     shapes, ties = {name.removeprefix("model."): shape for name, shape, _ in training.layout.places}, []
@@ -165,7 +165,7 @@ def _ties(training: DividedTraining, found: Division, exact: bool) -> list[Tie]:
     return ties
 
 
-def _exchange(recipe: Recipe, size: int, copies: int, parameters: int) -> tuple[float, float]:
+def _replica_exchange_cost(recipe: Recipe, size: int, copies: int, parameters: int) -> tuple[float, float]:
     """Return the seconds and bytes that the replicas of a stage need to exchange one update."""
     if copies == 1 or not parameters:
         return 0.0, 0.0
@@ -179,7 +179,7 @@ def _exchange(recipe: Recipe, size: int, copies: int, parameters: int) -> tuple[
     return coding + sum(seconds or 0.0 for seconds in taken), 2 * (copies - 1) * cost.sent
 
 
-def _one_copy(cluster: Cluster, ranks: Sequence[Sequence[int]]) -> Cluster:
+def _single_replica_cluster(cluster: Cluster, ranks: Sequence[Sequence[int]]) -> Cluster:
     """Return a cluster with one machine per stage, whose links are as slow as the stage's slowest replica."""
     nodes = [
         Exceptional(

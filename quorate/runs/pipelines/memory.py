@@ -9,7 +9,7 @@ from math import inf
 from quorate.core import units
 from quorate.core.errors import RecipeError
 from quorate.programs.cuts import TooLargeError
-from quorate.runs.pipelines import changed
+from quorate.runs.pipelines import override_tables
 from quorate.runs.pipelines.division import division
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.divided_training import DividedTraining
@@ -24,18 +24,18 @@ def require_memory(recipe: Recipe, size: int, training: DividedTraining) -> None
     try:
         found = division(recipe, size, training)
     except TooLargeError as error:
-        raise TooLargeError(error.problem, _what_fits(recipe, size, training) or error.hint) from None
+        raise TooLargeError(error.problem, _suggest_fitting_change(recipe, size, training) or error.hint) from None
     for number, stage in enumerate(found.stages):
         if not stage.fits:
             smallest = min(stage.ranks, key=lambda rank: recipe.cluster.machine_value(rank, "memory") or inf)
             raise TooLargeError(
                 f"stage {number} of the pipeline takes {units.size(stage.memory)} of memory, but rank {smallest} has"
                 f" {units.size(stage.available)}",
-                _what_fits(recipe, size, training) or "machines with more memory, or a smaller batch",
+                _suggest_fitting_change(recipe, size, training) or "machines with more memory, or a smaller batch",
             )
 
 
-def _what_fits(recipe: Recipe, size: int, training: DividedTraining) -> str | None:
+def _suggest_fitting_change(recipe: Recipe, size: int, training: DividedTraining) -> str | None:
     """Return a hint with the first change that makes every stage fit; None if none does, or memory is unlimited."""
     if not any(recipe.cluster.machine_value(rank, "memory") for rank in range(size)):
         return None
@@ -57,16 +57,16 @@ def _variants(recipe: Recipe, size: int, most: int) -> Iterator[tuple[Recipe, in
     program, mesh = recipe.tables["program"], recipe.program.keywords["mesh"]
     others = [(recipe, list[str]())]
     if recipe.tables["cut"]["name"] != "balanced":
-        others.append((changed(recipe, cut={"name": "balanced"}), ['name = "balanced" in [cut]']))
+        others.append((override_tables(recipe, cut={"name": "balanced"}), ['name = "balanced" in [cut]']))
     if recipe.tables["schedule"]["name"] == "gpipe":
         name = 'name = "one_f_one_b" in [schedule]'
-        others += [(changed(other, schedule={"name": "one_f_one_b"}), [*hints, name]) for other, hints in others]
+        others += [(override_tables(other, schedule={"name": "one_f_one_b"}), [*hints, name]) for other, hints in others]
     stages, workers = mesh.shape(size).stage, size
     while stages <= most:
         for other, hints in others:
             count = program["micro_batches"]
             while count <= program["batch"]:
-                candidate, settings = changed(other, program={"micro_batches": count}), list(hints)
+                candidate, settings = override_tables(other, program={"micro_batches": count}), list(hints)
                 if count > program["micro_batches"]:
                     settings.append(f"micro_batches = {count} in [program]")
                 if workers > size:

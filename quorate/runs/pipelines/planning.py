@@ -15,7 +15,7 @@ import torch
 
 from quorate.core.errors import RecipeError
 from quorate.programs.cuts._unit_costs import unit_costs
-from quorate.runs.pipelines import changed, is_pipeline
+from quorate.runs.pipelines import override_tables, is_pipeline
 from quorate.runs.pipelines.division import division
 from quorate.runs.pipelines.forecast import forecast
 from quorate.runs.pipelines.memory import require_memory
@@ -28,7 +28,7 @@ KEY = "pipeline"
 _MOST_FOR_A_STAGE = 32  # micro-batches; with more, a step is at most 3 % shorter
 
 
-def decided(recipe: Recipe, size: int, training: object, *, simulated: bool) -> tuple[Recipe, dict[str, Any]]:
+def resolve_pipeline(recipe: Recipe, size: int, training: object, *, simulated: bool) -> tuple[Recipe, dict[str, Any]]:
     """Resolve a pipeline recipe's open settings, and check that the model fits into the machines' memory.
 
     Returns:
@@ -46,7 +46,7 @@ def decided(recipe: Recipe, size: int, training: object, *, simulated: bool) -> 
         require_memory(recipe, size, training)
         return recipe, {}
     threads = recipe.simulator.threads if simulated else recipe.processes.threads
-    times = _measured(recipe, training, threads) if measures else None
+    times = _measure_unit_times(recipe, training, threads) if measures else None
     if chooses:
         recipe = _with_micro_batches(recipe, size, training, times)
     elif by_time and times is not None:
@@ -67,7 +67,7 @@ def recorded_times(facts: Mapping[str, Any]) -> dict[str, UnitTimes] | None:
     )
 
 
-def _measured(recipe: Recipe, training: DividedTraining, threads: int) -> dict[str, UnitTimes]:
+def _measure_unit_times(recipe: Recipe, training: DividedTraining, threads: int) -> dict[str, UnitTimes]:
     before = torch.get_num_threads()
     torch.set_num_threads(threads)
     try:
@@ -81,8 +81,8 @@ def _with_micro_batches(
 ) -> Recipe:
     """Return the recipe with the number of micro-batches that gives the fastest step; the smallest in case of a tie."""
     best, least, problem = None, float("inf"), RecipeError("no number of micro-batches is possible")
-    for count in _candidates(recipe.tables["program"]["batch"], size // recipe.plan(size).trainers):
-        candidate = changed(recipe, program={"micro_batches": count})
+    for count in _micro_batch_candidates(recipe.tables["program"]["batch"], size // recipe.plan(size).trainers):
+        candidate = override_tables(recipe, program={"micro_batches": count})
         try:
             if times is not None and recipe.tables["cut"].get("costs") == "measured":
                 candidate = _with_measured_cut(candidate, size, training, times)
@@ -94,11 +94,11 @@ def _with_micro_batches(
             best, least = candidate, found.seconds
     if best is not None:
         return best
-    require_memory(changed(recipe, program={"micro_batches": recipe.tables["program"]["batch"]}), size, training)
+    require_memory(override_tables(recipe, program={"micro_batches": recipe.tables["program"]["batch"]}), size, training)
     raise problem
 
 
-def _candidates(batch: int, stages: int) -> list[int]:
+def _micro_batch_candidates(batch: int, stages: int) -> list[int]:
     """Return the micro-batch counts to try: divisors of the batch, and multiples of the number of stages."""
     most = min(batch, _MOST_FOR_A_STAGE * stages)
     multiples = {stages * 2**power for power in range(most.bit_length()) if stages * 2**power <= most}
@@ -110,4 +110,4 @@ def _with_measured_cut(recipe: Recipe, size: int, training: DividedTraining, tim
     before = division(recipe, size, training)
     work = {name: sum(each.seconds(before.samples) for each in passes) for name, passes in times.items()}
     counts = recipe.program.keywords["cut"](unit_costs(training, work), before.holders)
-    return changed(recipe, cut={"name": "at", "units_before": list(accumulate(counts))[:-1]})
+    return override_tables(recipe, cut={"name": "at", "units_before": list(accumulate(counts))[:-1]})

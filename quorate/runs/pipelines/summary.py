@@ -11,10 +11,10 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.programs.cuts._order import best_order
 from quorate.programs.cuts._unit_costs import unit_costs
-from quorate.runs.pipelines import changed
+from quorate.runs.pipelines import override_tables
 from quorate.runs.pipelines.division import Stage
 from quorate.runs.pipelines.forecast import Forecast, forecast
-from quorate.runs.pipelines.planning import decided, recorded_times
+from quorate.runs.pipelines.planning import resolve_pipeline, recorded_times
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.divided_training import DividedTraining
 
@@ -38,10 +38,10 @@ def summary(recipe: Recipe, data: Path | None = None) -> tuple[list[tuple[str, s
         return [("stages", f"not known, as the task can't be loaded: {error.problem}")], []
     if not isinstance(training, DividedTraining):
         return [], []
-    recipe, facts = decided(recipe, size, training, simulated=True)
+    recipe, facts = resolve_pipeline(recipe, size, training, simulated=True)
     tried = partial(forecast, size=size, training=training, times=recorded_times(facts))
     found = tried(recipe)
-    lines = [(f"stage {number}", _stage(stage, busy)) for number, (stage, busy) in _numbered(found)]
+    lines = [(f"stage {number}", _describe_stage(stage, busy)) for number, (stage, busy) in _enumerate_stages(found)]
     faster, hints = _alternatives(recipe, training, found, tried)
     count = found.division.micro_batches
     pieces = f"{count} micro-batches" if count > 1 else "the whole batch at once"
@@ -54,19 +54,19 @@ def summary(recipe: Recipe, data: Path | None = None) -> tuple[list[tuple[str, s
     return lines, hints
 
 
-def _numbered(found: Forecast) -> enumerate[tuple[Stage, float]]:
+def _enumerate_stages(found: Forecast) -> enumerate[tuple[Stage, float]]:
     return enumerate(zip(found.division.stages, found.busy, strict=True))
 
 
-def _stage(stage: Stage, busy: float) -> str:
+def _describe_stage(stage: Stage, busy: float) -> str:
     ranks = ", ".join(map(str, stage.ranks[:_SHOWN])) + (", ..." if len(stage.ranks) > _SHOWN else "")
-    held = " and ".join(_span(its) for its in stage.units)
+    held = " and ".join(_describe_unit_range(its) for its in stage.units)
     memory = units.size(stage.memory) + (f" of {units.size(stage.available)}" if stage.available else "")
     who = "ranks" if len(stage.ranks) > 1 else "rank"
     return f"{who} {ranks}: {held}, {units.count(stage.parameters)} parameters, {memory}, busy {units.seconds(busy)}"
 
 
-def _span(names: Sequence[str]) -> str:
+def _describe_unit_range(names: Sequence[str]) -> str:
     if len(names) == 1:
         return f"unit {names[0]}"
     return f"units {names[0]} to {names[-1]}"
@@ -79,26 +79,26 @@ def _alternatives(
     seconds, hints = dict[str, float](), list[str]()
     for name in registry.names("schedule"):
         if name != recipe.tables["schedule"]["name"]:
-            other = _seconds(changed(recipe, schedule={"name": name}), forecast_of)
+            other = _step_seconds(override_tables(recipe, schedule={"name": name}), forecast_of)
             if other is not None:
                 seconds[name] = other
     least = min(seconds, key=seconds.__getitem__, default=None)
     if least is not None and seconds[least] < _CLEARLY * found.seconds:
         hints.append(f'hint: name = "{least}" in [schedule], {units.seconds(seconds[least])} a step')
-    balanced = changed(recipe, cut={"name": "balanced"})
-    other = _seconds(balanced, forecast_of)
+    balanced = override_tables(recipe, cut={"name": "balanced"})
+    other = _step_seconds(balanced, forecast_of)
     if other is not None and other < _CLEARLY * found.seconds:
         hints.append(f'hint: name = "balanced" in [cut], {units.seconds(other)} a step')
-    order = _order(balanced, training, found)
+    order = _better_machine_order(balanced, training, found)
     if order is not None:
-        ordered = _seconds(changed(balanced, mesh={"order": order}), forecast_of)
+        ordered = _step_seconds(override_tables(balanced, mesh={"order": order}), forecast_of)
         if ordered is not None and ordered < _CLEARLY * min(found.seconds, other or found.seconds):
             cut = "" if recipe.tables["cut"]["name"] == "balanced" else ' and name = "balanced" in [cut]'
             hints.append(f"hint: order = {order} in [mesh]{cut}, {units.seconds(ordered)} a step")
     return [f"{name} {units.seconds(value)}" for name, value in seconds.items()], hints
 
 
-def _order(recipe: Recipe, training: DividedTraining, found: Forecast) -> list[int] | None:
+def _better_machine_order(recipe: Recipe, training: DividedTraining, found: Forecast) -> list[int] | None:
     """Return a better order of a replica's machines for a balanced cut; None if there is none to try."""
     stages = len(found.division.stages)
     if len(found.division.units) > stages or recipe.tables["mesh"].get("order"):
@@ -107,7 +107,7 @@ def _order(recipe: Recipe, training: DividedTraining, found: Forecast) -> list[i
     return None if order == list(range(stages)) else order
 
 
-def _seconds(recipe: Recipe, forecast_of: Callable[[Recipe], Forecast]) -> float | None:
+def _step_seconds(recipe: Recipe, forecast_of: Callable[[Recipe], Forecast]) -> float | None:
     """Return the seconds of a step; None if the recipe is not possible, or takes too much memory."""
     try:
         found = forecast_of(recipe)

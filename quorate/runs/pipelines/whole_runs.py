@@ -6,20 +6,20 @@ from dataclasses import replace
 
 from quorate.runs.pipelines import forecast as pipelines
 from quorate.runs.pipelines import is_pipeline
-from quorate.runs.pipelines.planning import decided, recorded_times
+from quorate.runs.pipelines.planning import resolve_pipeline, recorded_times
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.trace_sums import Forecast, early
+from quorate.runs.trace_sums import Forecast, early_stopping_assumption
 from quorate.training.divided_training import DividedTraining
 from quorate.training.prepared import PreparedTask
 
 
-def whole_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast | None:
+def forecast_pipeline_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast | None:
     """Forecast a whole pipeline run from its step time; None for other programs, or if layers are split across
     workers.
     """
     if not is_pipeline(recipe) or not isinstance(training, DividedTraining):
         return None
-    recipe, facts = decided(recipe, size, training, simulated=True)
+    recipe, facts = resolve_pipeline(recipe, size, training, simulated=True)
     if recipe.program.keywords["mesh"].within > 1:
         return None
     times, steps = recorded_times(facts), recipe.steps or 1
@@ -31,5 +31,5 @@ def whole_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast | N
     found = replace(found, seconds=found.seconds + evaluations * seconds, between_stages=between_stages)
     used = pipelines.forecast_energy(recipe, size, found, steps)
     return Forecast(
-        steps * found.seconds, steps * (copies * between_stages + found.between_copies), used, early(recipe)
+        steps * found.seconds, steps * (copies * between_stages + found.between_copies), used, early_stopping_assumption(recipe)
     )

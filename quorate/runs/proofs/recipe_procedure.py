@@ -31,7 +31,7 @@ from quorate.proofs.procedure import data_root
 from quorate.proofs.state import REST, WEIGHTS, State, digest_of_state
 from quorate.proofs.store import read_tensors
 from quorate.runs import workloads
-from quorate.runs.engines.simulator import play, restarts, schedule_of
+from quorate.runs.engines.simulator import simulate_recipe, restarts_on_member_change, resolve_fault_schedule
 from quorate.runs.proofs.corrections import explain_correction
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task
@@ -123,7 +123,7 @@ class RecipeProcedure:
 
         recipe, name = replace(self._recipe, seed=rand.seed), self._recipe.tables["program"]["name"]
         is_measured = recipe.tables.get("cut", {}).get("costs") == "measured"
-        schedule = schedule_of(recipe, self._size)
+        schedule = resolve_fault_schedule(recipe, self._size)
         obstacles = [
             (name == "auto", "`auto` chooses by measured times", 'name = "local_sgd" in [program]'),
             (
@@ -132,13 +132,13 @@ class RecipeProcedure:
                 "micro_batches = 4 in [program]",
             ),
             (is_measured, "the model is divided by measured times", "leave out `costs` in [cut]"),
-            (restarts(recipe, schedule), *_CHANGING_MEMBERS),
+            (restarts_on_member_change(recipe, schedule), *_CHANGING_MEMBERS),
         ]
         for applies, problem, hint in obstacles:
             if applies:
                 raise RecipeError(f"this training can't be proven: {problem}", hint)
         training = self.training(rand)
-        workloads.of(recipe, self._size).require_possible(recipe, training)
+        workloads.workload_for_recipe(recipe, self._size).require_possible(recipe, training)
         checked, _, _ = run_self_check(recipe, self._size, training, simulated=False)
         if set(checked.self_check.plain) - set(recipe.self_check.plain) - {"vectorising"}:
             raise RecipeError(
@@ -176,10 +176,10 @@ class RecipeProcedure:
         tables = {name: table for name, table in self._recipe.tables.items() if name not in _NOT_DECLARED}
         cluster = digest_of_json(self._recipe.cluster.model_dump(mode="json")).hex()
         if self._omitted:
-            tables = json.loads(json.dumps(tables), object_hook=self._omit)
+            tables = json.loads(json.dumps(tables), object_hook=self._omit_newer_defaults)
         return {"workers": self._size, "cluster": cluster, **tables}
 
-    def _omit(self, table: dict[str, Any]) -> dict[str, Any]:
+    def _omit_newer_defaults(self, table: dict[str, Any]) -> dict[str, Any]:
         """Return a table without the default settings that the earlier version did not declare."""
         return {key: value for key, value in table.items() if (table.get("name"), key, value) not in self._omitted}
 
@@ -263,17 +263,17 @@ class RecipeProcedure:
     def model_at(self, state: State, rand: Rand) -> State:
         """Return the tensors of the trained model, named as in `parameters.safetensors`."""
         returned = self._simulate(rand, ReplayWindow(self._size, self.steps, self.steps, state, self.steps))
-        training, workload = self.training(rand), workloads.of(self._recipe, self._size)
+        training, workload = self.training(rand), workloads.workload_for_recipe(self._recipe, self._size)
         if self._recipe.plan(self._size).divided:
             with TemporaryDirectory() as folder:
                 workload.save(Path(folder), range(self._size), returned, training, True)
-                workload.joined(Path(folder), self._size, None, training, True)
+                workload.join_saved_parameters(Path(folder), self._size, None, training, True)
                 return read_tensors(Path(folder) / "parameters.safetensors")
-        parameters = workload.whole(returned)
+        parameters = workload.combine_rank_results(returned)
         views = {name.removeprefix("model."): view for name, view in training.layout.views(parameters).items()}
         return views | training.untrained_state(parameters)
 
-    def untrained(self, rand: Rand) -> Set[str]:
+    def untrained_state(self, rand: Rand) -> Set[str]:
         """Return the names of the tensors in `model_at` that training does not change; version 0.1 did not store
         them.
         """
@@ -286,19 +286,19 @@ class RecipeProcedure:
         """Run the program until the window ends; return the results of its ranks if it finishes before."""
         training = self.training(rand)
         recipe = replace(self._recipe, seed=rand.seed)
-        schedule = schedule_of(recipe, self._size)
-        if schedule.changes_members and not restarts(recipe, schedule):  # no worker has left if the proof is complete
+        schedule = resolve_fault_schedule(recipe, self._size)
+        if schedule.changes_members and not restarts_on_member_change(recipe, schedule):  # no worker has left if the proof is complete
             recipe = replace(recipe, cluster=recipe.cluster.model_copy(update={"event": ()}))
         with suppress(ReplayEnded):
             exact = Batching(exact=True)
-            return play(recipe, self._size, training, recorder=window, batching=exact, old_rules=self.old_rules)
+            return simulate_recipe(recipe, self._size, training, recorder=window, batching=exact, old_rules=self.old_rules)
         return ()
 
     def drawn(self, first: int, last: int, rand: Rand) -> bytes:
-        return drawn(first, last, rand)
+        return digest_random_choices(first, last, rand)
 
 
-def drawn(first: int, last: int, rand: Rand) -> bytes:
+def digest_random_choices(first: int, last: int, rand: Rand) -> bytes:
     """Return a digest that identifies the random choices of steps `first` to `last`, which follow from the seed."""
     return digest_of_json([rand.seed, first, last])
 
@@ -326,8 +326,8 @@ class StateCollector:
         """Add a worker's state for a step; the shared state is taken from the first worker that reports."""
         state, ranks = self._partial.setdefault(step, ({}, set()))
         if not ranks:
-            state |= _named(_SHARED, {name: each for name, each in shared.items() if name not in self._omitted})
-        state |= _named(f"{_OWN}.{rank}", own)
+            state |= _tree_to_state(_SHARED, {name: each for name, each in shared.items() if name not in self._omitted})
+        state |= _tree_to_state(f"{_OWN}.{rank}", own)
         ranks.add(rank)
         if len(ranks) == self._count:
             del self._partial[step]
@@ -347,13 +347,13 @@ class ReplayWindow(NullRecorder):
         self, size: int, first: int, last: int, state: State | None, every: int, omitted: Sequence[str] = ()
     ) -> None:
         self._first, self._last, self._every = first, last, every
-        self._start = None if state is None else _tree(state)
-        self._collector = StateCollector(size, self._end, omitted)
+        self._start = None if state is None else _state_to_tree(state)
+        self._collector = StateCollector(size, self._stop_replay, omitted)
         self.state: State = {}
         self.clock = 0.0
         """The simulated seconds until the last worker has reached the end of the window."""
 
-    def _end(self, step: int, state: dict[str, Tensor]) -> None:
+    def _stop_replay(self, step: int, state: dict[str, Tensor]) -> None:
         """Store the merged state, and raise `ReplayEnded`."""
         self.state = state
         raise ReplayEnded
@@ -382,7 +382,7 @@ class ReplayWindow(NullRecorder):
             self._collector.add(step, rank, shared, own)
 
 
-def _named(prefix: str, tree: Tree) -> dict[str, Tensor]:
+def _tree_to_state(prefix: str, tree: Tree) -> dict[str, Tensor]:
     """Flatten a tree into copies of its tensors, keyed by their names in a proof."""
     state = {}
     for name, tensor in leaves(tree, f"{prefix}."):
@@ -391,6 +391,6 @@ def _named(prefix: str, tree: Tree) -> dict[str, Tensor]:
     return state
 
 
-def _tree(state: State) -> Tree:
+def _state_to_tree(state: State) -> Tree:
     """Convert a proof's flat state back to a nested tree of tensor copies."""
     return nest({name.partition("/")[2]: tensor.clone() for name, tensor in state.items()})

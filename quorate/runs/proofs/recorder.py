@@ -26,7 +26,7 @@ from quorate.proofs.procedure import make_job
 from quorate.proofs.recorder import CHECKPOINTS, Recording, sign_proof
 from quorate.proofs.store import CheckpointStore
 from quorate.runs import run_folder
-from quorate.runs.proofs.recipe_procedure import RecipeProcedure, StateCollector, drawn
+from quorate.runs.proofs.recipe_procedure import RecipeProcedure, StateCollector, digest_random_choices
 from quorate.runs.recipe.recipe import Recipe
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ KEY, FOLDER = "proof", "proof"
 """The key of a proof's settings in `run.json`, and its folder in that of the run."""
 
 
-def settings(
+def enable_proof(
     recipe: Recipe, size: int, data: Path | None, nonce: str, every: int, disk_limit: int | None, compress: bool
 ) -> tuple[Recipe, dict[str, Any]]:
     """Return the recipe with the seed of its proof, and the entry of `run.json` that enables the proof.
@@ -98,13 +98,13 @@ def with_proof_recording(record: Recorder, where: Path, ranks: Sequence[int], si
         return
     job, omitted = Job.model_validate(entry["job"]), entry.get("omitted", ())
     if len(ranks) < size:
-        store = CheckpointStore(_of_rank(where, ranks[0]))
+        store = CheckpointStore(_rank_proof_folder(where, ranks[0]))
         yield ProofRecorder(record, job, 1, ranks[0] == 0, store.write, lambda: None, omitted)
         return
     recording = Recording(where / FOLDER, job, current_determinism(), entry["room"], entry["differences"])
     try:
         yield ProofRecorder(
-            record, job, size, True, lambda number, state: _add(recording, number, state), recording.flush, omitted
+            record, job, size, True, lambda number, state: _add_checkpoint(recording, number, state), recording.flush, omitted
         )
     finally:
         recording.close()
@@ -121,9 +121,9 @@ def finish(where: Path, signer: Signer) -> Claim:
         raise DataError(f"the run `{where}` has no proof", "quorate proof record")
     if facts["status"] != "finished":
         raise DataError(f"the run `{where}` has not finished", f"quorate resume {quote_path(where)}")
-    size, recipe, job = facts["workers"], run_folder.recipe_of(where), Job.model_validate(facts[KEY]["job"])
-    is_split = _of_rank(where, 0).exists()
-    stores = [_of_rank(where, rank) for rank in range(size)] if is_split else [where / FOLDER / CHECKPOINTS]
+    size, recipe, job = facts["workers"], run_folder.read_run_recipe(where), Job.model_validate(facts[KEY]["job"])
+    is_split = _rank_proof_folder(where, 0).exists()
+    stores = [_rank_proof_folder(where, rank) for rank in range(size)] if is_split else [where / FOLDER / CHECKPOINTS]
     may_end = recipe.early_stopping.metric is not None or recipe.cluster.event
     if may_end and any(job.checkpoints - 1 not in CheckpointStore(each).numbers for each in stores):
         raise DataError(
@@ -131,14 +131,14 @@ def finish(where: Path, signer: Signer) -> Claim:
             "leave out [early_stopping], and the events `crash` and `cut` in [cluster]",
         )
     if is_split:
-        _merge(where, size, recipe.processes.threads)
+        _merge_rank_checkpoints(where, size, recipe.processes.threads)
     return sign_proof(where / FOLDER, signer)
 
 
-def _merge(where: Path, size: int, threads: int) -> None:
+def _merge_rank_checkpoints(where: Path, size: int, threads: int) -> None:
     """Merge the per-rank checkpoints of a run on real processes, each with `threads` threads, into one proof."""
     entry = run_folder.read(where)[KEY]
-    stores = [CheckpointStore(_of_rank(where, rank)) for rank in range(size)]
+    stores = [CheckpointStore(_rank_proof_folder(where, rank)) for rank in range(size)]
     with determinism.torch_threads(threads):
         platform = current_determinism()
     recording = Recording(
@@ -146,18 +146,18 @@ def _merge(where: Path, size: int, threads: int) -> None:
     )
     try:
         for number in range(recording.done, recording.job.checkpoints):
-            _add(recording, number, {name: each for store in stores for name, each in store.read(number).items()})
+            _add_checkpoint(recording, number, {name: each for store in stores for name, each in store.read(number).items()})
     finally:
         recording.close()
     for rank in range(size):
-        shutil.rmtree(_of_rank(where, rank))
+        shutil.rmtree(_rank_proof_folder(where, rank))
 
 
-def _of_rank(where: Path, rank: int) -> Path:
+def _rank_proof_folder(where: Path, rank: int) -> Path:
     return where / FOLDER / f"rank-{rank}"
 
 
-def _add(recording: Recording, number: int, state: dict[str, Tensor]) -> None:
+def _add_checkpoint(recording: Recording, number: int, state: dict[str, Tensor]) -> None:
     """Add a checkpoint, unless the proof has it already, as after a run was resumed from an earlier step."""
     if number > recording.done:
         raise DataError(
@@ -166,7 +166,7 @@ def _add(recording: Recording, number: int, state: dict[str, Tensor]) -> None:
         )
     if number == recording.done:
         job = recording.job
-        recording.add(state, drawn(job.checkpoint_step(number), job.checkpoint_step(number + 1), job.rand))
+        recording.add(state, digest_random_choices(job.checkpoint_step(number), job.checkpoint_step(number + 1), job.rand))
 
 
 class ProofRecorder:
@@ -209,11 +209,11 @@ class ProofRecorder:
     def _collect(self, step: int, rank: int, shared: Tree, own: Tree) -> None:
         self._collector.add(step, rank, shared if self._first else {}, own)
 
-    def _due(self, step: int) -> bool:
+    def _is_proof_checkpoint(self, step: int) -> bool:
         return step % self._job.every == 0 or step == self._job.steps
 
     def should_checkpoint(self, step: int) -> bool:
-        return self._due(step) or self._record.should_checkpoint(step)
+        return self._is_proof_checkpoint(step) or self._record.should_checkpoint(step)
 
     def commit(
         self,
@@ -225,7 +225,7 @@ class ProofRecorder:
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
-        if self._due(step):
+        if self._is_proof_checkpoint(step):
             self._collect(step, rank, shared, own)
         if self._record.should_checkpoint(step):
             self._flush()

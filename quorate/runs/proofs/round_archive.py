@@ -75,7 +75,7 @@ class ArchivedRound(NamedTuple):
     replies: list[InMemoryReply]
 
 
-def path_of(run: Path, round: int) -> Path:
+def archive_path(run: Path, round: int) -> Path:
     """Return the path of a round's archive; rounds count from 1."""
     return run / FOLDER / f"round-{round:08d}.safetensors"
 
@@ -87,7 +87,7 @@ def archive_round(run: Path, round: int, parameters: Tensor, used: Sequence[Repl
         used: the replies that went into the model.
         names: the names of the updates in every reply.
     """
-    path = path_of(run, round)
+    path = archive_path(run, round)
     path.parent.mkdir(exist_ok=True)
     replies = {
         f"{place}": {name: {str(part): tensor for part, tensor in enumerate(reply.message(name))} for name in names}
@@ -106,7 +106,7 @@ def read_round(run: Path, committed: CommittedRound, parameters: Tensor, likes: 
     Raises:
         RunError: if the archive is missing, damaged, or of another model.
     """
-    path, reply_bytes = path_of(run, committed.round), sum(size_in_bytes(like) for like in likes.values())
+    path, reply_bytes = archive_path(run, committed.round), sum(size_in_bytes(like) for like in likes.values())
     max_bytes = _HEADER + size_in_bytes((parameters,)) + reply_bytes * len(committed.replies)
     if path.exists() and path.stat().st_size > max_bytes:
         raise RunError(f"`{path}` has {path.stat().st_size} bytes, too many for {len(committed.replies)} replies")
@@ -117,7 +117,7 @@ def read_round(run: Path, committed: CommittedRound, parameters: Tensor, likes: 
             InMemoryReply(
                 each.client,
                 each.round - 1,
-                {name: _message(branch(branch(messages, str(place)), name), like) for name, like in likes.items()},
+                {name: _read_message(branch(branch(messages, str(place)), name), like) for name, like in likes.items()},
                 each.numbers,
             )
             for place, each in enumerate(committed.replies)
@@ -129,7 +129,7 @@ def read_round(run: Path, committed: CommittedRound, parameters: Tensor, likes: 
     return ArchivedRound(model.clone(), replies)
 
 
-def _message(parts: Tree, like: Message) -> Message:
+def _read_message(parts: Tree, like: Message) -> Message:
     """Rebuild a message from its numbered tensors in an archive, with the structure of `like`."""
     tensors = tuple(leaf(parts, str(part)).clone() for part in range(len(like)))
     return Ragged(tensors) if isinstance(like, Ragged) else tensors

@@ -121,7 +121,7 @@ class WeightRules:
     rounds: int
 
     @classmethod
-    def of(cls, recipe: Recipe) -> WeightRules:
+    def from_recipe(cls, recipe: Recipe) -> WeightRules:
         """Return the weighting rules of a recipe.
 
         Raises:
@@ -159,10 +159,10 @@ def audit(
     Raises:
         QuorateError: if there is nothing to audit, or a file is invalid.
     """
-    facts, recipe = run_folder.read(run), run_folder.recipe_of(run)
+    facts, recipe = run_folder.read(run), run_folder.read_run_recipe(run)
     if not (run / FILE).exists():
         raise RunError(f"`{run}` has no commitments of a server", 'commitments = "digests" in [record] of its recipe')
-    rules, rounds = WeightRules.of(recipe), read(run / FILE, CommittedRound)
+    rules, rounds = WeightRules.from_recipe(recipe), read(run / FILE, CommittedRound)
     records = _read_records(client_records or [run], facts.get("id"))
     unknown = next((reply for each in rounds for reply in each.replies if reply.client >= int(facts["workers"])), None)
     if unknown is not None:
@@ -272,10 +272,10 @@ def has_replies(run: Path) -> bool:
 
 def final_parameters(run: Path, recipe: Recipe, facts: Mapping[str, Any], data: Path | None) -> Tensor:
     """Return the final parameters (d,) of a run; see `ServerReplay`."""
-    return flat_parameters(run / PARAMETERS, _training(recipe, facts, data))
+    return flat_parameters(run / PARAMETERS, _load_training(recipe, facts, data))
 
 
-def _training(recipe: Recipe, facts: Mapping[str, Any], data: Path | None) -> Training:
+def _load_training(recipe: Recipe, facts: Mapping[str, Any], data: Path | None) -> Training:
     folder = data or (Path(facts["data"]) if facts["data"] else None)
     return Training(recipe.at_one_site().task(folder), iid, 1, Rand(recipe.seed))
 
@@ -291,7 +291,7 @@ class ServerReplay:
     def __init__(self, run: Path, recipe: Recipe, facts: Mapping[str, Any], data: Path | None) -> None:
         torch.set_num_threads(1)
         self._run, self._size, settings = run, int(facts["workers"]), recipe.program.keywords
-        self._training, self._uplink = _training(recipe, facts, data), recipe.attacked(recipe.exchange, self._size)
+        self._training, self._uplink = _load_training(recipe, facts, data), recipe.attacked(recipe.exchange, self._size)
         downlink, algorithm = Exchange(settings["downlink"]), settings["algorithm"]
         self._model = ServerModel(
             self._training, self._uplink, downlink, algorithm, settings["outer_optimizer"], self._size
@@ -360,19 +360,19 @@ class ServerReplay:
             others = [*replies[:place], *replies[place + 1 :]]
             with suppress(QuorateError, ValueError):  # of an aggregator that needs more updates
                 omission = self._step(before, others, [*discounts[:place], *discounts[place + 1 :]]).double() - correct
-                if _parallel(error, omission):
+                if _are_parallel(error, omission):
                     share = float(error.dot(omission) / omission.dot(omission))
                     how = "is missing in" if abs(share - 1) < _MAX_SINE else "has another weight in"
                     return reply.client, f"its reply {how} the model"
             like = self._updates.get("update")
             if like is not None and like.shape == error.shape:
                 context = uplink_context(self._training, self._size, "update", reply.client, reply.round)
-                if _parallel(error, self._uplink.decode(reply.message("update"), like, context).double()):
+                if _are_parallel(error, self._uplink.decode(reply.message("update"), like, context).double()):
                     return reply.client, "its reply was scaled before the aggregation"
         return None, "the model is not the result of its replies"
 
 
-def _parallel(a: Tensor, b: Tensor) -> bool:
+def _are_parallel(a: Tensor, b: Tensor) -> bool:
     """Return whether vectors (d,) are parallel or antiparallel."""
     square = float(b.dot(b))
     return square > 0 and float((a - b * (float(a.dot(b)) / square)).norm()) <= _MAX_SINE * float(a.norm())

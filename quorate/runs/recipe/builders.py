@@ -195,7 +195,7 @@ def require_matching_task(task: Any, tables: Mapping[str, Any]) -> None:
         )
 
 
-def parties_of(task: Mapping[str, Any], folder: Path) -> Mapping[str, str] | None:
+def describe_parties(task: Mapping[str, Any], folder: Path) -> Mapping[str, str] | None:
     """Return a description of each party's data, by party name; None if unknown before the task is loaded.
 
     Raises:
@@ -213,7 +213,7 @@ def require_parties(task: Mapping[str, Any], folder: Path, size: int) -> None:
     Raises:
         RecipeError: with the right number.
     """
-    parties = parties_of(task, folder)
+    parties = describe_parties(task, folder)
     if parties is not None and not parties:
         raise RecipeError(
             f"the columns of task `{task['name']}` can't be split among several parties",
@@ -273,7 +273,7 @@ def require_unfreezing(program: str, plan: Plan) -> None:
 # The exchange
 
 
-def exchange_of(
+def build_exchange(
     tables: Mapping[str, Any],
     folder: Path,
     adversary: Adversary | None = None,
@@ -292,14 +292,14 @@ def exchange_of(
     Raises:
         RecipeError: if the parts can't work together.
     """
-    aggregator = aggregator_of(tables, folder)
+    aggregator = build_aggregator(tables, folder)
     depends = "cluster" in getattr(registry.find("collective", tables["collective"].get("name"), folder), "given", ())
     given = {"cluster": cluster} if depends else {}
     collective: Collective = registry.build("collective", tables["collective"], given, folder)
     sparse: SparseCollective = registry.build("sparse_collective", tables["sparse_collective"], folder=folder)
     protects = privacy is not None and privacy != PrivacySettings()
     protected = registry.load_component(TABLES, "privacy")(folder, privacy) if protects else None
-    codec = codec_of("codec", tables["codec"], folder)
+    codec = build_codec_chain("codec", tables["codec"], folder)
     return Exchange(codec, aggregator, collective, sparse, adversary=adversary, privacy=protected)
 
 
@@ -312,10 +312,10 @@ def select_library(privacy: PrivacySettings, library: str | None) -> PrivacySett
     return privacy.model_copy(update={"secure_aggregation": table | {"library": library}})
 
 
-def aggregator_of(tables: Mapping[str, Any], folder: Path) -> Aggregator:
+def build_aggregator(tables: Mapping[str, Any], folder: Path) -> Aggregator:
     """Build a recipe's aggregator, preceded by its pre-aggregators if it has any."""
-    aggregator: Aggregator = _aggregating("aggregator", tables["aggregator"], folder)
-    before = tuple(_aggregating("pre_aggregator", each, folder) for each in tables.get("pre_aggregator", ()))
+    aggregator: Aggregator = _build_aggregation_component("aggregator", tables["aggregator"], folder)
+    before = tuple(_build_aggregation_component("pre_aggregator", each, folder) for each in tables.get("pre_aggregator", ()))
     if not before:
         return aggregator
     from quorate.exchange.aggregation import PreAggregatedRule
@@ -323,13 +323,13 @@ def aggregator_of(tables: Mapping[str, Any], folder: Path) -> Aggregator:
     return PreAggregatedRule(before, aggregator)
 
 
-def _aggregating(kind: str, table: Mapping[str, Any], folder: Path) -> Any:
+def _build_aggregation_component(kind: str, table: Mapping[str, Any], folder: Path) -> Any:
     """Build an aggregator or pre-aggregator from its table, leaving its runtime arguments unset."""
     part = registry.find(kind, table.get("name"), folder)
     return registry.build(kind, table, dict.fromkeys(runtime_arguments(part)), folder)
 
 
-def codec_of(kind: str, tables: Sequence[Mapping[str, Any]], folder: Path) -> Codec:
+def build_codec_chain(kind: str, tables: Sequence[Mapping[str, Any]], folder: Path) -> Codec:
     """Build a chain of codecs, [[codec]] or [[downlink]].
 
     A codec that wraps another one, such as `error_feedback`, wraps all that follow it.
@@ -341,16 +341,16 @@ def codec_of(kind: str, tables: Sequence[Mapping[str, Any]], folder: Path) -> Co
         if "codec" not in registry.settings(registry.find(kind, table.get("name"), folder)):
             codecs.insert(0, registry.build(kind, table, folder=folder))
         elif codecs:
-            codecs = [registry.build(kind, table, {"codec": _chained(codecs)}, folder)]
+            codecs = [registry.build(kind, table, {"codec": _chain_codecs(codecs)}, folder)]
         else:
             raise RecipeError(
                 f"`{table['name']}` wraps the codecs that follow it, but there are none",
                 f'put [[{kind}]] name = "{table["name"]}" first, and e.g. name = "top_k" after it',
             )
-    return _chained(codecs)
+    return _chain_codecs(codecs)
 
 
-def _chained(codecs: Sequence[Codec]) -> Codec:
+def _chain_codecs(codecs: Sequence[Codec]) -> Codec:
     """Combine codecs into one; no codec, or a disabled `adaptive`, gives the identity."""
     if len(codecs) > 1:
         from quorate.exchange.codecs.chain import Chain
@@ -381,7 +381,7 @@ def require_collective_communication(exchange: Exchange, program: str) -> None:
 # The optimizer
 
 
-def optimizer_of(table: Mapping[str, Any], folder: Path | None = None) -> Optimizer:
+def build_optimizer(table: Mapping[str, Any], folder: Path | None = None) -> Optimizer:
     """Build the optimizer that a recipe's [optimizer] table describes."""
     if not isinstance(table.get("name"), str):
         raise RecipeError("[optimizer] needs `name`, a class of torch.optim", 'name = "sgd"')
@@ -401,12 +401,12 @@ def optimizer_of(table: Mapping[str, Any], folder: Path | None = None) -> Optimi
     return Optimizer(table["name"], settings, clip)
 
 
-def part_of(kind: str, table: Any, folder: Path) -> Any:
+def build_component(kind: str, table: Any, folder: Path) -> Any:
     """Build a component that a program takes as an argument, from its recipe table."""
     if kind == "optimizer":
-        return optimizer_of(table, folder)
+        return build_optimizer(table, folder)
     if kind in ("downlink", "activation_codec", "site_codec"):
-        return codec_of(kind, table, folder)
+        return build_codec_chain(kind, table, folder)
     if isinstance(table, list):  # learning rates
         return Product(tuple(registry.build(kind, each, folder=folder) for each in table))
     return registry.build(kind, table, folder=folder)

@@ -39,7 +39,7 @@ def load_cluster(path: Path, size: int, *, needs_speed: bool = True) -> Cluster:
     Raises:
         RecipeError: if it can't be read, a value is wrong, or a setting is missing for some rank.
     """
-    path, whole = _read(path)
+    path, whole = _read_cluster_file(path)
     tiers = whole.pop(_TIERS, None)
     if tiers and not whole:
         raise RecipeError(
@@ -66,7 +66,7 @@ def load_tiers(path: Path) -> tuple[Tier, ...]:
     Raises:
         RecipeError: if it can't be read, has no tiers, or one of their values is wrong.
     """
-    path, whole = _read(path)
+    path, whole = _read_cluster_file(path)
     if _TIERS not in whole:
         raise RecipeError(f"cluster file `{path}` has no [[tier]] tables", "`--cluster home`, or a copy of its file")
     for table in whole[_TIERS] if isinstance(whole[_TIERS], list) else ():
@@ -77,7 +77,7 @@ def load_tiers(path: Path) -> tuple[Tier, ...]:
     return tiers.tier
 
 
-def _read(path: Path) -> tuple[Path, dict[str, Any]]:
+def _read_cluster_file(path: Path) -> tuple[Path, dict[str, Any]]:
     """Read a cluster file, or a bundled one by name, and return its path and its settings."""
     path = bundled.file_or_ready("cluster", path)
     try:

@@ -58,7 +58,7 @@ def cluster_text(machines: Sequence[Machine], comment: str, transport: Literal["
     shared: dict[str, str] = {}
     exceptions: dict[int, dict[str, str]] = {rank: {} for rank in range(len(machines))}
     for key, write in _WRITERS.items():
-        written = _values([getattr(machine, key) for machine in machines], write, _NEGLIGIBLE.get(key, 0.0))
+        written = _format_grouped_values([getattr(machine, key) for machine in machines], write, _NEGLIGIBLE.get(key, 0.0))
         known = [value for value in written if value is not None]
         if len(known) == len(machines):
             shared[key] = max(known, key=known.count)
@@ -68,48 +68,48 @@ def cluster_text(machines: Sequence[Machine], comment: str, transport: Literal["
     lines = [
         *(f"# {line}".rstrip() for line in comment.splitlines()),
         "",
-        *_lines(shared | {"transport": f'"{transport}"'}),
+        *_format_assignments(shared | {"transport": f'"{transport}"'}),
     ]
     tables: dict[tuple[tuple[str, str], ...], list[int]] = {}
     for rank, table in exceptions.items():
         if table:
             tables.setdefault(tuple(table.items()), []).append(rank)
     for items, ranks in tables.items():
-        lines += ["", "[[node]]", *_lines({"ranks": str(ranks), **dict(items)})]
+        lines += ["", "[[node]]", *_format_assignments({"ranks": str(ranks), **dict(items)})]
     return "\n".join(lines) + "\n"
 
 
-def _lines(table: Mapping[str, str]) -> list[str]:
+def _format_assignments(table: Mapping[str, str]) -> list[str]:
     return [f"{key} = {value}" for key, value in table.items()]
 
 
-def _values(values: Sequence[Any], write: Callable[[Any], str], negligible: float) -> list[str | None]:
+def _format_grouped_values(values: Sequence[Any], write: Callable[[Any], str], negligible: float) -> list[str | None]:
     """Format each machine's value, with the same text for values that are about equal; None where it is unknown."""
-    size: Callable[[int], float] = lambda rank: _size(values[rank])  # noqa: E731
+    size: Callable[[int], float] = lambda rank: _magnitude(values[rank])  # noqa: E731
     order = sorted((rank for rank, value in enumerate(values) if value is not None), key=size)
     written: list[str | None] = [None] * len(values)
     while order:
         limit = max(size(order[0]) * _EQUAL, size(order[0]) + negligible)
         equal = [rank for rank in order if size(rank) <= limit]
-        text = write(_middle([values[rank] for rank in equal]))
+        text = write(_median_value([values[rank] for rank in equal]))
         for rank in equal:
             written[rank] = text
         order = order[len(equal) :]
     return written
 
 
-def _size(value: float | Power) -> float:
+def _magnitude(value: float | Power) -> float:
     """Return the number by which a value is compared: the busy watts of a `Power`, otherwise the value itself."""
     return value.busy if isinstance(value, Power) else value
 
 
-def _middle(values: Sequence[Any]) -> Any:
+def _median_value(values: Sequence[Any]) -> Any:
     if isinstance(values[0], Power):
         return Power(idle=median(each.idle for each in values), busy=median(each.busy for each in values))
     return median(values)
 
 
-def quantity(value: float, units: Mapping[str, float]) -> str:
+def format_quantity(value: float, units: Mapping[str, float]) -> str:
     """Return a value with three significant digits and the largest unit that it reaches, e.g. "12.5 Mbit/s".
 
     Args:
@@ -120,24 +120,24 @@ def quantity(value: float, units: Mapping[str, float]) -> str:
     return f"{value / units[reached[-1]]:.3g} {reached[-1]}"
 
 
-def _in(units: Mapping[str, float]) -> Callable[[float], str]:
+def _make_unit_formatter(units: Mapping[str, float]) -> Callable[[float], str]:
     """Return a function that formats a value with one of these units, as a quoted TOML string."""
-    return lambda value: f'"{quantity(value, units)}"'
+    return lambda value: f'"{format_quantity(value, units)}"'
 
 
-def _watts(power: Power) -> str:
+def _format_power(power: Power) -> str:
     return f"{{ idle = {power.idle:.3g}, busy = {power.busy:.3g} }}"
 
 
 _WRITERS: dict[str, Callable[[Any], str]] = {
-    "seconds_per_sample": _in(_SECONDS),
-    "uplink": _in(_RATES),
-    "downlink": _in(_RATES),
-    "latency": _in(_SECONDS),
+    "seconds_per_sample": _make_unit_formatter(_SECONDS),
+    "uplink": _make_unit_formatter(_RATES),
+    "downlink": _make_unit_formatter(_RATES),
+    "latency": _make_unit_formatter(_SECONDS),
     "encoding": lambda factor: f"{factor:.2g}",
-    "overhead": _in(_SECONDS),
-    "memory": _in(_SIZES),
-    "watts": _watts,
+    "overhead": _make_unit_formatter(_SECONDS),
+    "memory": _make_unit_formatter(_SIZES),
+    "watts": _format_power,
 }
 _NEGLIGIBLE = {"latency": 20e-6, "encoding": 0.2, "overhead": 100e-6}
 """Absolute differences that count as equal, in addition to the relative tolerance `_EQUAL`."""

@@ -77,12 +77,12 @@ class Source(NamedTuple):
         return isinstance(task, Mapping) and task.get("name") in _OF_MODULES
 
 
-def recipe_of(what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None) -> Recipe:
+def build_recipe(what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None) -> Recipe:
     """Build a validated recipe from a name, path, mapping, task or model, overriding some tables; see `source_of`."""
-    return resolve(*source_of(what, tables, log))
+    return resolve(*build_recipe_source(what, tables, log))
 
 
-def source_of(
+def build_recipe_source(
     what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None, varied: Collection[str] = ()
 ) -> Source:
     """Return the unvalidated recipe tables for a name, path, mapping, task or model, with some tables overridden.
@@ -97,8 +97,8 @@ def source_of(
     """
     forget_changed()
     of_model = {key: tables[key] for key in OF_A_MODEL if tables.get(key) is not None}
-    given = {key: table_of(key, table) for key, table in tables.items() if key not in OF_A_MODEL}
-    _require_fitting(what, of_model)
+    given = {key: component_to_table(key, table) for key, table in tables.items() if key not in OF_A_MODEL}
+    _require_runnable(what, of_model)
     if isinstance(what, str | Path):
         path, text = read_text(Path(what))
         folder = path.resolve().parent
@@ -109,11 +109,11 @@ def source_of(
     if of_model:
         return _source_of_model(what, of_model, given, log or (lambda text: None), varied)
     defaults = _OF_OWN_TRAINING if isinstance(what, Task) and what.trains_itself else _OF_A_TASK
-    whole = merge_keywords(defaults, given, Path.cwd()) | {"task": {"name": named(cast("Task", what))}}
+    whole = merge_keywords(defaults, given, Path.cwd()) | {"task": {"name": register_task(cast("Task", what))}}
     return Source(whole, getattr(what, "__name__", "task") if inspect.isfunction(what) else "task", Path.cwd())
 
 
-def _require_fitting(what: Any, of_model: Mapping[str, Any]) -> None:
+def _require_runnable(what: Any, of_model: Mapping[str, Any]) -> None:
     """Reject a model without data, data without a model, and an object that is not a recipe, task or model."""
     is_model = isinstance(what, nn.Module) or (isinstance(what, type) and issubclass(what, nn.Module))
     if isinstance(what, str | Path | Mapping | Task):
@@ -160,23 +160,23 @@ def _source_of_model(
     for note in (*task.notes, *([f"defaults: {', '.join(defaults)}"] if defaults else [])):
         log(note)
     name = type(model).__name__ if isinstance(model, nn.Module) else getattr(model, "__name__", "")
-    return Source(whole | {"task": {"name": named(task)}}, name if name.isidentifier() else "model", Path.cwd())
+    return Source(whole | {"task": {"name": register_task(task)}}, name if name.isidentifier() else "model", Path.cwd())
 
 
-def named(task: Task | Callable[[], Task]) -> str:
+def register_task(task: Task | Callable[[], Task]) -> str:
     """Return the name by which a recipe can find a task or task factory, registering it if it can't be imported."""
-    if inspect.isfunction(task) and (name := _in_module(task)):
+    if inspect.isfunction(task) and (name := _importable_name(task)):
         return name
     if isinstance(task, Task) and (model := detach_model(task.model)) is not task.model:
         task = replace(task, model=model)
-    name = _kept("task", (lambda: task) if isinstance(task, Task) else task)
+    name = _register_object("task", (lambda: task) if isinstance(task, Task) else task)
     copies = task.model if isinstance(task, Task) else None
     if isinstance(copies, ModuleCopies) and not any(map(is_lazy, copies.module.parameters())):
         _OF_MODULES.add(name)
     return name
 
 
-def _in_module(part: Any) -> str:
+def _importable_name(part: Any) -> str:
     """Return `module:name` for a function or class that can be imported; otherwise ""."""
     if part.__module__ == "__main__" or "<" in part.__qualname__:
         return ""
@@ -184,14 +184,14 @@ def _in_module(part: Any) -> str:
     return f"{part.__module__}:{name}" if vars(module).get(name) is part else ""
 
 
-def _kept(kind: str, part: Any) -> str:
+def _register_object(kind: str, part: Any) -> str:
     """Store an object in this module under a new name, and return that name for use in a recipe."""
     name = f"{kind}_{next(_NUMBERS)}"
     _GIVEN[name] = part
     return f"{__name__}:{name}"
 
 
-def table_of(kind: str, part: Any) -> Any:
+def component_to_table(kind: str, part: Any) -> Any:
     """Convert a component, given as a name, table, function, class or instance, to its recipe table.
 
     Args:
@@ -204,11 +204,11 @@ def table_of(kind: str, part: Any) -> Any:
         return part
     if kind in OF_LISTS:
         several = part if isinstance(part, list | tuple) else [part]
-        return [table for each in several for table in _tables(kind, each)]
-    return part if isinstance(part, list | tuple) else _tables(kind, part)[0]
+        return [table for each in several for table in _component_tables(kind, each)]
+    return part if isinstance(part, list | tuple) else _component_tables(kind, part)[0]
 
 
-def _tables(kind: str, part: Any) -> list[Any]:
+def _component_tables(kind: str, part: Any) -> list[Any]:
     """Return a component's recipe table, followed by the tables of the codecs that it wraps."""
     if isinstance(part, str | Mapping):
         return [{"name": part} if isinstance(part, str) else part]
@@ -228,11 +228,11 @@ def _tables(kind: str, part: Any) -> list[Any]:
         raise RecipeError(f"[{kind}] is a `{type(part).__name__}`, which is not a valid {kind}", f'{kind}="NAME"')
     for name in [name for name, value in settings.items() if kind in OF_LISTS and _is_codec(value)]:
         held = settings.pop(name)
-        inner += [table for each in (held if isinstance(held, tuple) else (held,)) for table in _tables(kind, each)]
+        inner += [table for each in (held if isinstance(held, tuple) else (held,)) for table in _component_tables(kind, each)]
     for name, value in settings.items():
         if callable(value):
             raise RecipeError(f"[{kind}] `{name}` is an object, which a recipe can't hold", "a number or a name")
-    name = _name_of(kind, part)
+    name = _component_name(kind, part)
     own = {"name": name, **{name: value for name, value in settings.items() if value is not None}}
     return inner if name in registry.UNNAMED else [own, *inner]
 
@@ -250,14 +250,14 @@ def _is_codec(value: Any) -> bool:
     return hasattr(value, "encode") or (isinstance(value, tuple) and bool(value) and all(map(_is_codec, value)))
 
 
-def _name_of(kind: str, part: Any) -> str:
+def _component_name(kind: str, part: Any) -> str:
     """Return a component's name for a recipe: its short name if built in, otherwise `module:name`."""
     if kind == "optimizer" and part in vars(torch.optim).values():
         return str(part.__name__).lower()
     module, _, name = str(part.__module__).rpartition(".")
     if module == registry.package(kind) and registry.load_component(module, name) is part:
         return name
-    return _in_module(part) or _kept(kind, part)
+    return _importable_name(part) or _register_object(kind, part)
 
 
 def load_task_once(recipe: Recipe, data: Path | None) -> Recipe:
@@ -268,7 +268,7 @@ def load_task_once(recipe: Recipe, data: Path | None) -> Recipe:
     if not recipe.tables["task"]["name"].startswith(__name__):
         return recipe
     task = load_task(recipe.tables["task"], recipe.tables["program"], recipe.folder, data)
-    name = named(task) if isinstance(task, Task) else _kept("task", lambda: task)
+    name = register_task(task) if isinstance(task, Task) else _register_object("task", lambda: task)
     return replace(recipe, tables={**recipe.tables, "task": {"name": name}})
 
 

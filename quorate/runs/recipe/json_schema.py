@@ -26,7 +26,7 @@ from quorate.core.version import VERSION
 from quorate.exchange.aggregators import runtime_arguments
 from quorate.runs.recipe.builders import COMMON_TASK_SETTINGS
 from quorate.runs.recipe.recipe import SETTINGS, Recipe, Seed
-from quorate.runs.recipe.schema import DEFAULTS, OF_LISTS, PARTS, parts_of
+from quorate.runs.recipe.schema import DEFAULTS, OF_LISTS, PARTS, component_arguments
 from quorate.training.optimizer import known_optimizers
 
 Schema = dict[str, Any]
@@ -90,7 +90,7 @@ class _TomlSchema(GenerateJsonSchema):
             properties[old] = _with_description(properties[name], f"The old name of `{name}`.")
         if isinstance(values := found.get("additionalProperties"), dict):  # a dotted name of a layer is a nested table
             found["additionalProperties"] = {"anyOf": [values, {"type": "object"}]}
-        return found | {"description": _summarize(model)}
+        return found | {"description": _docstring_summary(model)}
 
 
 def recipe_schema(log: Callable[[str], None] = lambda text: None) -> Schema:
@@ -102,7 +102,7 @@ def recipe_schema(log: Callable[[str], None] = lambda text: None) -> Schema:
     definitions: Schema = {}
     texts = _read_arguments(Recipe)
     properties = {
-        "seed": _with_description(_convert(Seed, definitions), texts["seed"]),
+        "seed": _with_description(_annotation_schema(Seed, definitions), texts["seed"]),
         "workers": {"type": "integer", "minimum": 1, "description": texts["workers"]},
     }
     for kind in PARTS:
@@ -110,17 +110,17 @@ def recipe_schema(log: Callable[[str], None] = lambda text: None) -> Schema:
             continue
         name = registry.KINDS[kind]
         if name not in definitions:
-            definitions[name] = _describe_kind(kind, definitions, log)
+            definitions[name] = _component_kind_schema(kind, definitions, log)
         table = {"$ref": f"#/definitions/{name}"}
         several = {"type": "array", "items": table}
         found = several if kind in OF_LISTS else {"anyOf": [table, several]} if kind == "learning_rate" else table
         default = f" Default: `{DEFAULTS[kind]['name']}`." if DEFAULTS.get(kind) else ""
         properties[kind] = _with_description(found, definitions[name]["description"] + default)
     for key, model in {"mesh": Mesh, "sites": Sites, **SETTINGS}.items():
-        properties[key] = _convert(model, definitions)
+        properties[key] = _annotation_schema(model, definitions)
     for key, old in OLD_TABLES.items():
         properties[old] = _with_description(properties[key], f"The old name of [{key}].")
-    protocols = _describe_kind("secure_aggregation", definitions, log)
+    protocols = _component_kind_schema("secure_aggregation", definitions, log)
     secure = properties["privacy"]["properties"]["secure_aggregation"]
     secure["anyOf"] = [{"type": "boolean"}, protocols["properties"]["name"], protocols]
     return {
@@ -134,7 +134,7 @@ def recipe_schema(log: Callable[[str], None] = lambda text: None) -> Schema:
     }
 
 
-def _describe_kind(kind: str, definitions: Schema, log: Callable[[str], None]) -> Schema:
+def _component_kind_schema(kind: str, definitions: Schema, log: Callable[[str], None]) -> Schema:
     """Return the schema of a recipe table that names any component of one kind.
 
     A condition on each name checks its settings. Editors don't complete from conditions, so the table also lists the
@@ -148,7 +148,7 @@ def _describe_kind(kind: str, definitions: Schema, log: Callable[[str], None]) -
     conditions, users = list[Schema](), dict[str, dict[str, list[str]]]()
     for name in summaries:
         try:
-            settings = _describe_settings(kind, optimizers.get(name) or registry.find(kind, name), definitions)
+            settings = _component_settings_schema(kind, optimizers.get(name) or registry.find(kind, name), definitions)
         except RecipeError as error:
             log(f"the settings of {kind} `{name}` are not checked: {error.problem}")
             continue
@@ -163,16 +163,16 @@ def _describe_kind(kind: str, definitions: Schema, log: Callable[[str], None]) -
     }
     return {
         "type": "object",
-        "description": _summarize(import_module(registry.package(kind))),
+        "description": _docstring_summary(import_module(registry.package(kind))),
         "properties": keys | {"name": {"anyOf": [*names, _OWN_NAME], "description": "The component's name."}},
         "required": ["name"],
         "allOf": conditions,
     }
 
 
-def _describe_settings(kind: str, part: Any, definitions: Schema) -> Schema:
+def _component_settings_schema(kind: str, part: Any, definitions: Schema) -> Schema:
     """Return the schema of the settings of one component."""
-    given = {_GIVEN.get(kind), *(parts_of(part) if kind == "program" else ())}
+    given = {_GIVEN.get(kind), *(component_arguments(part) if kind == "program" else ())}
     given |= set(runtime_arguments(part)) if kind.endswith(("aggregator", "program")) else set()
     accepted, texts = inspect.signature(part).parameters, _read_arguments(part)
     is_plain_class = inspect.isclass(part) and not is_dataclass(part)
@@ -182,13 +182,13 @@ def _describe_settings(kind: str, part: Any, definitions: Schema) -> Schema:
     for setting in registry.describe_settings(part):
         if setting.name not in given:
             default = accepted[setting.name].default
-            found = _convert(hints.get(setting.name, Any), definitions)
+            found = _annotation_schema(hints.get(setting.name, Any), definitions)
             found = _with_description(found, setting.text or texts.get(setting.name, ""))
             properties[setting.name] = found | _describe_default(default)
             required += [setting.name] if default is inspect.Parameter.empty else []
     common = registry.common_keys(kind, part)
     for key, text in common.items():
-        properties[key] = _with_description(_convert(_COMMON_TYPES[key], definitions), text)
+        properties[key] = _with_description(_annotation_schema(_COMMON_TYPES[key], definitions), text)
     table: Schema = {"properties": properties, "additionalProperties": False}
     if "epochs" in common and "steps" in required:
         required.remove("steps")
@@ -196,7 +196,7 @@ def _describe_settings(kind: str, part: Any, definitions: Schema) -> Schema:
     return table | ({"required": required} if required else {})
 
 
-def _convert(hint: Any, definitions: Schema) -> Schema:
+def _annotation_schema(hint: Any, definitions: Schema) -> Schema:
     """Return the JSON Schema of a type annotation, and add the models that it references to `definitions`."""
     has_config = hasattr(hint, "model_config") or is_dataclass(hint)
     adapter = TypeAdapter(hint, config=None if has_config else ConfigDict(arbitrary_types_allowed=True))
@@ -229,7 +229,7 @@ def _read_arguments(part: Any) -> Mapping[str, str]:
     return found
 
 
-def _summarize(documented: Any) -> str:
+def _docstring_summary(documented: Any) -> str:
     return " ".join((inspect.getdoc(documented) or "").split("\n\n")[0].split())
 
 

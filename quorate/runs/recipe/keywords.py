@@ -30,7 +30,7 @@ def merge_keywords(base: Mapping[str, Any], given: Mapping[str, Any], folder: Pa
     Raises:
         RecipeError: if a setting is given twice, or under a name that means something else.
     """
-    rest = {key: _expand(key, value) for key, value in given.items() if key not in (*_OF_PROGRAM, "lr")}
+    rest = {key: _expand_short_form(key, value) for key, value in given.items() if key not in (*_OF_PROGRAM, "lr")}
     whole = {**base, **rest}
     if "batch" in given and "batch_size" in given:
         raise RecipeError("`batch` and `batch_size` are the same setting", "give one of them")
@@ -38,7 +38,7 @@ def merge_keywords(base: Mapping[str, Any], given: Mapping[str, Any], folder: Pa
     if isinstance(program := whole.get("program"), Mapping):
         if "program" in rest:
             _refuse_twice("program", program, settings)
-            program = _inherit(base.get("program"), program, folder)
+            program = _inherit_length_and_batch(base.get("program"), program, folder)
         if settings.keys() & _LENGTHS:
             program = {key: value for key, value in program.items() if key not in _LENGTHS}
         whole["program"] = {**program, **settings}
@@ -65,7 +65,7 @@ def expand_keys(values: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[Any]]
     return expanded
 
 
-def _expand(key: str, value: Any) -> Any:
+def _expand_short_form(key: str, value: Any) -> Any:
     """Convert a period given as a number, or a settings object, to a table; return other values unchanged."""
     if isinstance(value, BaseModel):
         return value.model_dump(mode="json", exclude_unset=True)
@@ -101,7 +101,7 @@ def list_program_settings(program: Any, folder: Path) -> Mapping[str, Parameter]
     return registry.settings(registry.find("program", program["name"], folder)) if is_named else {}
 
 
-def _inherit(old: Any, new: Mapping[str, Any], folder: Path) -> Mapping[str, Any]:
+def _inherit_length_and_batch(old: Any, new: Mapping[str, Any], folder: Path) -> Mapping[str, Any]:
     """Return a new program table with the old one's steps or epochs and batch size, if it needs a length and has
     none.
     """

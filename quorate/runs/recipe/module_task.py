@@ -46,11 +46,11 @@ def make_task(
     build = ModuleCopies(model) if isinstance(model, nn.Module) else detach_model(model)
     if test_data is None and is_splits(train_data) and len(train_data) > 1:
         test_data = train_data
-    train = convert_to_data(_pair(train_data, "train_data"), "train", notes, uses_batch_size=uses_batch_size)
+    train = convert_to_data(_normalize_data(train_data, "train_data"), "train", notes, uses_batch_size=uses_batch_size)
     if test_data is None:
         train, test = _hold_out(train, notes)
     else:
-        test = convert_to_data(_pair(test_data, "test_data"), "test", notes)
+        test = convert_to_data(_normalize_data(test_data, "test_data"), "test", notes)
     found: Mapping[str, Callable[[Tensor, Tensor], float]] = {"accuracy": accuracy}  # left out if the loss has none
     if loss is None:
         before = global_generators.states()
@@ -84,7 +84,7 @@ def _is_array(value: Any) -> bool:
     return isinstance(value, Tensor | np.ndarray) or hasattr(value, "to_numpy")
 
 
-def _pair(given: Any, name: str) -> Any:
+def _normalize_data(given: Any, name: str) -> Any:
     """Convert [x, y] to (x, y), and (x1, x2, ..., y) to a data set; return anything else unchanged.
 
     Raises:

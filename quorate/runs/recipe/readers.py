@@ -30,7 +30,7 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
     if recipe.plan(clients).replicated_data:
         return {"server, and all clients": _SHARED, "network": _TRAFFIC}
     if not trains_model(recipe.program.keywords):
-        return _read_statistics(recipe, clients) | {
+        return _describe_statistics_disclosure(recipe, clients) | {
             "other clients": "each query, with its coefficients",
             "network": _TRAFFIC,
         }
@@ -56,7 +56,7 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
         model = "the global model, with noise: epsilon limits what it says about a client"
     if _has_statistics(recipe):
         server = next(who for who in found if who.startswith("server"))
-        found[server] += f"; as statistics, {_read_statistics(recipe, clients)['server']}"
+        found[server] += f"; as statistics, {_describe_statistics_disclosure(recipe, clients)['server']}"
     return found | {"other clients": model, "network": _TRAFFIC}
 
 
@@ -66,7 +66,7 @@ def _has_statistics(recipe: Recipe) -> bool:
     return not has_noise and (recipe.compares_clients or recipe.study != StudySettings())
 
 
-def _read_statistics(recipe: Recipe, clients: int) -> dict[str, str]:
+def _describe_statistics_disclosure(recipe: Recipe, clients: int) -> dict[str, str]:
     """Describe what the server learns from a study's statistics, alone and in collusion with sites."""
     if not recipe.privacy.secure_aggregation:
         return {"server": f"each site's own sums over its rows, without noise, and {_OF_SITE}"}

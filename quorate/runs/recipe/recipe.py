@@ -54,8 +54,8 @@ from quorate.runs.recipe.schema import (
     OF_LISTS,
     OF_PROGRAM,
     PARTS,
-    filled,
-    parts_of,
+    fill_defaults,
+    component_arguments,
     refuse_misplaced,
     without_none,
 )
@@ -317,7 +317,7 @@ class Recipe:
         if self.old_reading and tables["aggregator"]["name"] == "fltrust":
             tables = {**tables, "aggregator": {"count_own": True, **tables["aggregator"]}}
         privacy = builders.select_library(self.privacy, "openfhe" if self.old_reading else self.encryption_library)
-        return builders.exchange_of(tables, self.folder, self._adversary, privacy, self.cluster)
+        return builders.build_exchange(tables, self.folder, self._adversary, privacy, self.cluster)
 
     @property
     def chooses_codec(self) -> bool:
@@ -349,7 +349,7 @@ class Recipe:
         table = self.tables["program"]
         if builders.leaves_training_to_task(self.tables):
             table = {**table, "batch": "full"}  # a call of the training function counts as one step
-        given = {name: self._part(kind) for name, kind in parts_of(part).items()}
+        given = {name: self._build_program_argument(kind) for name, kind in component_arguments(part).items()}
         given |= {"study": self.study} if "study" in getattr(part, "given", ()) else {}
         return registry.build("program", table, given, self.folder)
 
@@ -357,7 +357,7 @@ class Recipe:
         """Return the machines of a pipeline with `stages` stages; see `quorate.programs.cuts.Pipeline`."""
         return registry.load_component(builders.TABLES, "machines")(self, stages)
 
-    def _part(self, kind: str) -> Any:
+    def _build_program_argument(self, kind: str) -> Any:
         """Build the component of one kind that the program takes as an argument, from its table."""
         if kind not in self.tables and builders.leaves_training_to_task(self.tables):
             from quorate.training.lr_schedules.constant import constant
@@ -366,7 +366,7 @@ class Recipe:
             return {"optimizer": NoOptimizer(), "learning_rate": constant}[kind]
         if kind in registry.files(builders.TABLES):
             return registry.load_component(builders.TABLES, kind)(self, self.tables[kind])
-        return builders.part_of(kind, self.tables[kind], self.folder)
+        return builders.build_component(kind, self.tables[kind], self.folder)
 
     def plan(self, size: int) -> Plan:
         """Return the `Plan` of how the program uses `size` ranks; it is cached.
@@ -562,10 +562,10 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     epochs = None
     accepted = registry.settings(program)
     if "epochs" in tables["program"] and "epochs" not in accepted and "steps" in accepted:
-        tables["program"], epochs = _in_epochs(tables["program"])
+        tables["program"], epochs = _extract_epochs(tables["program"])
     refuse_misplaced(tables["program"], accepted)
-    used = parts_of(program).values()
-    for key, kind in parts_of(program).items():
+    used = component_arguments(program).values()
+    for key, kind in component_arguments(program).items():
         default = registry.settings(program)[key].default
         if kind not in whole and kind in tables and kind not in OF_LISTS and is_dataclass(default):
             tables[kind] = {"name": registry.component_name(default)}
@@ -586,7 +586,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     if whole.get("early_stopping") == {}:  # so that it is noticed, as one with other keys than `metric` is
         settings["early_stopping"] = EarlyStoppingSettings(mode="auto")
     sizes.require_cluster(settings["cluster"])
-    filled_in = {kind: filled(kind, table, folder) for kind, table in tables.items()}
+    filled_in = {kind: fill_defaults(kind, table, folder) for kind, table in tables.items()}
     if has_own_training:
         from quorate.runs.recipe import own_training
 
@@ -600,7 +600,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
         regression_recipe.refuse_without_effect(filled_in, by_table, folder)
     recipe = Recipe(name, folder, seed, workers, filled_in, epochs=epochs, has_default_cohort=is_default, **settings)
     check(recipe)
-    recipe = _recorded_where_possible(recipe)
+    recipe = _adjust_record_intervals(recipe)
     for key in _OF_FEDERATIONS:
         if key in whole and not recipe._has_private_data:
             whose = " whose clients have data of their own" if recipe.plan(workers).federated else ""
@@ -611,7 +611,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     return recipe
 
 
-def _recorded_where_possible(recipe: Recipe) -> Recipe:
+def _adjust_record_intervals(recipe: Recipe) -> Recipe:
     """Return the recipe with its checkpoint and evaluation intervals rounded up to the program's barriers, as needed.
 
     Federations have few rounds, which take long: by default, the model is evaluated about 50 times.
@@ -625,7 +625,7 @@ def _recorded_where_possible(recipe: Recipe) -> Recipe:
     return recipe if possible == asked else replace(recipe, record=record.model_copy(update=possible))
 
 
-def _in_epochs(program: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
+def _extract_epochs(program: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
     """Return the program's table without `epochs`, and the number of epochs; `steps` is 1 until it is known."""
     if "steps" in program:
         raise RecipeError("[program] has `steps` and `epochs`", "leave out one of them")

@@ -15,7 +15,7 @@ from quorate.core.terminal import escape_controls
 from quorate.exchange.codec_candidates import DENSE, build_candidate
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.runs.recipe.recipe import Recipe, resolve
-from quorate.runs.recipe.schema import DEFAULTS, OF_PROGRAM, filled
+from quorate.runs.recipe.schema import DEFAULTS, OF_PROGRAM, fill_defaults
 
 Tables = dict[str, Any]
 
@@ -29,14 +29,14 @@ _UNITS: tuple[tuple[tuple[str, ...], Callable[[Any], Any], dict[str, float]], ..
 _REPLACED = (*(kind for kind in OF_PROGRAM if kind not in _KEPT), "program", "codec", "collective", "sparse_collective")
 
 
-def tables_of(recipe: Recipe) -> Tables:
+def minimal_tables(recipe: Recipe) -> Tables:
     """Return tables that reproduce the recipe, leaving out those that hold only defaults."""
     whole: Tables = tomllib.loads(recipe.to_toml())
     short = {}
     for key, table in whole.items():
         if key in recipe.tables:
             default = DEFAULTS.get(key)
-            if default and "name" in default and table == filled(key, default, recipe.folder) and key != "task":
+            if default and "name" in default and table == fill_defaults(key, default, recipe.folder) and key != "task":
                 continue
             short[key] = table
         elif not isinstance(table, Mapping):
@@ -80,7 +80,7 @@ def with_program(tables: Tables, program: Mapping[str, Any], **more: Any) -> Tab
     return {**kept, "program": dict(program), **{key: table for key, table in more.items() if table}}
 
 
-def written(tables: Tables, comment: str) -> str:
+def format_recipe(tables: Tables, comment: str) -> str:
     """Format tables as the TOML text of a recipe, with a leading comment."""
     lines = "".join(f"# {escape_controls(line)}\n" for line in comment.splitlines())
     return f"{lines}\n{tomli_w.dumps(tables)}"

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
-from quorate.runs.recipe.schema import DEFAULTS, filled
+from quorate.runs.recipe.schema import DEFAULTS, fill_defaults
 from quorate.tasks import Data
 from quorate.tasks.partitions import Partition
 
@@ -65,14 +65,14 @@ def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, Base
     Raises:
         RecipeError: With the table or key.
     """
-    usual = filled("task", {"name": "table"}, folder) | _TASK_DEFAULTS | {"preprocessing": "auto"}
+    usual = fill_defaults("task", {"name": "table"}, folder) | _TASK_DEFAULTS | {"preprocessing": "auto"}
     for key, hint in _TASK_WITHOUT_EFFECT.items():
         if tables["task"].get(key, usual.get(key)) != usual.get(key):
             raise RecipeError(f"program `regression` has no use for `{key}` in [task]", hint)
     unused = [
         kind
         for kind in _PARTS_WITHOUT_EFFECT
-        if kind in tables and (kind not in DEFAULTS or tables[kind] != filled(kind, DEFAULTS[kind], folder))
+        if kind in tables and (kind not in DEFAULTS or tables[kind] != fill_defaults(kind, DEFAULTS[kind], folder))
     ]
     unused += [name for name in _SETTINGS_WITHOUT_EFFECT if settings[name] != type(settings[name])()]
     if unused:

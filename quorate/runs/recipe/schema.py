@@ -70,7 +70,7 @@ UNNAMED = ("optimizer", "mesh", "sites")
 """Tables that do not name a component of the registry."""
 
 
-def parts_of(program: Any) -> dict[str, str]:
+def component_arguments(program: Any) -> dict[str, str]:
     """Map each keyword argument of a program that is a component to the recipe table that describes it."""
     hints, found = get_type_hints(program), dict[str, str]()
     for name in registry.settings(program):
@@ -81,7 +81,7 @@ def parts_of(program: Any) -> dict[str, str]:
     return found
 
 
-def filled(kind: str, table: Any, folder: Path) -> Any:
+def fill_defaults(kind: str, table: Any, folder: Path) -> Any:
     """Return a component's table, or a list of them, with the defaults of its settings filled in."""
     if isinstance(table, list):
         return [_with_defaults(kind, each, folder) for each in table]
@@ -94,7 +94,7 @@ def _with_defaults(kind: str, table: Mapping[str, Any], folder: Path) -> dict[st
         *registry.GIVEN,
         *(["codec"] if kind in OF_LISTS else ()),
         *(["machines"] if kind == "cut" else ()),
-        *(parts_of(part) if kind == "program" else ()),
+        *(component_arguments(part) if kind == "program" else ()),
     ]
     elsewhere += [*runtime_arguments(part), *registry.added_settings(part)]
     defaults = {

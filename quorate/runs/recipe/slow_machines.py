@@ -35,7 +35,7 @@ def fastest(cluster: Cluster, size: int, rand: Rand) -> int:
     return speeds.index(min(speeds))
 
 
-def without(cluster: Cluster, size: int, left_out: Sequence[int], rand: Rand) -> Cluster:
+def cluster_without(cluster: Cluster, size: int, left_out: Sequence[int], rand: Rand) -> Cluster:
     """Return the cluster without the ranks `left_out`; the others keep their speeds and links, and are renumbered."""
     kept, groups = [rank for rank in range(size) if rank not in left_out], dict[str, list[int]]()
     nodes = dict[str, dict[str, object]]()

@@ -20,7 +20,7 @@ _DETAILS = {
 _USUAL = {("codec", "identity"), ("norm bound", "none"), ("noise", "none")}
 
 
-def essential(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
+def essential_lines(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
     """Keep only the (label, text) lines that matter before a run; a line without a label continues the previous one."""
     kept, shown, lines = list[tuple[str, str]](), True, list(lines)
     left_out = _DETAILS | {"visible"} if any(label == "who can read" for label, _ in lines) else _DETAILS
@@ -32,12 +32,12 @@ def essential(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
 
 def summary(recipe: Recipe) -> list[tuple[str, str]]:
     """Return the (label, text) lines with which `quorate check` describes a recipe."""
-    exchange, plan, kind = recipe.exchange, recipe.plan(recipe.workers), workloads.of(recipe, recipe.workers)
+    exchange, plan, kind = recipe.exchange, recipe.plan(recipe.workers), workloads.workload_for_recipe(recipe, recipe.workers)
     properties, name = exchange.properties, recipe.tables["program"]["name"]
     steps = f", {recipe.steps} steps" if recipe.steps is not None else ""
     steps = f", {recipe.epochs} epochs" if recipe.epochs is not None else steps
     lines = [("program", f"{name}{steps}"), ("clients" if plan.federated else "workers", str(recipe.workers))]
-    lines += kind.described(recipe, "members")
+    lines += kind.describe_topic(recipe, "members")
     lines += plan.summary
     if plan.barrier > 1:
         why = "all workers wait for one another; checkpoints are possible only then"
@@ -47,16 +47,16 @@ def summary(recipe: Recipe) -> list[tuple[str, str]]:
         lines.append(("unfrozen", f"{name}, after {first} steps{never}"))
     for layer, weight in recipe.distance_correlation.weights.items():
         lines.append(("NoPeek", f"distance correlation of inputs and layer {layer}, weight {weight:g} in the loss"))
-    lines += [("warning", each) for each in (*_of_script(recipe), *find_missing_units(recipe.cluster))]
-    lines += _faults(recipe)
+    lines += [("warning", each) for each in (*_script_warnings(recipe), *find_missing_units(recipe.cluster))]
+    lines += _describe_faults(recipe)
     if not plan.trains:
-        return lines + kind.described(recipe, "readers")
+        return lines + kind.describe_topic(recipe, "readers")
     lines.append(("codec", str(exchange.codec)))
     if plan.by_columns:  # it sends no updates
         return lines
     if plan.federated or is_robust(exchange.aggregator):
-        lines.append(("weights", _weights(recipe, plan.federated and not plan.replicated_data)))
-        lines += kind.described(recipe, "weights")
+        lines.append(("weights", _describe_worker_weights(recipe, plan.federated and not plan.replicated_data)))
+        lines += kind.describe_topic(recipe, "weights")
     else:
         alike = "the mean of the workers' losses, whatever their numbers of samples"
         lines.append(("objective", alike if recipe.objective == "workers" else "the mean loss of all samples"))
@@ -67,11 +67,11 @@ def summary(recipe: Recipe) -> list[tuple[str, str]]:
     lines += attack_lines(recipe)
     visible = "each update" if properties.opens and not plan.hides_updates else "the sum of all updates only"
     lines.append(("visible", f"{visible}, to {'all workers' if plan.collective else 'whoever aggregates'}"))
-    lines += kind.described(recipe, "readers")
+    lines += kind.describe_topic(recipe, "readers")
     bound, private = recipe.privacy.clip_norm or properties.l2_bound, recipe.privacy.noise_multiplier > 0
     lines.append(("norm bound", f"{bound:g} (L2)" if bound < float("inf") else "none"))
     lines.append(("noise", "added for differential privacy" if properties.noisy or private else "none"))
-    return lines + kind.described(recipe, "noise")
+    return lines + kind.describe_topic(recipe, "noise")
 
 
 def collective_name(recipe: Recipe) -> str:
@@ -79,7 +79,7 @@ def collective_name(recipe: Recipe) -> str:
     return str(recipe.tables["collective" if recipe.exchange.uses_all_reduce else "sparse_collective"]["name"])
 
 
-def _of_script(recipe: Recipe) -> list[str]:
+def _script_warnings(recipe: Recipe) -> list[str]:
     """Return a warning if the task is a script that starts training when it is imported."""
     task = recipe.tables["task"]
     if task["name"] != "script" or not str(task.get("file")).endswith(".py"):
@@ -90,24 +90,24 @@ def _of_script(recipe: Recipe) -> list[str]:
     return [] if line is None else [f"`{task['file']}` trains when it is imported, in line {line}: {below}"]
 
 
-def _weights(recipe: Recipe, federated: bool) -> str:
+def _describe_worker_weights(recipe: Recipe, federated: bool) -> str:
     """Describe how workers are weighted in an aggregate: equally, or by their numbers of samples."""
     who = "clients" if federated else "workers"
     alike = f"all {who} count alike, whatever their numbers of samples"
     return alike if recipe.objective == "workers" else "by number of samples"
 
 
-def _faults(recipe: Recipe) -> list[tuple[str, str]]:
+def _describe_faults(recipe: Recipe) -> list[tuple[str, str]]:
     """Return (label, text) lines on the scheduled faults, and on what happens when a worker leaves."""
     if not recipe.cluster.event:
         return []
-    from quorate.runs.engines.simulator import restarts, schedule_of
+    from quorate.runs.engines.simulator import restarts_on_member_change, resolve_fault_schedule
 
-    schedule = schedule_of(recipe, recipe.workers)
+    schedule = resolve_fault_schedule(recipe, recipe.workers)
     lines = [("faults", schedule.describe())] if schedule.events else []
     if schedule.changes_members:
         reaction = "restart from the last step with the new members"
-        reaction = reaction if restarts(recipe, schedule) else "the program continues without it"
+        reaction = reaction if restarts_on_member_change(recipe, schedule) else "the program continues without it"
         lines.append(("when a worker leaves", reaction))
     return lines
 

@@ -37,7 +37,7 @@ def require_harmless(text: str) -> None:
         whole = parse_toml(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise RunError(f"the recipe is not valid TOML: {error}") from error
-    for place, value in own_code(whole):
+    for place, value in find_code_references(whole):
         raise RunError(f"the recipe runs code of its own: {place} = {value[:100]!r}", _HINT)
     for place, value in files_outside(whole):
         raise RunError(f"the recipe names a file outside the data folder: {place} = {value[:100]!r}", _HINT)
@@ -63,19 +63,19 @@ def require_harmless(text: str) -> None:
             raise RunError(f"the recipe runs code of its own: its task is a {str(task['name'])!r}", _HINT)
 
 
-def own_code(whole: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def find_code_references(whole: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield (dotted key, value) for each `module:name` or `file.py:name` reference, and each executable to run."""
-    for place, value in _strings("", whole, (*_TEXTS, *_PATHS)):
+    for place, value in _walk_strings("", whole, (*_TEXTS, *_PATHS)):
         if ":" in value or (place.endswith(".python") and not re.fullmatch(r"python[0-9.]*", value)):
             yield place, value
 
 
 def files_outside(whole: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield (dotted key, value) for each path in a recipe that leads outside the data folder."""
-    return ((place, value) for place, value in _strings("", whole, _TEXTS) if _leads_outside(value))
+    return ((place, value) for place, value in _walk_strings("", whole, _TEXTS) if _leads_outside(value))
 
 
-def _strings(place: str, value: Any, skipped: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+def _walk_strings(place: str, value: Any, skipped: tuple[str, ...]) -> Iterator[tuple[str, str]]:
     """Yield (dotted key, string) for all strings in a TOML value, except those at or below the `skipped` keys."""
     if place in skipped:
         return
@@ -83,10 +83,10 @@ def _strings(place: str, value: Any, skipped: tuple[str, ...]) -> Iterator[tuple
         yield place, value
     elif isinstance(value, Mapping):
         for key, each in value.items():
-            yield from _strings(f"{place}.{key}" if place else str(key), each, skipped)
+            yield from _walk_strings(f"{place}.{key}" if place else str(key), each, skipped)
     elif isinstance(value, list):
         for each in value:
-            yield from _strings(place, each, skipped)
+            yield from _walk_strings(place, each, skipped)
 
 
 def _leads_outside(text: str) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from quorate.runs.report.page import written
+from quorate.runs.report.page import write_text_file
 from quorate.runs.report.table_file import csv_text
 from quorate.statistics.results import Cohort, Study, SurvivalCurve
 
@@ -18,9 +18,9 @@ COHORT, SURVIVAL = "cohort.csv", "survival.csv"
 def write_cohort_files(run: Path, study: Study) -> None:
     """Write `cohort.csv` and `survival.csv`, as far as the study has these results."""
     if study.cohort is not None:
-        written(csv_text(_list_cells(study.cohort, study.sites)), run / COHORT)
+        write_text_file(csv_text(_list_cells(study.cohort, study.sites)), run / COHORT)
     if study.survival:
-        written(csv_text(_list_points(study.survival)), run / SURVIVAL)
+        write_text_file(csv_text(_list_points(study.survival)), run / SURVIVAL)
 
 
 def _list_cells(cohort: Cohort, sites: Mapping[int, str]) -> Iterator[Sequence[object]]:

@@ -39,10 +39,10 @@ def baselines(record: RunRecord) -> str:
         return ""
     measure = str(found.get("measure")).replace("test_", "").replace("_", " ").replace("auc", "AUC")
     bars, who = _bars(values, is_share=measure == "accuracy"), "client" if record.federated else "worker"
-    return str(macros(_TEMPLATE).baselines(bars, _reading(found, measure), who, *_classes(found, who)))
+    return str(macros(_TEMPLATE).baselines(bars, _baselines_caption(found, measure), who, *_class_count_table(found, who)))
 
 
-def _reading(found: Mapping[str, Any], measure: str) -> str:
+def _baselines_caption(found: Mapping[str, Any], measure: str) -> str:
     text = (
         f"The {measure} on the test data. The constant guess is a baseline that ignores the inputs, and predicts the"
         " majority class or the mean of the training data."
@@ -61,7 +61,7 @@ def _bars(values: Mapping[str, float], is_share: bool) -> list[tuple[str, str, f
     return [(name, write(value), max(0.0, min(100.0, 100 * value / largest))) for name, value in values.items()]
 
 
-def _classes(found: Mapping[str, Any], who: str) -> tuple[list[str], list[list[str]]]:
+def _class_count_table(found: Mapping[str, Any], who: str) -> tuple[list[str], list[list[str]]]:
     """Return the headings and rows of the table of samples by worker and class; empty lists if they are unknown."""
     rows = found.get("classes")
     if not isinstance(rows, list) or not all(isinstance(row, list) for row in rows):

@@ -9,19 +9,19 @@ from rich.table import Table
 
 from quorate.core import units
 from quorate.runs.report.run_record import RunRecord
-from quorate.runs.report.table import Cell, Column, drawn, ranked
+from quorate.runs.report.table import Cell, Column, build_terminal_table, build_ranked_rows
 
 
-def _column(title: str, full: str, key: str, write: Callable[[float | None], str]) -> Column:
+def _energy_column(title: str, full: str, key: str, write: Callable[[float | None], str]) -> Column:
     return Column(title, full, lambda record: record.result.energy.get(key), write, min)
 
 
 COLUMNS = (
-    _column("energy", "of machines and network", "joules", units.joules),
-    _column("machines", "of the machines", "machine_joules", units.joules),
-    _column("network", "of the network", "network_joules", units.joules),
-    _column("money", "for electricity, rent and traffic", "money", units.money),
-    _column("CO2", "CO2 equivalents", "grams", units.grams),
+    _energy_column("energy", "of machines and network", "joules", units.joules),
+    _energy_column("machines", "of the machines", "machine_joules", units.joules),
+    _energy_column("network", "of the network", "network_joules", units.joules),
+    _energy_column("money", "for electricity, rent and traffic", "money", units.money),
+    _energy_column("CO2", "CO2 equivalents", "grams", units.grams),
 )
 TITLES = ("run", *(column.title for column in COLUMNS), "source")
 READING = (
@@ -43,7 +43,7 @@ def cells(records: Sequence[RunRecord]) -> list[list[Cell]]:
     currencies = {record.result.currency for record in records if "money" in record.result.energy}
     alike = {column.title: len({source for source in sources if source}) == 1 for column in COLUMNS}
     alike["money"] &= len(currencies) == 1
-    rows = ranked(records, [column if alike[column.title] else replace(column, best=None) for column in COLUMNS])
+    rows = build_ranked_rows(records, [column if alike[column.title] else replace(column, best=None) for column in COLUMNS])
     money = TITLES.index("money")
     for row, record in zip(rows, records, strict=True):
         if record.result.currency and "money" in record.result.energy:
@@ -62,4 +62,4 @@ def results(records: Sequence[RunRecord]) -> tuple[list[str], list[list[Cell]]]:
 def table(records: Sequence[RunRecord]) -> Table | None:
     """Return the energy table for the terminal; None if no run has energy data."""
     heads, rows = results(records)
-    return drawn(heads, rows) if rows else None
+    return build_terminal_table(heads, rows) if rows else None

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from quorate.core.units import count, plain, size, unit_of_bytes
-from quorate.runs.report.figures import COLOURS, Picture, frame
-from quorate.runs.report.rounds import FATES, MODELS, Clients, Round, clients, counts, rounds
+from quorate.runs.report.figures import COLOURS, Picture, empty_figure
+from quorate.runs.report.rounds import FATES, MODELS, Clients, Round, read_client_results, count_outcomes, read_run_rounds
 from quorate.runs.report.run_record import Floats, RunRecord
 
 COLUMNS = 200  # at most so many bars: more rounds, or clients, are added up
@@ -25,30 +25,30 @@ def pictures(record: RunRecord) -> list[Picture]:
     Raises:
         DataError: if a file in it is damaged.
     """
-    noted, known = rounds(record.folder), clients(record.folder)
+    noted, known = read_run_rounds(record.folder), read_client_results(record.folder)
     drawn = []
     if noted:
-        drawn += [replies(noted), participation(noted, _size(record, noted))]
+        drawn += [draw_rounds(noted), draw_participation(noted, _count_clients(record, noted))]
     if known is not None:
-        drawn.append(served(known))
+        drawn.append(draw_client_results(known))
         if known.labels.size:
-            drawn.append(labels(known.labels, len(known.values["federated"])))
-    others = (privacy(record.metrics), drift(record.metrics))
+            drawn.append(draw_label_distribution(known.labels, len(known.values["federated"])))
+    others = (draw_privacy(record.metrics), draw_client_drift(record.metrics))
     return drawn + [picture for picture in others if picture is not None]
 
 
-def _size(record: RunRecord, noted: Sequence[Round]) -> int:
+def _count_clients(record: RunRecord, noted: Sequence[Round]) -> int:
     workers = record.facts.get("workers")
     largest = max((client for each in noted for fate in FATES for client in each.fates[fate]), default=-1) + 1
     return workers if isinstance(workers, int) and largest <= workers <= 10**7 else largest
 
 
-def replies(noted: Sequence[Round]) -> Picture:
+def draw_rounds(noted: Sequence[Round]) -> Picture:
     """Draw the outcomes of requests and the uploaded and downloaded bytes, by round."""
     width = math.ceil(len(noted) / COLUMNS)
     groups = [noted[i : i + width] for i in range(0, len(noted), width)]
     x = [group[-1].number for group in groups]
-    figure = frame(height=340)
+    figure = empty_figure(height=340)
     figure.set_subplots(rows=1, cols=2, horizontal_spacing=0.09, column_widths=[0.6, 0.4])
     for fate in FATES:
         y = [sum(len(each.fates[fate]) for each in group) / len(group) for group in groups]
@@ -77,10 +77,10 @@ def replies(noted: Sequence[Round]) -> Picture:
     )
     if width > 1:
         reading += f" Each bar is the mean of {width} rounds."
-    return Picture("Rounds", figure, reading + _reasons(noted))
+    return Picture("Rounds", figure, reading + _describe_invalid_replies(noted))
 
 
-def _reasons(noted: Sequence[Round]) -> str:
+def _describe_invalid_replies(noted: Sequence[Round]) -> str:
     """Return a sentence that lists the most frequent replies that no correct client would send; "" if none."""
     found: dict[tuple[int, str], int] = {}
     for client, why in ((client, why) for each in noted for client, why, hostile in each.why if hostile):
@@ -93,13 +93,13 @@ def _reasons(noted: Sequence[Round]) -> str:
     return f" Replies that no correct client sends: {listed}{rest}."
 
 
-def participation(noted: Sequence[Round], n: int) -> Picture:
+def draw_participation(noted: Sequence[Round], n: int) -> Picture:
     """Draw how often each client took part."""
     title = "Participation of clients"
     if not n:
         return Picture(title, None, "There is nothing to draw: no client was selected.")
-    figure = frame(height=320)
-    by_fate = {fate: counts(noted, fate, n) for fate in FATES}
+    figure = empty_figure(height=320)
+    by_fate = {fate: count_outcomes(noted, fate, n) for fate in FATES}
     accepted = by_fate["accepted"]
     if n <= SINGLE:
         for fate, values in by_fate.items():
@@ -128,19 +128,19 @@ def participation(noted: Sequence[Round], n: int) -> Picture:
     return Picture(title, figure, reading)
 
 
-def served(known: Clients) -> Picture:
+def draw_client_results(known: Clients) -> Picture:
     """Draw a metric's distribution over the clients, and each client's federated against its local-only result."""
     title = f"Results by client: {known.measure}"
     found = {name: values[np.isfinite(values)] for name, values in known.values.items()}
     if not len(found["federated"]):
         return Picture(title, None, "There is nothing to draw: no client has data to evaluate on.")
-    figure = frame(height=380)
+    figure = empty_figure(height=380)
     both = np.isfinite(known.values["federated"]) & np.isfinite(known.values["alone"])
     figure.set_subplots(rows=1, cols=2 if both.any() else 1, horizontal_spacing=0.09)
     for name, values in found.items():
         if not len(values):
             continue
-        ordered = _thinned(np.sort(values))
+        ordered = _subsample_values(np.sort(values))
         figure.add_scatter(
             x=ordered, y=np.arange(1, len(ordered) + 1) / len(ordered), mode="lines", name=name,
             line={"color": MODEL_PAINT[name], "width": 2.2, "shape": "hv"},
@@ -175,12 +175,12 @@ def served(known: Clients) -> Picture:
     return Picture(title, figure, reading)
 
 
-def _thinned(values: Floats) -> Floats:
+def _subsample_values(values: Floats) -> Floats:
     """Return at most 1,000 evenly spaced values of a sorted array, including both ends."""
     return values if len(values) <= 1000 else values[np.linspace(0, len(values) - 1, 1000).round().astype(int)]
 
 
-def labels(held: Floats, n: int) -> Picture:
+def draw_label_distribution(held: Floats, n: int) -> Picture:
     """Draw the label distribution of the first clients.
 
     Args:
@@ -189,7 +189,7 @@ def labels(held: Floats, n: int) -> Picture:
     """
     totals = held.sum(axis=1, keepdims=True)
     shares = np.divide(held, totals, out=np.zeros_like(held), where=totals > 0)
-    figure = frame(height=180 + 14 * min(held.shape[1], 40))
+    figure = empty_figure(height=180 + 14 * min(held.shape[1], 40))
     figure.add_heatmap(
         x=[str(client) for client in range(len(held))],
         y=[str(label) for label in range(held.shape[1])],
@@ -216,7 +216,7 @@ def labels(held: Floats, n: int) -> Picture:
     return Picture("Labels of the clients", figure, reading)
 
 
-def privacy(metrics: Sequence[Mapping[str, float]]) -> Picture | None:
+def draw_privacy(metrics: Sequence[Mapping[str, float]]) -> Picture | None:
     """Draw the accuracy, or else the loss, against epsilon; None without differential privacy."""
     spent = "epsilon" if any("epsilon" in point for point in metrics) else "example_epsilon"
     measure = "accuracy" if any("accuracy" in point for point in metrics) else "test_loss"
@@ -225,7 +225,7 @@ def privacy(metrics: Sequence[Mapping[str, float]]) -> Picture | None:
     pairs = pairs[np.isfinite(pairs).all(axis=1)]
     if not len(pairs):
         return None
-    figure = frame(height=320)
+    figure = empty_figure(height=320)
     figure.add_scatter(
         x=pairs[:, 0], y=pairs[:, 1], mode="lines+markers", showlegend=False, line={"color": "#0072b2", "width": 2},
         hovertemplate=f"epsilon %{{x:.3g}}: {measure} %{{y:.4g}}<extra></extra>",
@@ -241,7 +241,7 @@ def privacy(metrics: Sequence[Mapping[str, float]]) -> Picture | None:
     return Picture("Differential privacy", figure, reading)
 
 
-def drift(metrics: Sequence[Mapping[str, float]]) -> Picture | None:
+def draw_client_drift(metrics: Sequence[Mapping[str, float]]) -> Picture | None:
     """Draw the norms of the clients' and the server's updates by round; None if they were not recorded."""
     points = [point for point in metrics if "client_norm" in point and "step_norm" in point]
     pairs = np.array([[point["step"], point["client_norm"], point["step_norm"]] for point in points]).reshape(-1, 3)
@@ -250,7 +250,7 @@ def drift(metrics: Sequence[Mapping[str, float]]) -> Picture | None:
         return None
     if len(pairs) > 1000:
         pairs = pairs[np.linspace(0, len(pairs) - 1, 1000).round().astype(int)]
-    figure = frame(height=320)
+    figure = empty_figure(height=320)
     named = (("mean of the clients' updates", 1, "#d55e00"), ("update of the server", 2, "#0072b2"))
     for name, column, colour in named:
         figure.add_scatter(

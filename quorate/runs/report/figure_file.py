@@ -18,8 +18,8 @@ from markupsafe import Markup
 
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, suggestion
 from quorate.core.extras import require
-from quorate.runs.report.figures import COLOURS, COSTS, curve_of
-from quorate.runs.report.lines import LABELS, apart, band
+from quorate.runs.report.figures import COLOURS, COSTS, metric_curve
+from quorate.runs.report.lines import LABELS, spread_labels, band
 from quorate.runs.report.run_record import RunRecord, load, name_methods
 
 SIZE = (3.4, 2.2)  # inches: a column of most conferences
@@ -69,23 +69,23 @@ def write(folders: Sequence[Path], to: Path, measure: str | None = None, against
     try:
         to.parent.mkdir(parents=True, exist_ok=True)
         beside = to.with_name(f".{to.name}.{os.getpid()}.part")
-        beside.write_bytes(_drawn(methods_of(records), measure, against, to.suffix))
+        beside.write_bytes(_render_figure(group_by_method(records), measure, against, to.suffix))
         beside.replace(to)
     except OSError as error:
         raise QuorateError(f"the figure can't be written to `{to}`: {error.strerror}") from error
     return to
 
 
-def methods_of(records: Sequence[RunRecord]) -> dict[str, list[RunRecord]]:
+def group_by_method(records: Sequence[RunRecord]) -> dict[str, list[RunRecord]]:
     """Group runs by method name; runs whose recipes differ only in their seeds belong to the same method."""
     groups = dict[str, list[RunRecord]]()
     for name, record in zip(name_methods(records), records, strict=True):
         groups.setdefault(name, []).append(record)
-    ordered = sorted(groups, key=_split_numbers)
+    ordered = sorted(groups, key=_natural_sort_key)
     return {_mark_unfinished(name, groups[name]): groups[name] for name in ordered}
 
 
-def _split_numbers(name: str) -> list[str | float]:
+def _natural_sort_key(name: str) -> list[str | float]:
     """Return a key by which "tau=4" comes before "tau=16"; folders that are named by hashes have no useful order."""
     return [float(part) if place % 2 else part for place, part in enumerate(_NUMBER.split(name))]
 
@@ -96,7 +96,7 @@ def _mark_unfinished(name: str, runs: Sequence[RunRecord]) -> str:
     return f"{name} ({count} of {len(runs)} unfinished)" if count else name
 
 
-def _drawn(methods: Mapping[str, Sequence[RunRecord]], measure: str, against: str, kind: str) -> bytes:
+def _render_figure(methods: Mapping[str, Sequence[RunRecord]], measure: str, against: str, kind: str) -> bytes:
     """Draw the learning curves with matplotlib, and return the bytes of the SVG or PDF file."""
     import matplotlib as mpl
     from matplotlib.figure import Figure
@@ -108,7 +108,7 @@ def _drawn(methods: Mapping[str, Sequence[RunRecord]], measure: str, against: st
         figure = Figure(figsize=SIZE, layout="constrained")
         axes, ends = figure.add_subplot(), []
         for i, (name, runs) in enumerate(methods.items()):
-            found = [each for each in (curve_of(run, measure, cost.key) for run in runs) if len(each[0])]
+            found = [each for each in (metric_curve(run, measure, cost.key) for run in runs) if len(each[0])]
             if not found:
                 left_out = f"the figure has no line for `{name}`, whose runs have no value of `{measure}`"
                 warnings.warn(left_out, QuorateWarning, stacklevel=2)
@@ -123,8 +123,8 @@ def _drawn(methods: Mapping[str, Sequence[RunRecord]], measure: str, against: st
         axes.set_xlabel(f"{cost.title} ({unit.sign})" if unit.sign else cost.title)
         axes.set_ylabel(title)
         axes.set_xlim(left=0)
-        _label(axes, ends)
-        file, about = BytesIO(), _about(methods, measure, title, cost.title)
+        _label_lines(axes, ends)
+        file, about = BytesIO(), _accessible_description(methods, measure, title, cost.title)
         told = (
             {"Title": about[0], "Date": None}
             if kind == ".svg"
@@ -134,7 +134,7 @@ def _drawn(methods: Mapping[str, Sequence[RunRecord]], measure: str, against: st
     return _with_description(file.getvalue(), about[1]) if kind == ".svg" else file.getvalue()
 
 
-def _label(axes: Any, ends: Sequence[tuple[float, str, str]]) -> None:
+def _label_lines(axes: Any, ends: Sequence[tuple[float, str, str]]) -> None:
     """Name the lines where they end, or in a legend if names are many or long; a single one needs no name."""
     if len(ends) < 2:
         return
@@ -146,7 +146,7 @@ def _label(axes: Any, ends: Sequence[tuple[float, str, str]]) -> None:
     low, high = axes.get_ylim()
     points = SIZE[1] * 72 * 0.8 / (high - low)  # of the height that the axis has, about
     ordered = sorted(ends)
-    places = apart([(end - low) * points for end, _, _ in ordered], _POINTS + 1)
+    places = spread_labels([(end - low) * points for end, _, _ in ordered], _POINTS + 1)
     for (end, name, colour), place in zip(ordered, places, strict=True):
         shift = place - (end - low) * points
         axes.annotate(
@@ -155,11 +155,11 @@ def _label(axes: Any, ends: Sequence[tuple[float, str, str]]) -> None:
         )  # fmt: skip
 
 
-def _about(methods: Mapping[str, Sequence[RunRecord]], measure: str, title: str, cost: str) -> tuple[str, str]:
+def _accessible_description(methods: Mapping[str, Sequence[RunRecord]], measure: str, title: str, cost: str) -> tuple[str, str]:
     """Return a title and a description for readers who can't see the figure."""
     told = []
     for name, runs in methods.items():
-        curves = [curve_of(run, measure, "step")[1] for run in runs if run.finished]
+        curves = [metric_curve(run, measure, "step")[1] for run in runs if run.finished]
         known = [float(each[-1]) for each in curves if len(each)]
         if known:
             told.append(f"{name}: {sum(known) / len(known):.4g} at the end, mean of {len(known)}")

@@ -16,7 +16,7 @@ import numpy as np
 import plotly.graph_objects as go
 
 from quorate.core.units import Unit, count, plain, seconds, unit_of_bytes, unit_of_seconds
-from quorate.runs.report.lines import LABELS, POINTS, band, drawn, label_ends, room
+from quorate.runs.report.lines import LABELS, POINTS, band, band_traces, label_ends, label_margin
 from quorate.runs.report.run_record import KINDS, Floats, RunRecord, Trace
 
 # Distinct for colour-blind readers. Source: Okabe and Ito, "Color universal design", 2008, and four more.
@@ -42,7 +42,7 @@ class Picture:
     numbers: Sequence[Sequence[str]] = ()
 
 
-def frame(height: int) -> go.Figure:
+def empty_figure(height: int) -> go.Figure:
     """Return an empty figure in the report's style; its width follows the page, `height` is in pixels."""
     grid: dict[str, object] = {
         "gridcolor": "#e8eaee",
@@ -108,19 +108,19 @@ def curves(records: Sequence[RunRecord], names: Sequence[str]) -> Picture:
         names: the names of the runs; runs with the same name, such as several seeds, are drawn as one band.
     """
     title = "Learning curves"
-    rows, rounds = _rows(records), all(record.federated for record in records)
+    rows, rounds = _choose_chart_rows(records), all(record.federated for record in records)
     if not rows:
         return Picture(title, None, "There is nothing to draw yet: no step was recorded.")
     methods = {name: [each for each, its in zip(records, names, strict=True) if its == name] for name in names}
-    figure = frame(height=MARGINS + HEIGHT * len(rows))
+    figure = empty_figure(height=MARGINS + HEIGHT * len(rows))
     figure.set_subplots(rows=len(rows), cols=len(COSTS), shared_yaxes=True, horizontal_spacing=0.03)
     for column, cost in enumerate(COSTS, start=1):
         largest = max((point[cost.key] for record in records for point in record.metrics), default=0.0)
         unit = cost.unit(largest)
         for row, (name, parts) in enumerate(rows.items(), start=1):
-            lines = list(_lines(methods, parts, rows, cost, unit.worth)) + _guess(records, name, largest / unit.worth)
+            lines = list(_chart_traces(methods, parts, rows, cost, unit.worth)) + _baseline_line(records, name, largest / unit.worth)
             for line in lines:
-                shown = line.hoverinfo != "skip" and column == 1 and not _named(figure, line.name)
+                shown = line.hoverinfo != "skip" and column == 1 and not _is_in_legend(figure, line.name)
                 figure.add_trace(line.update(showlegend=shown), row=row, col=column)
             signs = f" ({unit.sign})" if unit.sign else ""
             named = "rounds" if cost.key == "step" and rounds else cost.title
@@ -129,8 +129,8 @@ def curves(records: Sequence[RunRecord], names: Sequence[str]) -> Picture:
         figure.update_yaxes(title_text=html.escape(name, quote=False), row=row, col=1)
         if name == "loss" and _spans_magnitudes(records):
             figure.update_yaxes(type="log", dtick=1, minor={"dtick": "D1", "ticks": "outside"}, row=row)
-    _label(figure, len(rows))
-    return Picture(title, figure, _reading(records, methods), numbers=_numbers(methods, rows, rounds))
+    _label_lines(figure, len(rows))
+    return Picture(title, figure, _curves_caption(records, methods), numbers=_curves_as_table(methods, rows, rounds))
 
 
 HEIGHT, MARGINS = 250, 70
@@ -138,7 +138,7 @@ HEIGHT, MARGINS = 250, 70
 _MAGNITUDES = 20.0  # ratio of losses from which on their axis is logarithmic
 
 
-def _lines(
+def _chart_traces(
     methods: Mapping[str, Sequence[RunRecord]],
     parts: Sequence[Curve],
     rows: Mapping[str, Sequence[Curve]],
@@ -149,15 +149,15 @@ def _lines(
     single = len(methods) == 1
     for i, (name, runs) in enumerate(methods.items()):
         for part in parts:
-            found = [(x / worth, y) for x, y in (curve_of(run, part.key, cost.key) for run in runs) if len(x)]
+            found = [(x / worth, y) for x, y in (metric_curve(run, part.key, cost.key) for run in runs) if len(x)]
             if found:
                 label = part.title if single else name
-                colour = COLOURS[(_colour(part, rows) if single else i) % len(COLOURS)]
-                for line in drawn(band(found), colour, part.dotted):
+                colour = COLOURS[(_colour_index(part, rows) if single else i) % len(COLOURS)]
+                for line in band_traces(band(found), colour, part.dotted):
                     yield line.update(name=html.escape(label, quote=False), legendgroup=label)
 
 
-def _guess(records: Sequence[RunRecord], row: str, end: float) -> list[go.Scatter]:
+def _baseline_line(records: Sequence[RunRecord], row: str, end: float) -> list[go.Scatter]:
     """Return a line for the constant baseline, if it is the same for all runs; [] unless `row` is the diagnosed
     metric.
     """
@@ -184,24 +184,24 @@ def _spans_magnitudes(records: Sequence[RunRecord]) -> bool:
 LOSSES = ("train_loss", "test_loss")
 
 
-def _label(figure: go.Figure, rows: int) -> None:
+def _label_lines(figure: go.Figure, rows: int) -> None:
     """Name the lines where they end, or in a legend if there are many."""
     names = list(dict.fromkeys(line.name for line in figure.data))
     figure.update_layout(hovermode="closest", showlegend=len(names) > LABELS)
     if len(names) <= LABELS:
-        figure.update_layout(margin_r=room(names))
+        figure.update_layout(margin_r=label_margin(names))
         for row in range(1, rows + 1):
             label_ends(figure, row, len(COSTS), HEIGHT * 0.7)
 
 
-def _numbers(
+def _curves_as_table(
     methods: Mapping[str, Sequence[RunRecord]], rows: Mapping[str, Sequence[Curve]], rounds: bool
 ) -> list[list[str]]:
     """Return the curves as a table: for one run, its values at some steps; for several, their final values."""
     parts = [part for each in rows.values() for part in each]
     if sum(map(len, methods.values())) > 1:
         heads = ["run", *(part.title for part in parts)]
-        return [heads, *([name, *(_last(runs, part.key) for part in parts)] for name, runs in methods.items())]
+        return [heads, *([name, *(_format_final_value(runs, part.key) for part in parts)] for name, runs in methods.items())]
     (record,) = next(iter(methods.values()))
     evaluated = [point for point in record.metrics if "test_loss" in point or "accuracy" in point] or record.metrics
     chosen = [evaluated[i] for i in sorted({*np.linspace(0, len(evaluated) - 1, ROWS).round().astype(int).tolist()})]
@@ -213,21 +213,21 @@ ROWS = 12
 """The largest number of rows in the table of a learning curve."""
 
 
-def _last(runs: Sequence[RunRecord], key: str) -> str:
+def _format_final_value(runs: Sequence[RunRecord], key: str) -> str:
     """Format the last value of a metric; for several runs, its mean and range."""
-    found = [y[-1] for _, y in (curve_of(run, key, "step") for run in runs) if len(y)]
+    found = [y[-1] for _, y in (metric_curve(run, key, "step") for run in runs) if len(y)]
     if len(found) < 2:
         return plain(found[0] if found else None)
     return f"{plain(sum(found) / len(found))} ({plain(min(found))} to {plain(max(found))})"
 
 
-def _rows(records: Sequence[RunRecord]) -> dict[str, list[Curve]]:
+def _choose_chart_rows(records: Sequence[RunRecord]) -> dict[str, list[Curve]]:
     """Return the rows to draw: the title of the vertical axis, and the metrics that share it."""
     present = {key: None for record in records for point in record.metrics for key in point}
     rows = {
         "accuracy": [
             Curve("accuracy", "accuracy"),
-            *([Curve(key, title, dotted=True) for key, title in DECILES] if _often(records) else ()),
+            *([Curve(key, title, dotted=True) for key, title in DECILES] if _has_client_curves(records) else ()),
         ],
         "loss": [Curve("train_loss", "loss, training", dotted=True), Curve("test_loss", "loss, test")],
     }
@@ -247,12 +247,12 @@ OF_FEDERATIONS = {"clients", "step_norm", "client_norm", "checked", "proof_toler
 KNOWN = {"step", "clock_seconds", "wall_seconds", "bytes", "train_loss", "test_loss", "accuracy", "ranks"}
 
 
-def _often(records: Sequence[RunRecord]) -> bool:
+def _has_client_curves(records: Sequence[RunRecord]) -> bool:
     """Return whether the clients' accuracies were also evaluated during a run, not only at its end."""
     return any(sum(DECILES[0][0] in point and "accuracy" in point for point in each.metrics) > 1 for each in records)
 
 
-def curve_of(record: RunRecord, key: str, cost: str) -> tuple[Floats, Floats]:
+def metric_curve(record: RunRecord, key: str, cost: str) -> tuple[Floats, Floats]:
     """Return (x, y): a metric's finite values against the column `cost`, subsampled evenly if there are very many."""
     points = [(point[cost], point[key]) for point in record.metrics if key in point]
     pairs = np.array(points, dtype=np.float64).reshape(-1, 2)
@@ -262,15 +262,15 @@ def curve_of(record: RunRecord, key: str, cost: str) -> tuple[Floats, Floats]:
     return pairs[:, 0], pairs[:, 1]
 
 
-def _colour(part: Curve, rows: Mapping[str, Sequence[Curve]]) -> int:
+def _colour_index(part: Curve, rows: Mapping[str, Sequence[Curve]]) -> int:
     return [other.key for parts in rows.values() for other in parts].index(part.key)
 
 
-def _named(figure: go.Figure, label: str) -> bool:
+def _is_in_legend(figure: go.Figure, label: str) -> bool:
     return any(trace.name == label and trace.showlegend for trace in figure.data)
 
 
-def _reading(records: Sequence[RunRecord], methods: Mapping[str, Sequence[RunRecord]]) -> str:
+def _curves_caption(records: Sequence[RunRecord], methods: Mapping[str, Sequence[RunRecord]]) -> str:
     clocks = {record.virtual for record in records}
     rounds = all(record.federated for record in records)
     parts = [
@@ -311,11 +311,11 @@ PAINT = {"computing": "#0072b2", "sending": "#e69f00", "waiting": "#c9ced6"}
 
 def pictures(trace: Trace, *, virtual: bool, federated: bool = False) -> list[Picture]:
     """Draw the timeline, times and traffic of a trace's workers; in a federation, the last one is the server."""
-    drawn = [timeline(trace, virtual=virtual), times(trace), traffic(trace), matrix(trace)]
-    return [_of_clients(picture, trace.size - 1) for picture in drawn] if federated else drawn
+    drawn = [draw_timeline(trace, virtual=virtual), draw_worker_times(trace), draw_worker_traffic(trace), draw_traffic_matrix(trace)]
+    return [_relabel_as_clients(picture, trace.size - 1) for picture in drawn] if federated else drawn
 
 
-def _of_clients(picture: Picture, server: int) -> Picture:
+def _relabel_as_clients(picture: Picture, server: int) -> Picture:
     """Return the figure with "worker" and "rank" reworded for clients, and a note on which number is the server."""
     figure, words = picture.figure, {"workers": "clients", "worker": "client", "ranks": "numbers", "rank": "number"}
     title, reading = picture.title, picture.reading
@@ -332,18 +332,18 @@ def _of_clients(picture: Picture, server: int) -> Picture:
     return Picture(title, figure, reading, picture.wide)
 
 
-def timeline(trace: Trace, *, virtual: bool) -> Picture:
+def draw_timeline(trace: Trace, *, virtual: bool) -> Picture:
     """Draw one row per worker: when it computed, sent and waited."""
     title = "Timeline of the workers"
     known = np.unique(np.concatenate([rows[:, 0] for rows in trace.intervals.values()]))
     if not len(known):
         return Picture(title, None, "There is nothing to draw: the trace holds no intervals.")
-    shown = known[spread(len(known))]
+    shown = known[evenly_spaced_indices(len(known))]
     end = max(float(rows[:, 2].max()) for rows in trace.intervals.values() if len(rows))
     unit = unit_of_seconds(end)
-    stretches = _stretches(trace, shown, end)
+    stretches = _timeline_intervals(trace, shown, end)
     height = 26 if len(shown) <= 16 else 18 if len(shown) <= 32 else 13
-    figure = frame(height=height * len(shown) + 44 + 48)
+    figure = empty_figure(height=height * len(shown) + 44 + 48)
     lanes = {"computing": (-0.12, 0.56), "waiting": (-0.12, 0.56), "sending": (0.3, 0.2)}
     for kind in ("waiting", "computing", "sending"):
         (offset, width), rows = lanes[kind], stretches[kind]
@@ -366,23 +366,23 @@ def timeline(trace: Trace, *, virtual: bool) -> Picture:
         )
     ticks = [f"{rank:.0f}" for rank in shown]
     clock = "virtual time" if virtual else "wall time"
-    figure.update_xaxes(title_text=f"{clock} ({unit.sign})", range=[0, _first_view(trace, shown, end) / unit.worth])
+    figure.update_xaxes(title_text=f"{clock} ({unit.sign})", range=[0, _initial_zoom_end(trace, shown, end) / unit.worth])
     figure.update_yaxes(
         title_text="rank", range=[len(shown) - 0.5, -0.5], fixedrange=True, showgrid=False, zeroline=False
     )
     figure.update_yaxes(tickmode="array", tickvals=list(range(len(shown))), ticktext=ticks, tickfont_size=10)
     figure.update_layout(hovermode="closest")
-    return Picture(title, figure, _timeline_reading(trace, len(known), len(shown), end, _first_view(trace, shown, end)))
+    return Picture(title, figure, _timeline_caption(trace, len(known), len(shown), end, _initial_zoom_end(trace, shown, end)))
 
 
-def times(trace: Trace) -> Picture:
+def draw_worker_times(trace: Trace) -> Picture:
     """Draw a bar per worker: its seconds of computing, sending and waiting."""
     title = "Time of each worker: computing, sending, waiting"
     if not trace.workers:
         return Picture(title, None, "There is nothing to draw: the trace holds no workers.")
     measures = {kind: [getattr(worker, f"{kind}_seconds") for worker in trace.workers] for kind in KINDS}
     unit = unit_of_seconds(max(map(sum, zip(*measures.values(), strict=True))))
-    figure = _bars(trace, {kind: (values, PAINT[kind]) for kind, values in measures.items()}, unit.worth, unit.sign)
+    figure = _worker_bar_chart(trace, {kind: (values, PAINT[kind]) for kind, values in measures.items()}, unit.worth, unit.sign)
     figure.update_layout(barmode="stack")
     figure.update_yaxes(title_text=f"time ({unit.sign})")
     reading = (
@@ -392,21 +392,21 @@ def times(trace: Trace) -> Picture:
     return Picture(title, figure, reading + _shown_note(len(trace.workers)))
 
 
-def traffic(trace: Trace) -> Picture:
+def draw_worker_traffic(trace: Trace) -> Picture:
     """Draw two bars per worker: bytes sent and bytes received."""
     title = "Bytes sent and received by each worker"
     if not any(worker.sent_bytes or worker.received_bytes for worker in trace.workers):
         return Picture(title, None, "There is nothing to draw: no worker sent or received anything.")
     sent, received = ([getattr(w, f"{way}_bytes") for w in trace.workers] for way in ("sent", "received"))
     unit = unit_of_bytes(max(sent + received))
-    figure = _bars(trace, {"sent": (sent, "#d55e00"), "received": (received, "#56b4e9")}, unit.worth, unit.sign)
+    figure = _worker_bar_chart(trace, {"sent": (sent, "#d55e00"), "received": (received, "#56b4e9")}, unit.worth, unit.sign)
     figure.update_layout(barmode="group")
     figure.update_yaxes(title_text=f"bytes ({unit.sign})")
     reading = "Two bars per worker over the whole run. A bar far above the others is a bottleneck of the network."
     return Picture(title, figure, reading + _shown_note(len(trace.workers)))
 
 
-def matrix(trace: Trace) -> Picture:
+def draw_traffic_matrix(trace: Trace) -> Picture:
     """Draw a heatmap of the bytes sent from each worker (row) to each worker (column)."""
     title = "Traffic between workers"
     if not len(trace.links):
@@ -419,7 +419,7 @@ def matrix(trace: Trace) -> Picture:
     unit = unit_of_bytes(float(sent.max()))
     ends = [(i * width, min((i + 1) * width, trace.size) - 1) for i in range(cells)]
     labels = [str(first) if first == last else f"{first}-{last}" for first, last in ends]
-    figure = frame(height=640)
+    figure = empty_figure(height=640)
     figure.add_heatmap(
         x=labels,
         y=labels,
@@ -446,18 +446,18 @@ def matrix(trace: Trace) -> Picture:
     return Picture(title, figure, reading, wide=False)
 
 
-def spread(n: int, at_most: int = SHOWN) -> list[int]:
+def evenly_spaced_indices(n: int, at_most: int = SHOWN) -> list[int]:
     """Return up to `at_most` evenly spaced indices of range(n), including both ends."""
     return list(range(n)) if n <= at_most else [round(i * (n - 1) / (at_most - 1)) for i in range(at_most)]
 
 
-def _bars(trace: Trace, bars: dict[str, tuple[Sequence[float], str]], worth: float, sign: str) -> go.Figure:
+def _worker_bar_chart(trace: Trace, bars: dict[str, tuple[Sequence[float], str]], worth: float, sign: str) -> go.Figure:
     """Draw a bar chart per worker from {name: (values, colour)}, with the values divided by the unit `worth`."""
-    chosen = spread(len(trace.workers))
+    chosen = evenly_spaced_indices(len(trace.workers))
     shown = [trace.workers[i] for i in chosen]
     labels = [str(worker.rank) for worker in shown]
     hosts = [f"<br>on {html.escape(worker.host, quote=False)}" if worker.host else "" for worker in shown]
-    figure = frame(height=340)
+    figure = empty_figure(height=340)
     for name, (values, colour) in bars.items():
         figure.add_bar(
             x=labels,
@@ -473,14 +473,14 @@ def _bars(trace: Trace, bars: dict[str, tuple[Sequence[float], str]], worth: flo
     return figure
 
 
-def _stretches(trace: Trace, shown: Floats, end: float) -> dict[str, list[Floats]]:
+def _timeline_intervals(trace: Trace, shown: Floats, end: float) -> dict[str, list[Floats]]:
     """Return the intervals to draw, by kind and row: arrays (m, 3) of row, start and end in seconds.
 
     Intervals that touch are merged; if there are very many, so are those with gaps too small to see.
     """
     for gap in (0.0, end / 4000, end / 1000, end / 250):
         found = {
-            kind: [_merged(i, rows[rows[:, 0] == rank, 1:], gap) for i, rank in enumerate(shown)]
+            kind: [_merge_intervals(i, rows[rows[:, 0] == rank, 1:], gap) for i, rank in enumerate(shown)]
             for kind, rows in trace.intervals.items()
         }
         if sum(len(row) for rows in found.values() for row in rows) <= STRETCHES:
@@ -488,7 +488,7 @@ def _stretches(trace: Trace, shown: Floats, end: float) -> dict[str, list[Floats
     return found
 
 
-def _merged(row: int, intervals: Floats, gap: float) -> Floats:
+def _merge_intervals(row: int, intervals: Floats, gap: float) -> Floats:
     """Merge intervals (m, 2) that are at most `gap` apart, and return them as (k, 3): row, start, end."""
     intervals = intervals[intervals[:, 1] > intervals[:, 0]]
     intervals = intervals[intervals[:, 0].argsort(kind="stable")]
@@ -500,14 +500,14 @@ def _merged(row: int, intervals: Floats, gap: float) -> Floats:
     return np.column_stack([np.full(opens.sum(), float(row)), intervals[opens, 0], reach[closes]])
 
 
-def _first_view(trace: Trace, shown: Floats, end: float) -> float:
+def _initial_zoom_end(trace: Trace, shown: Floats, end: float) -> float:
     """Return the end, in seconds, of the initial view, in which the busiest row shows about `AT_ONCE` intervals."""
     starts = [rows[rows[:, 0] == rank, 1] for rank in shown for rows in trace.intervals.values()]
     crowded = [float(np.sort(row)[AT_ONCE]) for row in starts if len(row) > 2 * AT_ONCE]
     return min([view for view in crowded if view > 0], default=end)
 
 
-def _timeline_reading(trace: Trace, known: int, shown: int, end: float, view: float) -> str:
+def _timeline_caption(trace: Trace, known: int, shown: int, end: float, view: float) -> str:
     text = (
         "One row per worker. Blue: computing; grey: waiting for others; the thin orange line: sending, which may"
         " overlap computing. White: idle."

@@ -56,7 +56,7 @@ def band(curves: Sequence[tuple[Floats, Floats]]) -> Band:
     return Band(grid, values.mean(axis=0), values.min(axis=0), values.max(axis=0), len(curves))
 
 
-def drawn(found: Band, colour: str, dotted: bool = False) -> list[go.Scatter]:
+def band_traces(found: Band, colour: str, dotted: bool = False) -> list[go.Scatter]:
     """Return the plotly traces of a band: its range as an area if it has several curves, then its mean as a line."""
     few = len(found.x) <= 60 and not dotted
     spread = "" if found.curves == 1 else f"<br>mean of {found.curves}"
@@ -103,10 +103,10 @@ def label_ends(figure: go.Figure, row: int, column: int, height: float) -> None:
     values = np.concatenate([np.log10(each.y) if is_log else np.asarray(each.y, dtype=float) for each in lines])
     extent = float(np.ptp(values)) or 1.0
     wanted = [height * (end - float(values.min())) / extent for end in ends]
-    for i, place in zip(np.argsort(wanted), apart(sorted(wanted)), strict=True):
+    for i, place in zip(np.argsort(wanted), spread_labels(sorted(wanted)), strict=True):
         figure.add_annotation(
             name="label",
-            text=shortened(lines[i].name),
+            text=shorten_label(lines[i].name),
             x=1,
             xref=f"{across} domain",
             y=ends[i],
@@ -119,7 +119,7 @@ def label_ends(figure: go.Figure, row: int, column: int, height: float) -> None:
         )
 
 
-def apart(places: Sequence[float], gap: float = _LINE) -> list[float]:
+def spread_labels(places: Sequence[float], gap: float = _LINE) -> list[float]:
     """Move ascending label positions apart, as little as needed and around their common centre.
 
     Args:
@@ -129,24 +129,24 @@ def apart(places: Sequence[float], gap: float = _LINE) -> list[float]:
     i = 0
     while i + 1 < len(groups):
         below, above = groups[i], groups[i + 1]
-        if _middle(above) - _middle(below) < gap * (len(below) + len(above)) / 2:
+        if _mean_position(above) - _mean_position(below) < gap * (len(below) + len(above)) / 2:
             groups[i : i + 2] = [below + above]
             i = max(0, i - 1)
         else:
             i += 1
-    return [_middle(group) + gap * (k - (len(group) - 1) / 2) for group in groups for k in range(len(group))]
+    return [_mean_position(group) + gap * (k - (len(group) - 1) / 2) for group in groups for k in range(len(group))]
 
 
-def _middle(group: Sequence[float]) -> float:
+def _mean_position(group: Sequence[float]) -> float:
     return sum(group) / len(group)
 
 
-def shortened(name: str) -> str:
+def shorten_label(name: str) -> str:
     """Truncate an HTML-escaped name to the length of a label, with an ellipsis."""
     text = html.unescape(name)
     return name if len(text) <= _LETTERS else html.escape(f"{text[: _LETTERS - 1]}\N{HORIZONTAL ELLIPSIS}", quote=False)
 
 
-def room(names: Sequence[str]) -> int:
+def label_margin(names: Sequence[str]) -> int:
     """Return the margin that labels need, in pixels."""
     return 14 + _MARGIN * max((min(_LETTERS, len(html.unescape(name))) for name in names), default=0)

@@ -9,7 +9,7 @@ from rich.table import Table
 
 from quorate.core import units
 from quorate.runs.report.run_record import RunRecord
-from quorate.runs.report.table import Cell, Column, drawn, ranked
+from quorate.runs.report.table import Cell, Column, build_terminal_table, build_ranked_rows
 
 
 def cost(record: RunRecord, role: str, measure: str) -> float | None:
@@ -17,17 +17,17 @@ def cost(record: RunRecord, role: str, measure: str) -> float | None:
     return record.result.costs.get(role, {}).get(measure)
 
 
-def _column(title: str, full: str, role: str, measure: str, write: Callable[[float | None], str]) -> Column:
+def _cost_column(title: str, full: str, role: str, measure: str, write: Callable[[float | None], str]) -> Column:
     return Column(title, full, partial(cost, role=role, measure=measure), write, min)
 
 
 COLUMNS = (
-    _column("up", "sent by a client", "worker", "sent_bytes", units.size),
-    _column("down", "received by a client", "worker", "received_bytes", units.size),
-    _column("computes", "compute time of a client", "worker", "computing_seconds", units.seconds),
-    _column("samples", "samples whose gradient a client computes", "worker", "samples", units.count),
-    _column("memory", "a client's parameters", "worker", "parameter_bytes", units.size),
-    _column("server computes", "compute time of the server", "server", "computing_seconds", units.seconds),
+    _cost_column("up", "sent by a client", "worker", "sent_bytes", units.size),
+    _cost_column("down", "received by a client", "worker", "received_bytes", units.size),
+    _cost_column("computes", "compute time of a client", "worker", "computing_seconds", units.seconds),
+    _cost_column("samples", "samples whose gradient a client computes", "worker", "samples", units.count),
+    _cost_column("memory", "a client's parameters", "worker", "parameter_bytes", units.size),
+    _cost_column("server computes", "compute time of the server", "server", "computing_seconds", units.seconds),
 )
 TITLES = ("run", *(column.title for column in COLUMNS))
 READING = (
@@ -39,7 +39,7 @@ READING = (
 
 def cells(records: Sequence[RunRecord]) -> list[list[Cell]]:
     """Return the cells of the cost table: a row per run, an entry per title in `TITLES`; [] if no run has costs."""
-    return ranked(records, COLUMNS) if any(record.result.costs for record in records) else []
+    return build_ranked_rows(records, COLUMNS) if any(record.result.costs for record in records) else []
 
 
 def table(records: Sequence[RunRecord]) -> Table | None:
@@ -47,6 +47,6 @@ def table(records: Sequence[RunRecord]) -> Table | None:
     rows = cells(records)
     if not rows:
         return None
-    shown = drawn(TITLES, rows)
+    shown = build_terminal_table(TITLES, rows)
     shown.caption = "averages per client, or per worker that has data"
     return shown

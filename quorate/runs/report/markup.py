@@ -9,7 +9,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorate.core import units
-from quorate.runs.report.theme import themed
+from quorate.runs.report.theme import use_theme_colours
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -32,7 +32,7 @@ def environment() -> Environment:
 
     loader = PackageLoader("quorate", ".")
     made = Environment(loader=loader, autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
-    made.filters |= {"size": units.size, "count": units.count, "themed": themed}
+    made.filters |= {"size": units.size, "count": units.count, "themed": use_theme_colours}
     return made
 
 

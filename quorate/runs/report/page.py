@@ -21,9 +21,9 @@ from quorate.core.errors import QuorateError
 from quorate.runs.report import additions, diagnosis, energy
 from quorate.runs.report.figures import Picture, curves, pictures
 from quorate.runs.report.markup import Styled, macros, render
-from quorate.runs.report.run_record import RunRecord, line_names, load, names
+from quorate.runs.report.run_record import RunRecord, line_names, load, unique_run_names
 from quorate.runs.report.table import Cell, columns, describe_selection, results
-from quorate.runs.report.target import Target, race
+from quorate.runs.report.target import Target, draw_time_to_target
 from quorate.runs.report.theme import SCRIPT, STUDY_STYLE, STYLE
 
 if TYPE_CHECKING:
@@ -51,11 +51,11 @@ def write_report(
     if not folders:
         raise QuorateError("a report needs at least one run folder", "quorate report RUN...")
     records = [load(folder) for folder in folders]
-    text = _page(records, target, leaks)
-    return written(text, Path(to))
+    text = _render_report(records, target, leaks)
+    return write_text_file(text, Path(to))
 
 
-def written(text: str, to: Path) -> Path:
+def write_text_file(text: str, to: Path) -> Path:
     """Write a text file, such as a page, atomically, and return its path.
 
     Raises:
@@ -76,34 +76,34 @@ def written(text: str, to: Path) -> Path:
     return to
 
 
-def _page(records: Sequence[RunRecord], target: Target | None, leaks: Sequence[Finding]) -> str:
-    labels = names(records)
-    runs = [_describe(record, label) for record, label in zip(records, labels, strict=True)]
+def _render_report(records: Sequence[RunRecord], target: Target | None, leaks: Sequence[Finding]) -> str:
+    labels = unique_run_names(records)
+    runs = [_run_template_values(record, label) for record, label in zip(records, labels, strict=True)]
     style = Markup(STUDY_STYLE if any(run["study"] for run in runs) else "")
     page = partial(render_page, template="runs/report/templates/report.html", runs=runs, study_style=style)
     if len(records) == 1 and records[0].is_regression:
-        title = runs[0]["study"].title if runs[0]["study"] else f"Run of {_fact(records[0], 'recipe')}"
+        title = runs[0]["study"].title if runs[0]["study"] else f"Run of {_format_fact(records[0], 'recipe')}"
         return page(title, charts=False, costs=_list_costs(records[0]))
     if len(records) == 1:
         (record,) = records
         return page(
-            f"{_fact(record, 'recipe')} · {labels[0]}",
+            f"{_format_fact(record, 'recipe')} · {labels[0]}",
             cards=_cards(record),
             baselines=Markup(diagnosis.baselines(record)),
             curves=curves(records, labels),
-            energy=_energy(records),
+            energy=_energy_section(records),
         )
     from quorate.runs.report.trade_offs import trade_offs  # every run writes a report, and few compare
 
-    tables = [_table(records, target), _machine_costs(records), _energy(records)]
+    tables = [_results_section(records, target), _machine_costs_section(records), _energy_section(records)]
     for title, heads, *rest in leaks[0].tables(records, leaks) if leaks else ():
         tables.append(_section_of_cells(Markup(title), [Markup(head) for head in heads], *rest))
-    raced = None if target is None else race(records, labels, target)
+    raced = None if target is None else draw_time_to_target(records, labels, target)
     drawn = [trade_offs(records, labels, leaks), raced, curves(records, line_names(records))]
     return page(f"{len(records)} runs compared", tables=tables, pictures=drawn)
 
 
-def _describe(record: RunRecord, label: str) -> dict[str, Any]:
+def _run_template_values(record: RunRecord, label: str) -> dict[str, Any]:
     """Return the values that the report's template shows for one run."""
     renamed = {"workers": "clients"} if record.federated else {}
     return {
@@ -111,7 +111,7 @@ def _describe(record: RunRecord, label: str) -> dict[str, Any]:
         "label": label,
         "summary": _summary(record),
         "verdict": Markup(diagnosis.verdict(record)),
-        "facts": {renamed.get(key, key): _fact(record, key) for key in FACTS + VERSIONS},
+        "facts": {renamed.get(key, key): _format_fact(record, key) for key in FACTS + VERSIONS},
         "digest": record.result.parameters_sha256,
         "tables": Markup("".join(additions.tables(record))),
         "pictures": () if record.is_regression else _pictures(record),
@@ -136,8 +136,8 @@ def _list_costs(record: RunRecord) -> dict[str, str]:
 
 def _summary(record: RunRecord) -> str:
     """Describe a run in a few words: its program, number of workers and engine."""
-    number, who = _fact(record, "workers"), "client" if record.federated else "worker"
-    return f"{_fact(record, 'program')} with {number} {who}{'' if number == '1' else 's'} on {_fact(record, 'engine')}"
+    number, who = _format_fact(record, "workers"), "client" if record.federated else "worker"
+    return f"{_format_fact(record, 'program')} with {number} {who}{'' if number == '1' else 's'} on {_format_fact(record, 'engine')}"
 
 
 def _cards(record: RunRecord) -> list[tuple[str, str]]:
@@ -148,7 +148,7 @@ def _cards(record: RunRecord) -> list[tuple[str, str]]:
     return [(column.full, column.write(column.get(record))) for column in shown]
 
 
-def _table(records: Sequence[RunRecord], target: Target | None) -> str:
+def _results_section(records: Sequence[RunRecord], target: Target | None) -> str:
     heads, rows = results(records, target)
     reading = (
         "★ marks the best of the finished runs. The last column shows the first digits of the parameters' SHA-256: if"
@@ -163,7 +163,7 @@ def _table(records: Sequence[RunRecord], target: Target | None) -> str:
     return _section_of_cells("Results", heads, rows, reading)
 
 
-def _machine_costs(records: Sequence[RunRecord]) -> str:
+def _machine_costs_section(records: Sequence[RunRecord]) -> str:
     """Return the HTML table of the costs per client and server; "" if they are unknown."""
     from quorate.runs.report import machine_costs
 
@@ -171,7 +171,7 @@ def _machine_costs(records: Sequence[RunRecord]) -> str:
     return _section_of_cells("Costs of a client", machine_costs.TITLES, rows, machine_costs.READING) if rows else ""
 
 
-def _energy(records: Sequence[RunRecord]) -> str:
+def _energy_section(records: Sequence[RunRecord]) -> str:
     """Return the HTML table of the runs' energy; "" if it is unknown."""
     heads, rows = energy.results(records)
     return _section_of_cells("Energy", heads, rows, energy.READING) if rows else ""
@@ -196,15 +196,15 @@ def _pictures(record: RunRecord) -> Iterator[Picture]:
         yield from pictures(record.trace, virtual=record.virtual, federated=record.federated)
 
 
-def section(picture: Picture, numbers: Iterator[int]) -> str:
+def render_figure(picture: Picture, numbers: Iterator[int]) -> str:
     """Render a figure as an HTML section with its caption and data table; `numbers` yields the page's plot ids."""
     if picture.figure is None:
         return str(macros().figure(picture))
-    data = Markup(embedded(picture.figure.to_json(engine="json")))
+    data = Markup(script_safe_json(picture.figure.to_json(engine="json")))
     return str(macros().figure(picture, f"plot-{next(numbers)}", data))
 
 
-def _fact(record: RunRecord, key: str) -> str:
+def _format_fact(record: RunRecord, key: str) -> str:
     """Format an entry of a run's `run.json` for display."""
     value = record.facts.get(key)
     if key in ("workers", "parameters") and isinstance(value, int):
@@ -237,10 +237,10 @@ def render_page(title: str, template: str = _TEMPLATE, charts: bool = True, **va
     numbers = itertools.count(1)
     library, script = (get_plotlyjs().replace("</script", "<\\/script"), SCRIPT) if charts else ("", "")
     values |= {"policy": Markup(POLICY), "style": Markup(STYLE), "library": Markup(library), "script": Markup(script)}
-    return render(template, title=title, figure=lambda picture: Markup(section(picture, numbers)), **values)
+    return render(template, title=title, figure=lambda picture: Markup(render_figure(picture, numbers)), **values)
 
 
-def embedded(value: Any) -> str:
+def script_safe_json(value: Any) -> str:
     """Return JSON that is safe inside a script element: nothing in it can end the element or begin a comment."""
     text = value if isinstance(value, str) else json.dumps(value)
     for character in "<>&\u2028\u2029":

@@ -17,7 +17,7 @@ import numpy as np
 
 from quorate.core.errors import DataError
 from quorate.core.jsonl import read_records
-from quorate.runs.report.run_record import Floats, text_of
+from quorate.runs.report.run_record import Floats, read_text_leniently
 
 FATES = ("accepted", "late", "refused", "gone")
 MODELS = ("federated", "alone", "pooled")
@@ -81,7 +81,7 @@ class Compared:
     notes: tuple[str, ...] = field(default=())
 
 
-def rounds(run: Path) -> tuple[Round, ...]:
+def read_run_rounds(run: Path) -> tuple[Round, ...]:
     """Read the rounds of a run; () if it was not federated.
 
     Raises:
@@ -90,23 +90,23 @@ def rounds(run: Path) -> tuple[Round, ...]:
     path = run / "rounds.jsonl"
     if not path.is_file():
         return ()
-    return read_records(path, _round, "does not describe a round", "repeat the run, or copy its folder again")
+    return read_records(path, _parse_round, "does not describe a round", "repeat the run, or copy its folder again")
 
 
-def _round(raw: Mapping[str, Any]) -> Round:
+def _parse_round(raw: Mapping[str, Any]) -> Round:
     fates, why = {}, []
     for fate in FATES:
         entries = raw[fate]
         if fate in ("refused", "gone"):
-            why += [(_client(each["client"]), str(each["why"])[:200], each.get("hostile") is True) for each in entries]
+            why += [(_parse_client_number(each["client"]), str(each["why"])[:200], each.get("hostile") is True) for each in entries]
             entries = [each["client"] for each in entries]
-        fates[fate] = tuple(_client(each) for each in entries)
-    excluded = tuple((_client(each["client"]), str(each["why"])[:200]) for each in raw["refused"] if each.get("final"))
-    up, down = _amount(raw["bytes_up"]), _amount(raw["bytes_down"])
-    return Round(_amount(raw["round"]), fates, tuple(why), up, down, excluded)
+        fates[fate] = tuple(_parse_client_number(each) for each in entries)
+    excluded = tuple((_parse_client_number(each["client"]), str(each["why"])[:200]) for each in raw["refused"] if each.get("final"))
+    up, down = _parse_non_negative(raw["bytes_up"]), _parse_non_negative(raw["bytes_down"])
+    return Round(_parse_non_negative(raw["round"]), fates, tuple(why), up, down, excluded)
 
 
-def clients(run: Path) -> Clients | None:
+def read_client_results(run: Path) -> Clients | None:
     """Read each client's result from `clients.json`; None if the clients were not evaluated.
 
     Raises:
@@ -116,23 +116,23 @@ def clients(run: Path) -> Clients | None:
     if not path.is_file():
         return None
     try:
-        raw = json.loads(text_of(path))
-        values = {name: np.array([_maybe(value) for value in raw[name]], dtype=np.float64) for name in MODELS}
+        raw = json.loads(read_text_leniently(path))
+        values = {name: np.array([_float_or_nan(value) for value in raw[name]], dtype=np.float64) for name in MODELS}
         count = len(values["federated"])
         if count > _MOST or any(len(each) != count for each in values.values()):
             raise ValueError("lists of different lengths")
         rows = raw["labels"] or []
         if rows and (len({len(row) for row in rows}) != 1 or len(rows[0]) > _CLASSES):
             raise ValueError("invalid label counts")
-        labels = np.array([[_amount(value) for value in row] for row in rows], dtype=np.float64)
+        labels = np.array([[_parse_non_negative(value) for value in row] for row in rows], dtype=np.float64)
         return Clients(
             str(raw["measure"]), raw["rises"] is not False, values, labels.reshape(len(rows), -1 if rows else 0)
         )
     except (ValueError, TypeError, LookupError, RecursionError, OverflowError) as error:
-        raise _damaged(path, f"it does not describe clients ({str(error)[:80]})") from error
+        raise _damaged_file_error(path, f"it does not describe clients ({str(error)[:80]})") from error
 
 
-def compared(facts: Mapping[str, Any]) -> Compared | None:
+def parse_comparison(facts: Mapping[str, Any]) -> Compared | None:
     """Parse the comparison with local-only and centralised training; None if `run.json` has no readable one."""
     raw = facts.get("comparison")
     if not isinstance(raw, Mapping):
@@ -141,7 +141,7 @@ def compared(facts: Mapping[str, Any]) -> Compared | None:
     for name in MODELS:
         row = raw.get(name)
         if isinstance(row, Mapping):
-            numbers = {key: value for key in MEASURES if (value := _maybe(row.get(key))) == value}
+            numbers = {key: value for key in MEASURES if (value := _float_or_nan(row.get(key))) == value}
             if "mean" in numbers:
                 rows[name] = numbers
     notes = raw.get("notes")
@@ -149,30 +149,30 @@ def compared(facts: Mapping[str, Any]) -> Compared | None:
     return Compared(str(raw.get("measure")), str(raw.get("tested_on")), rows, texts) if rows else None
 
 
-def counts(noted: Sequence[Round], fate: str, size: int) -> Floats:
+def count_outcomes(noted: Sequence[Round], fate: str, size: int) -> Floats:
     """Count, for each of `size` clients, the rounds in which its request had the outcome `fate`."""
     named = [client for each in noted for client in each.fates[fate] if client < size]
     return np.bincount(np.array(named, dtype=np.int64), minlength=size).astype(np.float64)
 
 
-def _damaged(path: Path, what: str) -> DataError:
+def _damaged_file_error(path: Path, what: str) -> DataError:
     return DataError(f"`{path}` is damaged: {what}", f"remove `{path}` to see the report without it")
 
 
-def _client(value: Any) -> int:
+def _parse_client_number(value: Any) -> int:
     if type(value) is not int or not 0 <= value < _MOST:
         raise ValueError(f"not a client number: {str(value)[:40]}")
     return value
 
 
-def _amount(value: Any) -> float:
-    number = _maybe(value)
+def _parse_non_negative(value: Any) -> float:
+    number = _float_or_nan(value)
     if not 0 <= number < math.inf:
         raise ValueError(f"not a non-negative number: {str(value)[:40]}")
     return number
 
 
-def _maybe(value: Any) -> float:
+def _float_or_nan(value: Any) -> float:
     """Return a finite number as a float, and NaN for anything else."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         return math.nan

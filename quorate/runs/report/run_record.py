@@ -156,22 +156,22 @@ def load(folder: Path) -> RunRecord:
             f"`{folder}` is not a run folder: it has no run.json",
             "a run folder is printed at the end of `quorate run`",
         )
-    facts = _object(_parsed(folder / "run.json"), folder / "run.json")
+    facts = _require_object(_read_json(folder / "run.json"), folder / "run.json")
     recipe, metrics, trace = (folder / name for name in ("recipe.toml", "metrics.jsonl", "trace.json"))
-    points, diverged = _metrics(metrics) if metrics.is_file() else ((), False)
+    points, diverged = _read_metrics(metrics) if metrics.is_file() else ((), False)
     outcome = facts.pop("result", None)
     return RunRecord(
         folder=folder.resolve(),
         facts=facts,
-        result=_progress(points) if outcome is None else _result(_object(outcome, folder / "run.json"), folder),
-        recipe=text_of(recipe) if recipe.is_file() else "",
+        result=_result_from_metrics(points) if outcome is None else _parse_result(_require_object(outcome, folder / "run.json"), folder),
+        recipe=read_text_leniently(recipe) if recipe.is_file() else "",
         metrics=points,
-        trace=_trace(trace) if trace.is_file() else None,
+        trace=_read_trace(trace) if trace.is_file() else None,
         diverged=diverged,
     )
 
 
-def names(records: Sequence[RunRecord]) -> list[str]:
+def unique_run_names(records: Sequence[RunRecord]) -> list[str]:
     """Return a short, unique name for each run: its folder's name, or its settings if folders differ only by a
     suffix.
     """
@@ -194,7 +194,7 @@ def name_methods(records: Sequence[RunRecord]) -> list[str]:
 
 def line_names(records: Sequence[RunRecord]) -> list[str]:
     """Return the name of each run's line in a chart; seeds share a line if runs are named by their settings."""
-    return name_methods(records) if _name_by_settings(records) else names(records)
+    return name_methods(records) if _name_by_settings(records) else unique_run_names(records)
 
 
 def _name_by_settings(records: Sequence[RunRecord]) -> list[str]:
@@ -210,14 +210,14 @@ def _name_by_settings(records: Sequence[RunRecord]) -> list[str]:
     return found if len(set(found)) == len(found) else []
 
 
-def _damaged(path: Path, what: str) -> DataError:
+def _damaged_file_error(path: Path, what: str) -> DataError:
     hint = "repeat the run, or copy its folder again"
     if path.name == "trace.json":
         hint = f"remove `{path}` to see the report without the figures of the workers"
     return DataError(f"`{path}` is damaged: {what}", hint)
 
 
-def text_of(path: Path) -> str:
+def read_text_leniently(path: Path) -> str:
     """Read a file as UTF-8, with invalid bytes replaced; raise DataError if it can't be read."""
     try:
         return path.read_bytes().decode("utf-8", errors="replace")
@@ -225,21 +225,21 @@ def text_of(path: Path) -> str:
         raise DataError(f"`{path}` can't be read: {error.strerror}") from error
 
 
-def _parsed(path: Path) -> Any:
+def _read_json(path: Path) -> Any:
     try:
-        return json.loads(text_of(path))
+        return json.loads(read_text_leniently(path))
     except (ValueError, RecursionError) as error:
-        raise _damaged(path, f"it is not valid JSON ({error})") from error
+        raise _damaged_file_error(path, f"it is not valid JSON ({error})") from error
 
 
-def _object(value: Any, path: Path) -> dict[str, Any]:
+def _require_object(value: Any, path: Path) -> dict[str, Any]:
     """Return a JSON value if it is an object; otherwise raise DataError for the file at `path`."""
     if not isinstance(value, dict):
-        raise _damaged(path, f"an object was expected, got {str(value)[:40]}")
+        raise _damaged_file_error(path, f"an object was expected, got {str(value)[:40]}")
     return value
 
 
-def _number(value: Any) -> float | None:
+def _float_or_none(value: Any) -> float | None:
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
     try:
@@ -248,53 +248,53 @@ def _number(value: Any) -> float | None:
         return math.inf
 
 
-def _required(value: Mapping[str, Any], key: str, path: Path) -> float:
+def _require_non_negative(value: Mapping[str, Any], key: str, path: Path) -> float:
     """Return `value[key]` if it is a finite number of at least 0; otherwise raise DataError for the file at `path`."""
-    number = _number(value.get(key))
+    number = _float_or_none(value.get(key))
     if number is None or not 0 <= number < math.inf:
-        raise _damaged(path, f"`{key}` must be a number of at least 0, got {value.get(key)!r}")
+        raise _damaged_file_error(path, f"`{key}` must be a number of at least 0, got {value.get(key)!r}")
     return number
 
 
-def _metrics(path: Path) -> tuple[tuple[Mapping[str, float], ...], bool]:
+def _read_metrics(path: Path) -> tuple[tuple[Mapping[str, float], ...], bool]:
     """Return the numeric values of each line of a metrics file, and whether the last test loss was not finite."""
     points, diverged = list[Mapping[str, float]](), False
     hint = "repeat the run, or copy its folder again"
-    for raw in read_records(path, lambda line: _object(line, path), "is not valid JSON", hint):
+    for raw in read_records(path, lambda line: _require_object(line, path), "is not valid JSON", hint):
         for key in ("step", "clock_seconds", "bytes"):
-            _required(raw, key, path)
+            _require_non_negative(raw, key, path)
         if "test_loss" in raw:
-            loss = _number(raw["test_loss"])
+            loss = _float_or_none(raw["test_loss"])
             diverged = loss is None or not math.isfinite(loss)
-        points.append({key: number for key, value in raw.items() if (number := _number(value)) is not None})
+        points.append({key: number for key, value in raw.items() if (number := _float_or_none(value)) is not None})
     return tuple(points), diverged
 
 
-def _result(raw: Mapping[str, Any], folder: Path) -> Result:
+def _parse_result(raw: Mapping[str, Any], folder: Path) -> Result:
     digest, path = raw.get("parameters_sha256"), folder / "run.json"
-    energy = _object(raw.get("energy") or {}, path)
+    energy = _require_object(raw.get("energy") or {}, path)
     source, currency = energy.get("source"), energy.get("currency")
     return Result(
-        accuracy=_number(raw.get("accuracy")),
-        loss=_number(raw.get("loss")),
-        **{key: _required(raw, key, folder / "run.json") for key in COSTS},
+        accuracy=_float_or_none(raw.get("accuracy")),
+        loss=_float_or_none(raw.get("loss")),
+        **{key: _require_non_negative(raw, key, folder / "run.json") for key in COSTS},
         parameters_sha256=digest if isinstance(digest, str) else None,
-        costs=_costs(raw.get("costs"), path),
-        energy={name: _required(energy, name, path) for name in ENERGY if energy.get(name) is not None},
+        costs=_parse_costs(raw.get("costs"), path),
+        energy={name: _require_non_negative(energy, name, path) for name in ENERGY if energy.get(name) is not None},
         energy_source=source if isinstance(source, str) else None,
         currency=currency if isinstance(currency, str) else None,
     )
 
 
-def _costs(raw: Any, path: Path) -> dict[str, dict[str, float]]:
+def _parse_costs(raw: Any, path: Path) -> dict[str, dict[str, float]]:
     return {
-        role: {name: _required(costs, name, path) for name, value in costs.items() if value is not None}
-        for role, costs in _object(raw or {}, path).items()
-        if _object(costs or {}, path)
+        role: {name: _require_non_negative(costs, name, path) for name, value in costs.items() if value is not None}
+        for role, costs in _require_object(raw or {}, path).items()
+        if _require_object(costs or {}, path)
     }
 
 
-def _progress(points: Sequence[Mapping[str, float]]) -> Result:
+def _result_from_metrics(points: Sequence[Mapping[str, float]]) -> Result:
     """Build the `Result` of an unfinished run from the last recorded value of each metric."""
 
     def last(*keys: str) -> float | None:
@@ -306,58 +306,58 @@ def _progress(points: Sequence[Mapping[str, float]]) -> Result:
     )
 
 
-def _trace(path: Path) -> Trace:
-    raw = _object(_parsed(path), path)
-    size = int(_required(raw, "size", path))
-    timeline = _object(raw.get("timeline") or {}, path)
+def _read_trace(path: Path) -> Trace:
+    raw = _require_object(_read_json(path), path)
+    size = int(_require_non_negative(raw, "size", path))
+    timeline = _require_object(raw.get("timeline") or {}, path)
     by_kind: dict[str, list[Any]] = {kind: [] for kind in KINDS}
-    workers = [_worker(_object(entry, path), path) for entry in _list(raw.get("workers"), path)]
-    for entry in _list(timeline.get("intervals"), path):
+    workers = [_parse_worker(_require_object(entry, path), path) for entry in _require_list(raw.get("workers"), path)]
+    for entry in _require_list(timeline.get("intervals"), path):
         if not isinstance(entry, list) or len(entry) != 4:
-            raise _damaged(path, f"an interval must be [rank, kind, start, end], got {str(entry)[:80]}")
+            raise _damaged_file_error(path, f"an interval must be [rank, kind, start, end], got {str(entry)[:80]}")
         if isinstance(entry[1], str) and entry[1] in by_kind:
             by_kind[entry[1]].append((entry[0], entry[2], entry[3]))
     passes: dict[str, list[Any]] = {}
-    for entry in _list(timeline.get("passes"), path):
+    for entry in _require_list(timeline.get("passes"), path):
         if not isinstance(entry, list) or len(entry) != 6:
-            raise _damaged(path, f"a pass must be [rank, kind, part, micro-batch, start, end], got {str(entry)[:80]}")
+            raise _damaged_file_error(path, f"a pass must be [rank, kind, part, micro-batch, start, end], got {str(entry)[:80]}")
         if isinstance(entry[1], str) and entry[1] in PASSES:
             passes.setdefault(entry[1], []).append((entry[0], *entry[2:]))
-    links = _rows(_list(raw.get("links"), path), 4, path)
+    links = _parse_number_rows(_require_list(raw.get("links"), path), 4, path)
     ranks = np.concatenate([links[:, :2].ravel(), [worker.rank for worker in workers]])
     if size > 10**9:
-        raise _damaged(path, f"{size} workers are more than this report can count")
+        raise _damaged_file_error(path, f"{size} workers are more than this report can count")
     if len(ranks) and ranks.max() >= size:
-        raise _damaged(path, f"it names rank {ranks.max():.0f} of {size} workers")
+        raise _damaged_file_error(path, f"it names rank {ranks.max():.0f} of {size} workers")
     return Trace(
         size=size,
-        seconds=_required(raw, "seconds", path),
+        seconds=_require_non_negative(raw, "seconds", path),
         workers=tuple(workers),
         links=links,
-        until=_number(timeline.get("until")) or 0.0,
-        intervals={kind: _rows(entries, 3, path) for kind, entries in by_kind.items()},
-        passes={kind: _rows(entries, 5, path) for kind, entries in passes.items()},
+        until=_float_or_none(timeline.get("until")) or 0.0,
+        intervals={kind: _parse_number_rows(entries, 3, path) for kind, entries in by_kind.items()},
+        passes={kind: _parse_number_rows(entries, 5, path) for kind, entries in passes.items()},
     )
 
 
-def _worker(raw: Mapping[str, Any], path: Path) -> Worker:
+def _parse_worker(raw: Mapping[str, Any], path: Path) -> Worker:
     host = raw.get("host")
-    measures = {key: _required(raw, key, path) for key in list(Worker.__annotations__)[2:]}
-    return Worker(int(_required(raw, "rank", path)), host if isinstance(host, str) else None, **measures)
+    measures = {key: _require_non_negative(raw, key, path) for key in list(Worker.__annotations__)[2:]}
+    return Worker(int(_require_non_negative(raw, "rank", path)), host if isinstance(host, str) else None, **measures)
 
 
-def _list(value: Any, path: Path) -> list[Any]:
+def _require_list(value: Any, path: Path) -> list[Any]:
     if value is not None and not isinstance(value, list):
-        raise _damaged(path, f"a list was expected, got {str(value)[:40]}")
+        raise _damaged_file_error(path, f"a list was expected, got {str(value)[:40]}")
     return value or []
 
 
-def _rows(entries: Sequence[Any], width: int, path: Path) -> Floats:
+def _parse_number_rows(entries: Sequence[Any], width: int, path: Path) -> Floats:
     """Convert entries to an array (m, width) of finite, non-negative numbers; otherwise raise DataError."""
     try:
         rows = np.array(entries, dtype=np.float64).reshape(-1, width) if entries else np.empty((0, width))
     except (ValueError, TypeError, OverflowError) as error:
-        raise _damaged(path, f"rows of {width} numbers were expected ({error})") from error
+        raise _damaged_file_error(path, f"rows of {width} numbers were expected ({error})") from error
     if len(rows) != len(entries) or not np.isfinite(rows).all() or (rows < 0).any():
-        raise _damaged(path, f"rows of {width} finite numbers of at least 0 were expected")
+        raise _damaged_file_error(path, f"rows of {width} finite numbers of at least 0 were expected")
     return rows

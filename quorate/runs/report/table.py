@@ -20,8 +20,8 @@ from rich.text import Text
 from quorate.core import units
 from quorate.runs.report.markup import NOTEBOOK, macros
 from quorate.runs.report.methods import mask_objects
-from quorate.runs.report.run_record import RunRecord, load, names
-from quorate.runs.report.target import Target, waiting
+from quorate.runs.report.run_record import RunRecord, load, unique_run_names
+from quorate.runs.report.target import Target, waiting_fraction
 
 DIGITS = 8  # of the hash: enough to see whether two runs ended with the same parameters
 
@@ -62,7 +62,7 @@ COLUMNS = (
     Column("clock", "on the run's clock", lambda record: record.result.clock_seconds, units.seconds, min),
     Column("wall", "wall time", lambda record: record.result.wall_seconds, units.seconds, min),
     Column("bytes", "bytes sent", lambda record: record.result.bytes, units.size, min),
-    Column("waiting", "of the workers' time spent waiting", waiting, _format_percentage, min),
+    Column("waiting", "of the workers' time spent waiting", waiting_fraction, _format_percentage, min),
 )
 
 
@@ -106,7 +106,7 @@ class Cell:
 
 def cells(records: Sequence[RunRecord], target: Target | None = None) -> list[list[Cell]]:
     """Return a row per run, an entry per title in `titles`; the texts are not escaped."""
-    rows = ranked(records, columns(target, all(record.federated for record in records)))
+    rows = build_ranked_rows(records, columns(target, all(record.federated for record in records)))
     for row, record in zip(rows, records, strict=True):
         row.append(Cell((record.result.parameters_sha256 or units.NOTHING)[:DIGITS]))
     return rows
@@ -125,21 +125,21 @@ QUALITY = ("accuracy", "loss")
 _SEED = re.compile(r"^seed = \d+$", re.MULTILINE)
 
 
-def repeated(records: Sequence[RunRecord]) -> bool:
+def has_repeated_seeds(records: Sequence[RunRecord]) -> bool:
     """Return whether some runs have the same recipe but different seeds."""
     recipes = [(_SEED.sub("", mask_objects(record.recipe), count=1), record.facts.get("workers")) for record in records]
     seeds = {record.facts.get("seed") for record in records}
     return len(set(recipes)) < len(recipes) and len(seeds) > 1
 
 
-def ranked(records: Sequence[RunRecord], shown: Sequence[Column]) -> list[list[Cell]]:
+def build_ranked_rows(records: Sequence[RunRecord], shown: Sequence[Column]) -> list[list[Cell]]:
     """Return a row per run, with its name and a cell per column; the best value of each column is marked."""
     rows = [
         [Cell(name if record.finished else f"{name} ({record.status})")]
-        for name, record in zip(names(records), records, strict=True)
+        for name, record in zip(unique_run_names(records), records, strict=True)
     ]
     for column in shown:
-        marked = _best(column, records)
+        marked = _best_value_text(column, records)
         for row, record in zip(rows, records, strict=True):
             value = column.get(record)
             best = record.finished and value is not None and column.write(value) == marked
@@ -172,7 +172,7 @@ def comparison(folders: Sequence[Path], target: Target | None = None) -> Table:
     records = [load(folder) for folder in folders]
     heads, rows = results(records, target)
     kept = [i for i, title in enumerate(heads) if title not in dropped]
-    table = drawn([heads[i] for i in kept], [[row[i] for i in kept] for row in rows])
+    table = build_terminal_table([heads[i] for i in kept], [[row[i] for i in kept] for row in rows])
     notes = "\n".join(_notes(records, heads, rows, target))
     table.caption = Text(notes, style="table.caption") if notes else None
     return table
@@ -188,19 +188,19 @@ def _notes(
     if any(cell.best and title in QUALITY for row in rows for cell, title in zip(row, heads, strict=True)):
         yield "with one run each, a difference can be luck: --seeds 5 shows whether it is real"
     yield from describe_selection(records)
-    if repeated(records):
+    if has_repeated_seeds(records):
         yield "runs that differ only in their seed are not ranked by quality: the differences are luck"
     if target is not None and any("\N{EN DASH} " in cell.text for row in rows for cell in row[1:]):
         yield "a range means the target was reached between two evaluations; a smaller `evaluate` narrows it"
     objectives = [record.facts.get("objective") for record in records]
     if {"samples", "workers"} <= {*objectives}:
-        alike = [name for name, objective in zip(names(records), objectives, strict=True) if objective == "workers"]
+        alike = [name for name, objective in zip(unique_run_names(records), objectives, strict=True) if objective == "workers"]
         yield f"{', '.join(alike)}: all workers count equally; in the other runs, by their numbers of samples"
 
 
 def describe_selection(records: Sequence[RunRecord]) -> list[str]:
     """Return notes on what makes a comparison unfair: selection on the test data, or other test data."""
-    named = zip(names(records), records, strict=True)
+    named = zip(unique_run_names(records), records, strict=True)
     selected = ", ".join(name for name, record in named if record.facts.get("selected_on") == "test")
     notes = [f"{selected}: early stopping selected the model on the test data, so results are too good"] * bool(
         selected
@@ -210,7 +210,7 @@ def describe_selection(records: Sequence[RunRecord]) -> list[str]:
     return notes
 
 
-def drawn(heads: Sequence[str], rows: Sequence[Sequence[Cell]], style: str = "bold green") -> Table:
+def build_terminal_table(heads: Sequence[str], rows: Sequence[Sequence[Cell]], style: str = "bold green") -> Table:
     """Build a rich table for the terminal; marked entries get a star and the given style."""
     table = NotebookTable(box=box.SIMPLE, padding=0, pad_edge=False)
     table.cells = rows
@@ -226,10 +226,10 @@ def printable(text: Any) -> str:
     return "".join(character if character.isprintable() else "?" for character in str(text))
 
 
-def _best(column: Column, records: Sequence[RunRecord]) -> str | None:
+def _best_value_text(column: Column, records: Sequence[RunRecord]) -> str | None:
     """Return the formatted best value of a column; None if the runs can't or needn't be ranked by it."""
     competing = [record for record in records if record.finished]
-    if column.title in QUALITY and repeated(records):
+    if column.title in QUALITY and has_repeated_seeds(records):
         return None
     if column.best is None or (
         column.write is units.seconds and column.title != "wall" and len({record.virtual for record in competing}) > 1

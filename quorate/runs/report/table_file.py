@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from quorate.core import units
 from quorate.core.errors import RecipeError
 from quorate.core.terminal import escape_line
-from quorate.runs.report.page import written
-from quorate.runs.report.run_record import RunRecord, load, names
+from quorate.runs.report.page import write_text_file
+from quorate.runs.report.run_record import RunRecord, load, unique_run_names
 from quorate.runs.report.table import Cell, columns, describe_selection, results
 from quorate.runs.report.target import Target
 
@@ -47,7 +47,7 @@ def write(folders: Sequence[Path], to: Path, target: Target | None = None) -> Pa
         QuorateError: if a folder is no run folder, or the file can't be written.
     """
     require_format(to)
-    return written(_FORMATS[to.suffix]([load(folder) for folder in folders], target), to)
+    return write_text_file(_FORMATS[to.suffix]([load(folder) for folder in folders], target), to)
 
 
 def as_text(cell: str) -> str:
@@ -73,39 +73,39 @@ def csv_text(rows: Iterable[Iterable[object]]) -> str:
     return "".join(lines)
 
 
-def _csv(records: Sequence[RunRecord], target: Target | None) -> str:
+def _results_as_csv(records: Sequence[RunRecord], target: Target | None) -> str:
     """Return the runs' results as CSV, at full precision, in seconds and bytes."""
     shown = columns(target, all(record.federated for record in records))
     signs: dict[Callable[[float | None], str], str] = {units.seconds: " (s)", units.size: " (B)"}
     ranges = [replace(column, title=f"{column.title}, at least", get=column.least) for column in shown if column.least]
     shown = (*shown, *ranges)
     rows: list[list[object]] = [["run", *(column.title + signs.get(column.write, "") for column in shown)]]
-    for name, record in zip(names(records), records, strict=True):
+    for name, record in zip(unique_run_names(records), records, strict=True):
         rows.append([name, *(column.get(record) for column in shown)])
     return csv_text(rows)
 
 
 def latex(heads: Sequence[str], rows: Sequence[Sequence[Cell]], notes: Sequence[str] = ()) -> str:
     """Return a table for LaTeX, with notes as comments below it; marked entries are bold."""
-    lines = [" & ".join(_escaped(head, _LATEX) for head in heads)]
-    lines += [" & ".join(_marked(cell, _LATEX, r"\textbf{{{}}}") for cell in row) for row in rows]
+    lines = [" & ".join(_escape_text(head, _LATEX) for head in heads)]
+    lines += [" & ".join(_format_cell(cell, _LATEX, r"\textbf{{{}}}") for cell in row) for row in rows]
     body = " \\\\\n".join([f"{lines[0]} \\\\ \\hline\n{lines[1]}", *lines[2:]])
-    comments = "".join(f"% {_escaped(note, {'^': _LATEX['^']})}\n" for note in notes)  # TeX reads ^^M as a line's end
+    comments = "".join(f"% {_escape_text(note, {'^': _LATEX['^']})}\n" for note in notes)  # TeX reads ^^M as a line's end
     return f"\\begin{{tabular}}{{l{'r' * (len(heads) - 1)}}}\n{body}\n\\end{{tabular}}\n{comments}"
 
 
 def markdown(heads: Sequence[str], rows: Sequence[Sequence[Cell]], notes: Sequence[str] = ()) -> str:
     """Return a table for Markdown, with notes as paragraphs below it; marked entries are bold."""
     lines = [heads, ["---", *["---:"] * (len(heads) - 1)]]
-    lines += [[_marked(cell, _MARKDOWN, "**{}**") for cell in row] for row in rows]
-    paragraphs = "".join(f"\n{_escaped(note, _MARKDOWN)}\n" for note in notes)
+    lines += [[_format_cell(cell, _MARKDOWN, "**{}**") for cell in row] for row in rows]
+    paragraphs = "".join(f"\n{_escape_text(note, _MARKDOWN)}\n" for note in notes)
     return "".join(f"| {' | '.join(line)} |\n" for line in lines) + paragraphs
 
 
 _FORMATS: dict[str, Callable[[Sequence[RunRecord], Target | None], str]] = {
     ".tex": lambda records, target: latex(*_without_hash(records, target), describe_selection(records)),
     ".md": lambda records, target: markdown(*_without_hash(records, target), describe_selection(records)),
-    ".csv": _csv,
+    ".csv": _results_as_csv,
 }
 
 
@@ -115,11 +115,11 @@ def _without_hash(records: Sequence[RunRecord], target: Target | None) -> tuple[
     return heads[:-1], [row[:-1] for row in rows]
 
 
-def _escaped(text: str, signs: dict[str, str]) -> str:
+def _escape_text(text: str, signs: dict[str, str]) -> str:
     return "".join(signs.get(character, character) for character in escape_line(text))
 
 
-def _marked(cell: Cell, signs: dict[str, str], mark: str) -> str:
+def _format_cell(cell: Cell, signs: dict[str, str], mark: str) -> str:
     """Escape a cell's text, and wrap it in the format string `mark` if it is the best of its column."""
-    text = _escaped(cell.text, signs)
+    text = _escape_text(cell.text, signs)
     return mark.format(text) if cell.best else text

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from quorate.core import metrics, units
 from quorate.core.errors import QuorateError, suggestion
-from quorate.runs.report.figures import PAINT, Picture, frame
+from quorate.runs.report.figures import PAINT, Picture, empty_figure
 from quorate.runs.report.run_record import KINDS, RunRecord
 
 _TARGET = re.compile(r"\s*([^\s<>=:]+)\s*([<>]?=|[:<>])\s*(-?[0-9]*[.,]?[0-9]+(?:[eE][-+]?[0-9]+)?)\s*(%)?\s*")
@@ -85,14 +85,14 @@ class Target:
     def __str__(self) -> str:
         return f"{self.measure} {self.level:g}"
 
-    def reached(self, value: float | None) -> bool:
+    def is_reached_by(self, value: float | None) -> bool:
         """Return whether a value of the metric reaches the target; None does not."""
         falls = (self if self.mode in _MODES.values() else self.with_direction()).mode == "min"
         return value is not None and (value <= self.level if falls else value >= self.level)
 
     def cost(self, record: RunRecord, key: str) -> float | None:
         """Return a run's `clock_seconds` or `bytes` at the first evaluation that reached the target; None: none did."""
-        return next((point.get(key) for point in record.metrics if self.reached(point.get(self.measure))), None)
+        return next((point.get(key) for point in record.metrics if self.is_reached_by(point.get(self.measure))), None)
 
     def least_cost(self, record: RunRecord, key: str) -> float | None:
         """Return a lower bound of `cost`: the run's `clock_seconds` or `bytes` at the evaluation before it reached the
@@ -103,7 +103,7 @@ class Target:
         """
         before: Mapping[str, float] = {"step": 0.0, key: 0.0}
         for point in record.metrics:
-            if self.reached(point.get(self.measure)):
+            if self.is_reached_by(point.get(self.measure)):
                 return (point if point["step"] <= before["step"] + 1 else before).get(key)
             if self.measure in point:
                 before = point
@@ -119,7 +119,7 @@ def _collect_directions(records: Sequence[RunRecord]) -> dict[str, bool]:
     return metrics.join_directions(found)
 
 
-def waiting(record: RunRecord) -> float | None:
+def waiting_fraction(record: RunRecord) -> float | None:
     """Return the fraction of all workers' time that they spent waiting; None without a trace."""
     if record.trace is None or not record.trace.workers or not record.trace.seconds:
         return None
@@ -127,7 +127,7 @@ def waiting(record: RunRecord) -> float | None:
     return min(1.0, total / (record.trace.seconds * len(record.trace.workers)))
 
 
-def race(records: Sequence[RunRecord], names: Sequence[str], target: Target) -> Picture:
+def draw_time_to_target(records: Sequence[RunRecord], names: Sequence[str], target: Target) -> Picture:
     """Draw when each run reached a target, and how its workers spent their time."""
     title = f"Time and traffic until {target}"
     times = [target.cost(record, "clock_seconds") for record in records]
@@ -136,7 +136,7 @@ def race(records: Sequence[RunRecord], names: Sequence[str], target: Target) -> 
         return Picture(title, None, f"There is nothing to draw: no run reached {target}.")
     order = sorted(range(len(records)), key=lambda i: (times[i] is None, times[i] or 0.0), reverse=True)
     labels = [html.escape(names[i]) for i in order]
-    figure = frame(height=150 + 34 * len(records))
+    figure = empty_figure(height=150 + 34 * len(records))
     figure.set_subplots(rows=1, cols=3, shared_yaxes=True, horizontal_spacing=0.03)
     unit = units.unit_of_seconds(max(reached))
     counts = [target.cost(record, "bytes") for record in records]
@@ -154,7 +154,7 @@ def race(records: Sequence[RunRecord], names: Sequence[str], target: Target) -> 
             error_x=error, row=1, col=column,
         )  # fmt: skip
     for kind in KINDS:
-        share = [_share(records[i], kind) for i in order]
+        share = [_time_fraction(records[i], kind) for i in order]
         figure.add_bar(
             x=share, y=labels, orientation="h", marker_color=PAINT[kind], name=kind,
             hovertemplate=f"%{{y}}<br>{kind}: %{{x:.1%}}<extra></extra>", row=1, col=3,
@@ -176,7 +176,7 @@ def race(records: Sequence[RunRecord], names: Sequence[str], target: Target) -> 
     return Picture(title, figure, reading)
 
 
-def _share(record: RunRecord, kind: str) -> float:
+def _time_fraction(record: RunRecord, kind: str) -> float:
     """Return the fraction of all workers' time that they spent on `kind`: computing, sending or waiting."""
     if record.trace is None or not record.trace.workers or not record.trace.seconds:
         return 0.0

@@ -36,12 +36,12 @@ DARK = {
 """The dark-mode replacement of each colour; colours that are not listed suit both modes."""
 
 
-def themed(style: str) -> str:
+def use_theme_colours(style: str) -> str:
     """Replace the colours of `DARK` in a style sheet with CSS variables that follow the light or dark mode."""
     return re.sub("|".join(DARK), lambda found: f"var(--{found[0][1:]})", style)
 
 
-def _variables(dark: bool) -> str:
+def _css_colour_variables(dark: bool) -> str:
     return " ".join(f"--{name[1:]}: {DARK[name] if dark else name};" for name in DARK)
 
 
@@ -50,12 +50,12 @@ _STYLE, _STUDY_STYLE, _SCRIPT = (
     for name in ("page.css", "study.css", "page.js")
 )
 STYLE = (
-    f":root {{ color-scheme: light dark; {_variables(dark=False)} }}\n"
-    f"@media screen and (prefers-color-scheme: dark) {{ :root {{ {_variables(dark=True)} }} }}"
-    f"\n{themed(_STYLE)}"
+    f":root {{ color-scheme: light dark; {_css_colour_variables(dark=False)} }}\n"
+    f"@media screen and (prefers-color-scheme: dark) {{ :root {{ {_css_colour_variables(dark=True)} }} }}"
+    f"\n{use_theme_colours(_STYLE)}"
 )
-STUDY_STYLE = themed(_STUDY_STYLE) + "".join(
-    f'.study [{paint}="{colour}"] {{ {paint}: {themed(colour)}; }}\n' for colour in DARK for paint in ("fill", "stroke")
+STUDY_STYLE = use_theme_colours(_STUDY_STYLE) + "".join(
+    f'.study [{paint}="{colour}"] {{ {paint}: {use_theme_colours(colour)}; }}\n' for colour in DARK for paint in ("fill", "stroke")
 )
 """The additional style of a page with a study. Its figures keep light colours in attributes, for the saved files."""
 SCRIPT = f"const DARK = {json.dumps(DARK)};\n{_SCRIPT}"

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from quorate.core import units
-from quorate.runs.report.figures import COLOURS, Picture, frame
+from quorate.runs.report.figures import COLOURS, Picture, empty_figure
 from quorate.runs.report.machine_costs import cost
 from quorate.runs.report.run_record import RunRecord
 
@@ -41,10 +41,10 @@ def trade_offs(records: Sequence[RunRecord], names: Sequence[str], found: Sequen
         found: the leakage findings of the runs, if they were audited.
     """
     accuracies = [record.result.accuracy if record.finished else None for record in records]
-    axes = [axis for axis in _axes(records, found) if _pairs(axis.values, accuracies) > 1]
+    axes = [axis for axis in _cost_axes(records, found) if _count_known_pairs(axis.values, accuracies) > 1]
     if not axes:
         return None
-    figure = frame(height=340)
+    figure = empty_figure(height=340)
     figure.set_subplots(rows=1, cols=len(axes), shared_yaxes=True, horizontal_spacing=0.03)
     for column, axis in enumerate(axes, start=1):
         for i, (accuracy, value) in enumerate(zip(accuracies, axis.values, strict=True)):
@@ -61,12 +61,12 @@ def trade_offs(records: Sequence[RunRecord], names: Sequence[str], found: Sequen
     return Picture(TITLE, figure, reading)
 
 
-def _pairs(values: Sequence[float | None], others: Sequence[float | None]) -> int:
+def _count_known_pairs(values: Sequence[float | None], others: Sequence[float | None]) -> int:
     """Count the positions at which both sequences have a value other than None."""
     return sum(None not in pair for pair in zip(values, others, strict=True))
 
 
-def _axes(records: Sequence[RunRecord], found: Sequence[Finding]) -> list[_Axis]:
+def _cost_axes(records: Sequence[RunRecord], found: Sequence[Finding]) -> list[_Axis]:
     sent = [record.result.bytes for record in records]
     computed = [cost(record, "worker", "samples") for record in records]
     size = units.unit_of_bytes(max((each or 0.0 for each in sent), default=0.0))

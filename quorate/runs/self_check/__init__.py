@@ -136,7 +136,7 @@ def run_self_check(
     except (ChangedParameter, UntrainedOriginal):
         raise
     except Exception as error:  # if the task is at fault, the first step raises it again, with its place
-        findings.notes.append(f"nothing was compared with plain PyTorch: {_explain(error)}")
+        findings.notes.append(f"nothing was compared with plain PyTorch: {_error_text(error)}")
         return Checked(recipe, findings)
     findings.warnings += trial.warnings
     comparison = _Comparison(trial, plain, findings, may_change)
@@ -221,18 +221,18 @@ class _Comparison:
         known = {each: self._compare(each) for each in paths if not each.is_included}
         if all(isinstance(each, Difference) and not each.problem for each in known.values() if each is not None):
             outer = next(each for each in known.values() if each is not None)
-            return self._judge([(each, known.get(each, outer)) for each in paths], recipe)
-        return self._judge([(each, known[each] if each in known else self._compare(each)) for each in paths], recipe)
+            return self._record_results([(each, known.get(each, outer)) for each in paths], recipe)
+        return self._record_results([(each, known[each] if each in known else self._compare(each)) for each in paths], recipe)
 
     def _compare(self, path: Path) -> Difference | str | None:
         """Return how a path differs, or why it could not be computed; None if the run does not take it."""
         try:
             step = path.take_step(self.trial)
         except Exception as error:
-            return _explain(error)
+            return _error_text(error)
         return None if step is None else self.plain.compare(step)
 
-    def _judge(self, results: Sequence[tuple[Path, Difference | str | None]], recipe: Recipe) -> str | None:
+    def _record_results(self, results: Sequence[tuple[Path, Difference | str | None]], recipe: Recipe) -> str | None:
         """Record each path's result as a finding, and return the first path that must fall back to plain; None if
         none.
         """
@@ -244,13 +244,13 @@ class _Comparison:
                 # Each half of a few samples often has half of the hardest ones, by chance.
                 found = self._one_by_one if isinstance(self._one_by_one, Difference) else found
             if isinstance(found, str):
-                self._note(f"not compared with {path.name}: {found}")
+                self._add_note(f"not compared with {path.name}: {found}")
             elif not found.problem:
                 self.findings.equal[path.name] = found.gradient
             elif path.is_split and self._is_random:
-                self._note(f"not compared with {path.name}: the model or its data draw random numbers")
+                self._add_note(f"not compared with {path.name}: the model or its data draw random numbers")
             elif _LEAST < found.gradient <= _ROUNDINGS * self._rounding.gradient:
-                self._note(
+                self._add_note(
                     f"not decided for {path.name}: {found.problem}, but rounding errors alone change this model's"
                     f" gradient by {self._rounding.gradient:.1%}"
                 )
@@ -259,9 +259,9 @@ class _Comparison:
                 if not self.may_change:
                     setting = json.dumps([*recipe.self_check.plain, path.plain])
                     raise SelfCheckError(
-                        _differs(path, found) + cause, f"`plain = {setting}` in [self_check], everywhere"
+                        _describe_difference(path, found) + cause, f"`plain = {setting}` in [self_check], everywhere"
                     )
-                self.findings.warnings.append(f"{_differs(path, found)}{cause}, so {_INSTEAD[path.plain]}")
+                self.findings.warnings.append(f"{_describe_difference(path, found)}{cause}, so {_INSTEAD[path.plain]}")
                 return path.plain
             else:
                 self._accept_or_refuse(path, found)
@@ -273,12 +273,12 @@ class _Comparison:
         """
         is_coupled = path.is_split and (path.always_coupled or self._is_coupled(path))
         if is_coupled and path.coupled:
-            warning = f"{_differs(path, found)}: {_COUPLED}, and {path.coupled}; {_DECLARE}"
+            warning = f"{_describe_difference(path, found)}: {_COUPLED}, and {path.coupled}; {_DECLARE}"
             self.findings.warnings += [] if warning in self.findings.warnings else [warning]
             return
         if is_coupled:
-            raise SelfCheckError(f"{_differs(path, found)}: {_COUPLED}", f"{path.hint}; {_DECLARE}; {_ANYWAY}")
-        raise SelfCheckError(_differs(path, found), "; ".join(filter(None, [path.hint, _ANYWAY])))
+            raise SelfCheckError(f"{_describe_difference(path, found)}: {_COUPLED}", f"{path.hint}; {_DECLARE}; {_ANYWAY}")
+        raise SelfCheckError(_describe_difference(path, found), "; ".join(filter(None, [path.hint, _ANYWAY])))
 
     @cached_property
     def _is_random(self) -> bool:
@@ -309,13 +309,13 @@ class _Comparison:
         """The difference between the plain step and one that computes each sample separately."""
         return self._compare_parts(len(self.trial.samples))
 
-    def _note(self, note: str) -> None:
+    def _add_note(self, note: str) -> None:
         self.findings.notes += [] if note in self.findings.notes else [note]
 
 
-def _differs(path: Path, found: Difference) -> str:
+def _describe_difference(path: Path, found: Difference) -> str:
     return f"self-check: with {path.name}, a step differs from plain PyTorch's on the whole batch: {found.problem}"
 
 
-def _explain(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     return error.problem if isinstance(error, QuorateError) else describe_exception(error)

@@ -98,7 +98,7 @@ def step_once(trial: Trial, parts: int = 1, unpacked: bool = False) -> Step:
     """Take a worker's step: the gradient at flat parameters, and the optimizer's update."""
     with trial.isolate(unpacked=unpacked):
         training = trial.prepare(parts=parts)
-        return _update(trial, training, *training.gradient(training.initial(), trial.batch))
+        return _apply_optimizer_step(trial, training, *training.gradient(training.initial(), trial.batch))
 
 
 def step_vectorised(trial: Trial) -> Step | None:
@@ -113,10 +113,10 @@ def step_vectorised(trial: Trial) -> Step | None:
         result = batching.run([Request(training.gradient, (start, trial.batch), donate=False) for start in starts])[1]
         if isinstance(result, Exception):
             raise result
-        return None if batching.reasons else _update(trial, training, *result)
+        return None if batching.reasons else _apply_optimizer_step(trial, training, *result)
 
 
-def _update(trial: Trial, training: Training, loss: float, gradient: Tensor) -> Step:
+def _apply_optimizer_step(trial: Trial, training: Training, loss: float, gradient: Tensor) -> Step:
     """Apply the trial's optimizer to a gradient at the initial parameters, and return the resulting `Step`."""
     parameters, _ = trial.optimizer.update(training.layout)(training.initial(), gradient, {}, 1.0)
     return Step(loss, project_flat(training.layout, parameters))
@@ -195,7 +195,7 @@ def step_program(trial: Trial, recipe: Recipe, size: int) -> Step:
         )
         simulator = Simulator(setup.ranks, rand=training.rand, recorder=recorder)
         returned = simulator.run(lambda node: program(node, training, exchange))
-        parameters = project_all(_join(returned)) if plan.divided else project_flat(training.layout, returned[0])
+        parameters = project_all(_join_model_parts(returned)) if plan.divided else project_flat(training.layout, returned[0])
     has_server = setup.ranks > trainers and not plan.divided  # which knows only a part of the loss
     return Step(fmean(recorder.losses) if recorder.losses and not has_server else None, parameters)
 
@@ -220,7 +220,7 @@ class _Losses(NullRecorder):
             self.losses.append(loss)
 
 
-def _join(parts: Sequence[PartOfModel]) -> dict[str, Tensor]:
+def _join_model_parts(parts: Sequence[PartOfModel]) -> dict[str, Tensor]:
     """Join the workers' parts of a divided model into whole parameters, by name."""
     whole = dict[str, Tensor]()
     for part in parts:

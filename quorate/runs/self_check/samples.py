@@ -23,13 +23,13 @@ def select_samples(data: Data, among: Tensor, count: int, rand: Rand) -> Data:
         among: (n,), the positions from which they are chosen.
     """
     if data.in_memory:
-        candidates = _spread(among, _CANDIDATES)
-        return Data(*data.take(candidates[_vary(data.y[candidates], count)], rand, _STREAM))
-    positions = _spread(among, count)
+        candidates = _evenly_spaced(among, _CANDIDATES)
+        return Data(*data.take(candidates[_pick_varied_targets(data.y[candidates], count)], rand, _STREAM))
+    positions = _evenly_spaced(among, count)
     batch = data.take(positions, rand, _STREAM)
     if not (_has_rows(batch, count) and _has_rows(data.take(positions[:1], rand, _STREAM), 1)):
         return _ReadAgain(data, positions, rand)
-    return _Collated(*_index(batch, _vary(batch[1], count))) if isinstance(batch[1], Tensor) else _Collated(*batch)
+    return _Collated(*_index_nested(batch, _pick_varied_targets(batch[1], count))) if isinstance(batch[1], Tensor) else _Collated(*batch)
 
 
 class _Collated(Data):
@@ -47,7 +47,7 @@ class _Collated(Data):
         return self
 
     def take(self, indices: Tensor, rand: Rand, stream: Sequence[str | int] = ()) -> tuple[Any, Any]:
-        return self.move_batch(_index(self.x, indices), _index(self.y, indices))
+        return self.move_batch(_index_nested(self.x, indices), _index_nested(self.y, indices))
 
     def batches(self, size: int) -> Iterator[tuple[Any, Any]]:
         return (self.take(part, Rand(0)) for part in torch.arange(len(self)).split(size))
@@ -70,13 +70,13 @@ class _ReadAgain(_Collated):
         return self.data.take(self.positions[indices], self.rand.fold(torch.initial_seed()), _STREAM)
 
 
-def _spread(positions: Tensor, count: int) -> Tensor:
+def _evenly_spaced(positions: Tensor, count: int) -> Tensor:
     """Return at most `count` evenly spread entries."""
     count = min(count, len(positions))
     return positions[torch.arange(count) * (len(positions) - 1) // max(1, count - 1)]
 
 
-def _vary(targets: Tensor, count: int) -> Tensor:
+def _pick_varied_targets(targets: Tensor, count: int) -> Tensor:
     """Return the indices of `count` targets (n, ...) whose sums are as varied as possible, roughly ordered by sum."""
     rows = (targets.abs() if targets.is_complex() else targets).cpu().reshape(len(targets), -1)
     sums = rows.sum(dim=1, dtype=torch.float64).nan_to_num().tolist()
@@ -84,7 +84,7 @@ def _vary(targets: Tensor, count: int) -> Tensor:
     for position, value in enumerate(sums):
         by_sum.setdefault(value, []).append(position)
     values = sorted(by_sum)
-    groups = [by_sum[values[each]] for each in _spread(torch.arange(len(values)), count).tolist()]
+    groups = [by_sum[values[each]] for each in _evenly_spaced(torch.arange(len(values)), count).tolist()]
     in_turn = [group[turn] for turn in range(count) for group in groups if turn < len(group)]
     chosen, frequencies = in_turn[:count], Counter(sums[position] for position in in_turn[:count])
     if rows.shape[1] == 1 and 2 < count < len(in_turn) and len(set(frequencies.values())) == 1:
@@ -111,11 +111,11 @@ def _has_rows(batch: Any, count: int) -> bool:
     return all(isinstance(each, Tensor) and each.shape[:1] == (count,) for each in _leaves(batch))
 
 
-def _index(value: Any, indices: Tensor) -> Any:
+def _index_nested(value: Any, indices: Tensor) -> Any:
     """Index every tensor in a nested structure of mappings and tuples."""
     if isinstance(value, Mapping):
-        return {name: _index(each, indices) for name, each in value.items()}
+        return {name: _index_nested(each, indices) for name, each in value.items()}
     if isinstance(value, tuple):
-        parts = [_index(each, indices) for each in value]
+        parts = [_index_nested(each, indices) for each in value]
         return type(value)(*parts) if hasattr(value, "_fields") else tuple(parts)
     return value[indices]

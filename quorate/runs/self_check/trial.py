@@ -57,7 +57,7 @@ class Trial:
         layout = training.layout
         self._state = [name for name, _, start in layout.places if start >= layout.numel - layout.buffers]
         self.lr = 2.0**4 if layout.dtype == torch.float16 else 2.0**16
-        self.decay = _DECAY / self.lr if _decays(optimizer) and not is_private else 0.0
+        self.decay = _DECAY / self.lr if _has_weight_decay(optimizer) and not is_private else 0.0
         momentum = {} if optimizer is None or optimizer.plain else {"momentum": 0.5}  # of no effect in a first step
         self.optimizer = Optimizer("sgd", {"lr": self.lr, "weight_decay": self.decay, **momentum})
         """An optimizer that takes the same path through the code as the run's."""
@@ -106,7 +106,7 @@ class Trial:
         module, state = self.model, self._state
 
         class SameModule(Training):
-            def _model(self, device: torch.device | str) -> nn.Module:
+            def _build_model(self, device: torch.device | str) -> nn.Module:
                 return module
 
             def _identify_base_model(self, objective: Objective, trained_later: Collection[str]) -> None:
@@ -172,11 +172,11 @@ class Trial:
             )
         dtypes = {each.dtype for each in named.values() if each.is_floating_point() or each.is_complex()}
         epsilon = max(torch.finfo(each).eps for each in dtypes)
-        if kept and self._has_memory():
+        if kept and self._forward_is_stateful():
             self.warnings.append(hidden_state.describe_state(kept))
         return PlainStep(loss.item(), before, gradients, self.lr, self.decay, epsilon)
 
-    def _has_memory(self) -> bool:
+    def _forward_is_stateful(self) -> bool:
         """Return whether a second forward pass gives another loss, with the same tensors and random numbers."""
         losses, named = list[float](), dict(self._objective.named_parameters())
         with self.isolate(unpacked=True), torch.no_grad(), suppress(Exception):
@@ -209,7 +209,7 @@ def project_flat(layout: Layout, parameters: Tensor) -> dict[str, Tensor]:
     return project_all(layout.views(parameters))
 
 
-def _decays(optimizer: Optimizer | None) -> bool:
+def _has_weight_decay(optimizer: Optimizer | None) -> bool:
     """Return whether an optimizer may change a parameter whose gradient is 0."""
     if optimizer is None:
         return False

@@ -15,7 +15,7 @@ from quorate.federated.fold_server import FoldServer
 from quorate.federated.folds import Fold, list_designs
 from quorate.federated.round_log import read_rounds
 from quorate.federated.round_settings import least_samples
-from quorate.runs.open_run import OpenRun, program_of
+from quorate.runs.open_run import OpenRun, build_program
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.validation.checks import find_lack_of_sites
 from quorate.runs.validation.fold_files import ABSENT, PARAMETERS, FoldFiles
@@ -75,7 +75,7 @@ class FederatedFolds:
         save = partial(files.save, fold) if saves_rounds else None
         own = FoldServer(server, fold, first, files.load(fold) if saves_rounds else {}, save)
         settings = self._change_settings(fold, first, rounds)
-        parameters = await program_of(run.recipe, run.size, run.training, run.recipe.exchange, settings)(own)
+        parameters = await build_program(run.recipe, run.size, run.training, run.recipe.exchange, settings)(own)
         expected = self._sites - ({fold.number} if fold.design == "leave_one_site_out" else set())
         # If rounds select only some clients, others are missing by chance.
         is_sampled = run.recipe.tables["program"]["cohort"] < len(self._sites)

@@ -22,9 +22,9 @@ from quorate.federated.fold_evaluation import build_fold_statistics
 from quorate.federated.folds import Fold, FoldRows, list_designs
 from quorate.federated.statistics.records import build_site, find_schema
 from quorate.runs.early_stopping import TrainingEnded
-from quorate.runs.engines.simulator import play
+from quorate.runs.engines.simulator import simulate_recipe
 from quorate.runs.federation.site_names import name_owners
-from quorate.runs.open_run import OpenRun, exchange_of
+from quorate.runs.open_run import OpenRun, build_run_exchange
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.returned_model import model_at_step
 from quorate.runs.validation import add_task_warnings
@@ -50,7 +50,7 @@ def conduct_study(run: OpenRun) -> None:
     for fold in (Fold(design, number) for design, count in designs.items() for number in range(count)):
         if not files.is_trained(fold):
             run.log(f"training without {fold.describe(names)}")
-            files.save(fold, {PARAMETERS: _train(recipe, run.size, remove_fold(rows, shards, fold))})
+            files.save(fold, {PARAMETERS: _train_fold_model(recipe, run.size, remove_fold(rows, shards, fold))})
     sites = [_build_site(training, schema, number, recipe.study.min_cell) for number in range(len(shards))]
     statistics, found = build_fold_statistics(training, schema, recipe.study, len(sites)), dict[str, Any]()
     evaluations = [files.evaluate(schema, design, count) for design, count in designs.items()]
@@ -75,21 +75,21 @@ def conduct_study(run: OpenRun) -> None:
         write_cohort_files(run.where, study)
 
 
-def _train(recipe: Recipe, size: int, task: Task) -> Tensor:
+def _train_fold_model(recipe: Recipe, size: int, task: Task) -> Tensor:
     """Simulate the recipe on a fold's task, with early stopping if it has any, and return the parameters (d,)."""
     if (fewer := count_workers(recipe, size, task.train)) != size:
         recipe, size = replace(recipe, workers=fewer, cluster=Cluster()), fewer
     training = recipe.prepare(task, size)
     if recipe.early_stopping.metric is None:
-        parameters: Tensor = play(recipe, size, training)[0]
+        parameters: Tensor = simulate_recipe(recipe, size, training)[0]
         return parameters
     trace, settings = Trace(size), recipe.record.model_copy(update={"checkpoint": 0, "histogram": 0})
-    model = model_at_step(recipe.program, training, exchange_of(recipe, size, training))
+    model = model_at_step(recipe.program, training, build_run_exchange(recipe, size, training))
     with TemporaryDirectory(prefix="quorate-") as folder:
         run = OpenRun(Path(folder), recipe, size, lambda: training)
         with closing(run.recorder(range(size), size, trace, model=model, settings=settings)) as record:
             try:
-                last = play(recipe, size, training, recorder=record, trace=trace)[0]
+                last = simulate_recipe(recipe, size, training, recorder=record, trace=trace)[0]
             except TrainingEnded:
                 last = None
             best: Tensor = record.best(last)

@@ -78,7 +78,7 @@ class Workload:
         """Return entries of `run.json` that only runs of this kind have."""
         return {}
 
-    def described(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
+    def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
         """Return this workload's (label, text) lines of `quorate check` on one topic.
 
         Args:
@@ -87,11 +87,11 @@ class Workload:
         """
         return []
 
-    def warned(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
+    def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
         """Return (label, text) lines of `quorate check` that depend on the model and its data."""
         return []
 
-    def expected(self, recipe: Recipe, training: PreparedTask) -> list[str]:
+    def describe_expected_effects(self, recipe: Recipe, training: PreparedTask) -> list[str]:
         """Return notes on how the settings will affect this model, which a run logs at its start."""
         return []
 
@@ -136,7 +136,7 @@ class Workload:
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
         """Simulate the first step as a run does, to see whether it can begin; see `quorate.runs.forecast.summary`."""
 
-    def settled(
+    def resolve_open_settings(
         self, recipe: Recipe, size: int, training: PreparedTask, *, simulated: bool
     ) -> tuple[Recipe, dict[str, Any]]:
         """Resolve the settings that a recipe leaves open, before its run begins.
@@ -149,7 +149,7 @@ class Workload:
         """
         return recipe, {}
 
-    def whole(self, returned: Sequence[Any]) -> Any:
+    def combine_rank_results(self, returned: Sequence[Any]) -> Any:
         """Return the parameters to evaluate and save, from the return values of this process's ranks."""
         return returned[0]
 
@@ -164,7 +164,7 @@ class Workload:
             whole: whether these are all ranks.
         """
 
-    def joined(self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool) -> Any:
+    def join_saved_parameters(self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool) -> Any:
         """Return the parameters of the whole model, or their digest, after all processes have saved their parts.
 
         Args:
@@ -173,11 +173,11 @@ class Workload:
         """
         return parameters
 
-    def newest(self, run: Path) -> tuple[int, Tensor] | None:
+    def latest_parameters(self, run: Path) -> tuple[int, Tensor] | None:
         """Return the completed steps and the latest parameters (d,) of an unfinished run; None if they are unknown."""
         return None
 
-    def trained(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
+    def trained_parameters(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
         """Return the parameters (d,) of a finished run's model, or of a client's personal model.
 
         Args:
@@ -212,7 +212,7 @@ class Workload:
         """
         return []
 
-    def resized(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
+    def resize_run(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
         """Adapt a stopped run to `size` ranks, and return descriptions of the state that is discarded.
 
         Args:
@@ -236,17 +236,17 @@ class Workload:
         raise NotImplementedError
 
 
-def of(recipe: Recipe, size: int) -> Workload:
+def workload_for_recipe(recipe: Recipe, size: int) -> Workload:
     """Return the `Workload` of a recipe's program on `size` ranks."""
-    return named(recipe.plan(size).workload)
+    return create_workload(recipe.plan(size).workload)
 
 
-def of_run(facts: Mapping[str, Any]) -> Workload:
+def workload_for_run(facts: Mapping[str, Any]) -> Workload:
     """Return the `Workload` of a stored run from its `run.json`; release 0.2 recorded only whether it was federated."""
-    return named(facts.get("workload") or ("federated" if facts.get("federated") else "replicated"))
+    return create_workload(facts.get("workload") or ("federated" if facts.get("federated") else "replicated"))
 
 
-def named(name: str) -> Workload:
+def create_workload(name: str) -> Workload:
     """Return a workload by the name of its file.
 
     Raises:
@@ -260,4 +260,4 @@ def named(name: str) -> Workload:
 
 def progress(recipe: Recipe, show: bool, write: Write = write_line) -> AbstractContextManager[Any]:
     """Draw the progress of a recipe's run; see `Workload.progress`."""
-    return of(recipe, recipe.workers).progress(recipe, show, write)
+    return workload_for_recipe(recipe, recipe.workers).progress(recipe, show, write)

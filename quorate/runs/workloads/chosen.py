@@ -10,8 +10,8 @@ from quorate.core.trees import Tree, branch
 from quorate.engines import NullRecorder
 from quorate.programs._ways import CHOICE, Way
 from quorate.runs.recipe.recipe import Recipe, resolve
-from quorate.runs.recipe.recipe_tables import cluster_table, codec_tables, tables_of, with_program
-from quorate.runs.recipe.slow_machines import without
+from quorate.runs.recipe.recipe_tables import cluster_table, codec_tables, minimal_tables, with_program
+from quorate.runs.recipe.slow_machines import cluster_without
 from quorate.runs.short_simulations import ShortSimulations
 from quorate.runs.trace_sums import Forecast
 from quorate.runs.workloads.replicated import Replicated
@@ -26,8 +26,8 @@ class Chosen(Replicated):
         """Return the empty `run.json` entry in which `quorate.runs.observers.choice` records the strategies."""
         return {CHOICE: []}
 
-    def warned(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
-        way, every = first_way(recipe, recipe.workers, training), recipe.record.checkpoint
+    def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
+        way, every = initial_strategy(recipe, recipe.workers, training), recipe.record.checkpoint
         lines = [(CHOICE, str(way))]
         if not way.uses_all:
             when = f"every {every} steps (`checkpoint` in [record]) and at the end" if every else "at the end"
@@ -44,13 +44,13 @@ class Chosen(Replicated):
         return ways + super().outcome(where, facts)
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
-        return super().forecast(*_equivalent(recipe, size, training))
+        return super().forecast(*_equivalent_fixed_recipe(recipe, size, training))
 
     def forecast_step(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
-        return super().forecast_step(*_equivalent(recipe, size, training))
+        return super().forecast_step(*_equivalent_fixed_recipe(recipe, size, training))
 
 
-class _Found(Exception):
+class _StrategyFound(Exception):
     """Raised to end a simulation as soon as the chosen strategy is known."""
 
     def __init__(self, way: Way) -> None:
@@ -70,27 +70,27 @@ class _FirstCommit(NullRecorder):
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> NoReturn:
-        raise _Found(Way.from_state(branch(shared, CHOICE)))
+        raise _StrategyFound(Way.from_state(branch(shared, CHOICE)))
 
 
-def first_way(recipe: Recipe, size: int, training: PreparedTask) -> Way:
+def initial_strategy(recipe: Recipe, size: int, training: PreparedTask) -> Way:
     """Return the strategy that the program would choose at the start, on the machines of the recipe's cluster."""
     try:
         ShortSimulations(recipe, size, training).run(recipe.steps or 1, recorder=_FirstCommit())
-    except _Found as found:
+    except _StrategyFound as found:
         return found.way
     raise AssertionError("a program commits its steps")
 
 
-def _equivalent(recipe: Recipe, size: int, training: PreparedTask) -> tuple[Recipe, int, PreparedTask]:
+def _equivalent_fixed_recipe(recipe: Recipe, size: int, training: PreparedTask) -> tuple[Recipe, int, PreparedTask]:
     """Return a recipe equivalent to the initially chosen strategy, with its number of workers and prepared task."""
     assert isinstance(training, Training)
-    way, given = first_way(recipe, size, training), recipe.tables["program"]
-    tables, program = tables_of(recipe), {"name": "synchronous_sgd", "steps": recipe.steps, "batch": given["batch"]}
+    way, given = initial_strategy(recipe, size, training), recipe.tables["program"]
+    tables, program = minimal_tables(recipe), {"name": "synchronous_sgd", "steps": recipe.steps, "batch": given["batch"]}
     if not way.uses_all:
         members = way.members(size)
         others = [rank for rank in range(size) if rank not in members]
-        machines = cluster_table(without(recipe.cluster, size, others, recipe.rand))
+        machines = cluster_table(cluster_without(recipe.cluster, size, others, recipe.rand))
         program["batch"] = given["batch"] if given["batch"] == "full" else round(size * given["batch"] / len(members))
         tables, size = {**tables, "workers": len(members), "cluster": machines}, len(members)
         training = Training(training.task, recipe.partition, size, training.rand)

@@ -14,7 +14,7 @@ from quorate.core.errors import RunError
 from quorate.core.layout import Layout
 from quorate.runs import run_folder
 from quorate.runs.final_model import flat_parameters
-from quorate.runs.recipe.builders import parties_of
+from quorate.runs.recipe.builders import describe_parties
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.workloads.replicated import Replicated
 from quorate.tasks.vertical import PartyData
@@ -28,17 +28,17 @@ class Columns(Replicated):
 
     fits_one_machine: ClassVar[bool] = False
 
-    def described(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
-        parties = (parties_of(recipe.tables["task"], recipe.folder) or {}) if about == "members" else {}
+    def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
+        parties = (describe_parties(recipe.tables["task"], recipe.folder) or {}) if about == "members" else {}
         return [(f"party {rank}", f"{name}: {what}") for rank, (name, what) in enumerate(parties.items())]
 
-    def whole(self, returned: Sequence[Any]) -> Any:
+    def combine_rank_results(self, returned: Sequence[Any]) -> Any:
         """Merge the layers of this process's parties into one parameter vector (d,)."""
         return merge_party_parameters(returned)
 
-    def trained(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
+    def trained_parameters(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
         """Return the run's parameters, completed with the other parties' layers from their files in the run folder."""
-        return of_all_parties(run, training, super().trained(run, recipe, training, parameters, client))
+        return load_all_party_layers(run, training, super().trained_parameters(run, recipe, training, parameters, client))
 
     def save(
         self, where: Path, ranks: Sequence[int], returned: Sequence[Any], training: PreparedTask, whole: bool
@@ -47,12 +47,12 @@ class Columns(Replicated):
         if not whole and ranks[0]:
             run_folder.save_parameters(where, returned[0], training.layout, rank=ranks[0])
 
-    def joined(self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool) -> Any:
+    def join_saved_parameters(self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool) -> Any:
         """Add the layers of the parties that have written to the same folder."""
         return parameters if whole else join_parameters(where, parameters, training.layout, size)
 
 
-def of_all_parties(run: Path, training: Training, parameters: Tensor) -> Tensor:
+def load_all_party_layers(run: Path, training: Training, parameters: Tensor) -> Tensor:
     """Return the parameters (d,) of a model that parties have trained on different machines.
 
     Args:

@@ -13,7 +13,7 @@ from quorate.runs.energy import Energy
 from quorate.runs.layer_division import layer_division
 from quorate.runs.pipelines import is_pipeline, planning
 from quorate.runs.pipelines.summary import slowest_links, summary
-from quorate.runs.pipelines.whole_runs import whole_run
+from quorate.runs.pipelines.whole_runs import forecast_pipeline_run
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast
 from quorate.runs.workloads import Details
@@ -43,11 +43,11 @@ class Divided(Replicated):
             )
         return recipe.poisoned(training, size)
 
-    def settled(
+    def resolve_open_settings(
         self, recipe: Recipe, size: int, training: PreparedTask, *, simulated: bool
     ) -> tuple[Recipe, dict[str, Any]]:
         """Choose the number of micro-batches and a measured cut, and check the machines' memory."""
-        return planning.decided(recipe, size, training, simulated=simulated)
+        return planning.resolve_pipeline(recipe, size, training, simulated=simulated)
 
     def details(self, recipe: Recipe, data: Path | None) -> Details:
         """Return how layers are divided, and the stages of a pipeline, whose copies exchange updates."""
@@ -65,24 +65,24 @@ class Divided(Replicated):
         for rank, part in zip(ranks, returned, strict=True):
             model_parts.save_part(where, rank, part)
 
-    def joined(self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool) -> str:
+    def join_saved_parameters(self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool) -> str:
         """Join the files of all ranks, and return the digest of the model."""
         assert isinstance(training, DividedTraining)
         return model_parts.join_parts(where, training.layout, training.tied)
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         """Forecast a run from the schedule of its pipeline, if it is one."""
-        found = whole_run(recipe, size, training)
+        found = forecast_pipeline_run(recipe, size, training)
         return super().forecast(recipe, size, training) if found is None else found
 
     def forecast_step(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
-        found, steps = whole_run(recipe, size, training), recipe.steps or 1
+        found, steps = forecast_pipeline_run(recipe, size, training), recipe.steps or 1
         if found is None:
             return super().forecast_step(recipe, size, training)
         used = {name: each / steps if isinstance(each, float) else each for name, each in found.energy.items()}
         return Forecast(found.seconds / steps, found.bytes / steps, cast(Energy, used), found.assumptions)
 
-    def resized(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
+    def resize_run(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
         """Repartition the last checkpoint for a different number of pipeline stages."""
         resize_divided(where, recipe, size, one_process)
         return []

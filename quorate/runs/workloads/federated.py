@@ -53,16 +53,16 @@ class Federated(Replicated):
             )
         return "federation" if asked == "processes" else asked
 
-    def described(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
-        return description.described(recipe, about)
+    def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
+        return description.describe_federation(recipe, about)
 
-    def warned(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
+    def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
         assert isinstance(training, Training)
-        return description.warned(recipe, training)
+        return description.collect_warnings(recipe, training)
 
-    def expected(self, recipe: Recipe, training: PreparedTask) -> list[str]:
+    def describe_expected_effects(self, recipe: Recipe, training: PreparedTask) -> list[str]:
         assert isinstance(training, Training)
-        return description.expected(recipe, training)
+        return description.describe_expected_effects(recipe, training)
 
     def details(self, recipe: Recipe, data: Path | None) -> Details:
         from quorate.federated.cost_model import rounds_table
@@ -118,7 +118,7 @@ class Federated(Replicated):
             lines.append(f"excluded after a failed {check}: {named}")
         return lines + scope_of_result((facts.get("result") or {}).get("metrics") or {})
 
-    def newest(self, run: Path) -> tuple[int, Tensor] | None:
+    def latest_parameters(self, run: Path) -> tuple[int, Tensor] | None:
         """Return the completed rounds, and the server's model after them."""
         from quorate.engines.grpc.server_storage import newest_commit
 
@@ -126,15 +126,15 @@ class Federated(Replicated):
         parameters = None if found is None else found.shared.get("parameters")
         return (found.step, parameters) if found is not None and isinstance(parameters, Tensor) else None
 
-    def trained(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
+    def trained_parameters(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
         if client is None:
             return parameters
-        from quorate.runs.federation.personal_models import of_client
+        from quorate.runs.federation.personal_models import load_personal_parameters
 
-        return of_client(run, recipe, training, parameters, client)
+        return load_personal_parameters(run, recipe, training, parameters, client)
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
-        from quorate.runs.federation.forecast import whole_run
+        from quorate.runs.federation.forecast import forecast_federation
 
         assert isinstance(training, Training)
-        return whole_run(recipe, size, training)
+        return forecast_federation(recipe, size, training)

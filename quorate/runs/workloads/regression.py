@@ -16,7 +16,7 @@ from quorate.runs.federation import description
 from quorate.runs.federation.regression_results import describe_random_sites
 from quorate.runs.progress import Write, write_line
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.trace_sums import Forecast, NotForecast, of_trace
+from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.federated import Federated
 from quorate.statistics.evaluation.text import describe as describe_validation
@@ -39,15 +39,15 @@ class Regression(Federated):
         design = _build_design(recipe, task)
         return adapt_task(task, design.family, describe_predictions(design))
 
-    def described(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
+    def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
         if about != "readers":
             return []
-        return description.described(recipe, about) + [("warning", each) for each in description.without_effect(recipe)]
+        return description.describe_federation(recipe, about) + [("warning", each) for each in description.describe_weak_settings(recipe)]
 
-    def warned(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
-        return [("warning" if isinstance(each, Problem) else "model", each) for each in self.expected(recipe, training)]
+    def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
+        return [("warning" if isinstance(each, Problem) else "model", each) for each in self.describe_expected_effects(recipe, training)]
 
-    def expected(self, recipe: Recipe, training: PreparedTask) -> list[str]:
+    def describe_expected_effects(self, recipe: Recipe, training: PreparedTask) -> list[str]:
         """Return a description of the regression model, and a warning if the sites are not real ones."""
         assert isinstance(training, Training)
         design = _build_design(recipe, training.task)
@@ -83,15 +83,15 @@ class Regression(Federated):
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         """Simulate the whole run, whose number of rounds depends on the data."""
-        from quorate.runs.federation.simulation import simulator_of
-        from quorate.runs.open_run import program_of
+        from quorate.runs.federation.simulation import build_federation_simulator
+        from quorate.runs.open_run import build_program
 
         assert isinstance(training, Training)
         if training.task.train.absent:
             raise NotForecast("the number of rounds depends on the rows, which are not here")
         trace, clients = Trace(size + 1), client_of(recipe.program, training, recipe.exchange, size)
-        found = simulator_of(recipe, clients, trace=trace).run(program_of(recipe, size, training, recipe.exchange))
-        return of_trace(recipe, trace.summary(), (f"the fit takes {found.fit.rounds} rounds",))
+        found = build_federation_simulator(recipe, clients, trace=trace).run(build_program(recipe, size, training, recipe.exchange))
+        return forecast_from_trace(recipe, trace.summary(), (f"the fit takes {found.fit.rounds} rounds",))
 
     def forecast_memory(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
         """Return None: the forecast of memory is about gradients and optimizers."""

@@ -45,7 +45,7 @@ class Replicated(Workload):
 
         return describe_study(where, facts)
 
-    def resized(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
+    def resize_run(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
         from quorate.runs.resizing import resize_replicated
 
         return resize_replicated(where, recipe, size, one_process)
@@ -53,7 +53,7 @@ class Replicated(Workload):
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         from quorate.runs import step_forecast
 
-        return step_forecast.whole_run(recipe, size, training)
+        return step_forecast.forecast_stepwise_run(recipe, size, training)
 
     def forecast_memory(self, recipe: Recipe, size: int, training: PreparedTask) -> MemoryForecast | None:
         from quorate.runs.memory.forecast import forecast_loaded
@@ -63,4 +63,4 @@ class Replicated(Workload):
     def forecast_step(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         from quorate.runs import step_forecast
 
-        return step_forecast.one_step(recipe, size, training)
+        return step_forecast.forecast_one_step(recipe, size, training)

@@ -41,14 +41,14 @@ class Table(Replicated):
         super().require_possible(recipe, training)
         _require_memory(recipe, training, "a server's dense table", recipe.tables["program"].get("servers", 1))
 
-    def settled(
+    def resolve_open_settings(
         self, recipe: Recipe, size: int, training: PreparedTask, *, simulated: bool
     ) -> tuple[Recipe, dict[str, Any]]:
         if simulated:
             _require_memory(recipe, training, "the dense tables of all simulated servers", 1)
-        return super().settled(recipe, size, training, simulated=simulated)
+        return super().resolve_open_settings(recipe, size, training, simulated=simulated)
 
-    def warned(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
+    def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
         """Parse all streamed rows now, since a run finds a bad row only when it reaches it, and return their count."""
         train = training.task.train
         if isinstance(train, Data):

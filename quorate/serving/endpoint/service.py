@@ -92,7 +92,7 @@ class Service:
         """
         began = time.monotonic()
         try:
-            x = final_model.checked_inputs(self._final, x)
+            x = final_model.validate_inputs(self._final, x)
             if self._is_table:
                 _require_encoded(x, self._final.task.read_rows)
             future = self._batcher.submit(x, len(x))

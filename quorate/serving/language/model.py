@@ -50,7 +50,7 @@ def load_part(run: Path, held: Held) -> LanguageModel:
     """
     if run_folder.read(run)["status"] != "finished":
         raise RunError(f"`{run}` has not finished, so its model can't be divided yet", f"quorate resume {quote_path(run)}")
-    build: Any = run_folder.recipe_of(run).task(None).model
+    build: Any = run_folder.read_run_recipe(run).task(None).model
     model: LanguageModel = build(held=held)
     state, path = model.state_dict(), run / PARAMETERS
     try:

@@ -95,7 +95,7 @@ def simulate(final: Final, x: Tensor, cluster: Cluster | None = None) -> Simulat
     for part in x.split(offered.batch):  # the servers can't notice values out of range
         batch_size(final.module, part.to(next(final.module.parameters(), part).dtype))
     trace = Trace(RANKS)
-    simulator = Simulator(RANKS, _with_measured_speed(cluster or run_folder.recipe_of(final.run).cluster), trace=trace)
+    simulator = Simulator(RANKS, _with_measured_speed(cluster or run_folder.read_run_recipe(final.run).cluster), trace=trace)
     given: dict[int, Tensor | Offer] = {CLIENT: x, OWNER: offered}
     outcomes: list[Outcome] = simulator.run(lambda node: private_prediction(node, given.get(node.rank)))
     classes = outcomes[CLIENT].classes
@@ -116,7 +116,7 @@ def simulate_two_parties(final: Final, x: Tensor, cluster: Cluster | None = None
     """
     offered, trace = offer(final), Trace(two_parties.RANKS)
     plan = plan_two_parties(offered, x)
-    machines = _with_measured_speed(cluster or run_folder.recipe_of(final.run).cluster)
+    machines = _with_measured_speed(cluster or run_folder.read_run_recipe(final.run).cluster)
     simulator = Simulator(two_parties.RANKS, machines, trace=trace)
     outcome, _ = simulator.run(lambda node: two_parties.two_party_prediction(node, offered if node.rank else x))
     assert outcome.classes is not None

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from quorate.runs.report.page import written
+from quorate.runs.report.page import write_text_file
 from quorate.runs.report.table_file import as_text
 from quorate.sites.officer.page import require_html
 from quorate.sites.officer.processing import Processing, is_of, processings
@@ -54,7 +54,7 @@ def write(home: Path, training: str = "", year: int | None = None, to: Path | No
     else:
         assert year is not None
         text = year_page(subject, chosen, year, reference)
-    return written(text, to), written(listed, beside)
+    return write_text_file(text, to), write_text_file(listed, beside)
 
 
 def _list_of(chosen: Sequence[Processing], year: int | None) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 from quorate.core import units
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.files import file_sha256, quote_path
-from quorate.runs.report.page import written
+from quorate.runs.report.page import write_text_file
 from quorate.sites.officer import page
 from quorate.sites.officer.page import number
 from quorate.sites.officer.processing import Processing, processings
@@ -60,7 +60,7 @@ def write(home: Path, day: str, person: str = "", to: Path | None = None) -> Pat
         page.section("5. Retrain, if the models must forget the data", *_anew(learnt)),
     ]
     lead = f"For the data of {whose}, at {subject.name}"
-    return written(page.page(f"Consent withdrawn on {shown}", lead, parts), to)
+    return write_text_file(page.page(f"Consent withdrawn on {shown}", lead, parts), to)
 
 
 def _rows_now(used: Sequence[Processing], person: str, column: str) -> dict[str, list[str]]:

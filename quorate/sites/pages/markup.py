@@ -15,7 +15,7 @@ from typing import Any
 from markupsafe import Markup, escape
 
 from quorate.core.log import Problem
-from quorate.runs.federation.live_table import duration
+from quorate.runs.federation.live_table import format_duration
 from quorate.runs.report.markup import environment, render
 
 _FOLDER = Path(__file__).with_name("templates")
@@ -38,7 +38,7 @@ POLICY = (
 
 def rendered(template: str, **values: Any) -> Markup:
     """Render a live page's template; `Markup` values are inserted as they are, and all other text is escaped."""
-    environment().filters.update(when=when, short=short, duration=duration, chart=chart, key=key)
+    environment().filters.update(when=when, short=short, duration=format_duration, chart=chart, key=key)
     return Markup(render(f"sites/pages/templates/{template}", **values))
 
 

@@ -54,7 +54,7 @@ def open_training(queue: Queue, entry: Entry, clients: int) -> OpenTraining:
     if len(entry.name) > LONGEST_NAME:
         raise RecipeError(f"a training's name has at most {LONGEST_NAME} characters", "rename the file")
     if queue.has_begun(entry.name):
-        recipe = run_folder.recipe_of(queue.run(entry.name))
+        recipe = run_folder.read_run_recipe(queue.run(entry.name))
         needed = least(path, recipe) if queue.digests.get(entry.recipe) == entry.digest else least_for_round(recipe)
     else:
         recipe = resolved(path, entry.name, clients)

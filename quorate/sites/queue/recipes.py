@@ -10,7 +10,7 @@ from typing import Any
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.files import parse_toml
-from quorate.runs.federation.common_task import counting, is_settled
+from quorate.runs.federation.common_task import make_counting_recipe, is_settled
 from quorate.runs.federation.handshake import require_federated
 from quorate.runs.recipe import recipe as recipes
 from quorate.runs.recipe.recipe import Recipe
@@ -48,7 +48,7 @@ def resolved(path: Path, name: str, clients: int) -> Recipe:
         whole["privacy"] = {**whole["privacy"], "secure_aggregation": held}
         recipe = recipes.resolve(whole, name, folder)
     if not is_settled(recipe):
-        counting(recipe, ())  # or say now that sites can't agree on their columns
+        make_counting_recipe(recipe, ())  # or say now that sites can't agree on their columns
     return recipe
 
 

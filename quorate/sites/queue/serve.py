@@ -28,7 +28,7 @@ from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import Ports, listening_log
-from quorate.runs.federation.server import operated_server
+from quorate.runs.federation.server import serve_with_control_port
 from quorate.sites import protocol as attendance
 from quorate.sites.queue import reasons
 from quorate.sites.queue.board import Board, Tally
@@ -97,7 +97,7 @@ class QueueServer:
         Raises:
             QuorateError: if the queue can't be read at the start, or the server can't listen.
         """
-        address = self.ports.of(self.identity)[0]
+        address = self.ports.resolve_addresses(self.identity)[0]
         always = attendance.handler(self.identity, keep_deposits(self.board.answer, self.identity.folder, self._print))
         with self.queue.serving():
             self._recover()
@@ -289,10 +289,10 @@ class QueueServer:
         where = self.queue.run(name)
         try:
             if self.queue.has_begun(name):
-                recipe = run_folder.recipe_of(where)
+                recipe = run_folder.read_run_recipe(where)
             elif "cohort" in recipe.program.keywords:
                 recipe = with_cohort(recipe, cohort)
-            result = await operated_server(
+            result = await serve_with_control_port(
                 recipe, self.identity, where, self.data, self.ports, log=lambda text: self._note(text, name)
             )
         except Stopped as error:

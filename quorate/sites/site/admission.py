@@ -17,7 +17,7 @@ from quorate.core.files import parse_toml
 from quorate.federated.client import client_of
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.common_task import is_settled
-from quorate.runs.federation.handshake import training_of
+from quorate.runs.federation.handshake import load_federated_training
 from quorate.runs.recipe.readers import MEASURES, readers
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.sites.site import violations
@@ -161,7 +161,7 @@ def check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, g
     if not is_settled(recipe):
         usage = measure_rows(gate, *own_columns(recipe.tables["task"], recipe.folder, place.data))
     try:
-        loaded = training_of(recipe, place.data)
+        loaded = load_federated_training(recipe, place.data)
         loaded.task.train.require_all()
         clients = client_of(recipe.program, loaded, recipe.exchange, recipe.workers, study=recipe.study)
         usage = measure_usage(gate, clients, number, loaded.shards[0])

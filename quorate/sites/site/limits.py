@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from quorate.federated.private_updates import steps_of
 from quorate.privacy.differential.accounting import Release, is_within
 from quorate.privacy.differential.ledger import Charge
-from quorate.runs.federation.private_counts import charges as count_charges
+from quorate.runs.federation.private_counts import count_privacy_charges as count_charges
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site import costs
 from quorate.sites.site.account import Entry, compute_floors, today

@@ -16,7 +16,7 @@ from quorate.federated.private_updates import privacy_of
 from quorate.federated.statistics.catalog import trains_model
 from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.recipe.untrusted_recipe import files_outside, own_code
+from quorate.runs.recipe.untrusted_recipe import files_outside, find_code_references
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.site import Spent
@@ -47,7 +47,7 @@ def of_text(whole: Mapping[str, Any], rules: Rules, code: Path | None) -> Iterat
         yield "the recipe begins with parameters from a file, which no rule can allow"
     if "attack" in whole:
         yield "the recipe simulates an [attack], which no rule can allow"
-    for place, value in own_code(whole):
+    for place, value in find_code_references(whole):
         yield from _code(place, value, rules, code)
     if isinstance(task, Mapping) and name == _SCRIPT:
         yield from _code("task.file", str(task.get("file", "")), rules, code)
@@ -58,7 +58,7 @@ def of_text(whole: Mapping[str, Any], rules: Rules, code: Path | None) -> Iterat
 def runs_code(whole: Mapping[str, Any]) -> bool:
     """Return whether a recipe that is not resolved yet names code of its own."""
     task = whole.get("task")
-    return any(own_code(whole)) or (isinstance(task, Mapping) and task.get("name") == _SCRIPT)
+    return any(find_code_references(whole)) or (isinstance(task, Mapping) and task.get("name") == _SCRIPT)
 
 
 def _code(place: str, value: str, rules: Rules, code: Path | None) -> Iterator[str]:

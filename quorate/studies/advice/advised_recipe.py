@@ -9,7 +9,7 @@ from quorate.core.errors import RunError
 from quorate.core.files import write_atomically
 from quorate.runs.recipe.builders import VALIDATION_SHARE
 from quorate.runs.recipe.recipe import parse, read_text
-from quorate.runs.recipe.recipe_tables import Tables, written
+from quorate.runs.recipe.recipe_tables import Tables, format_recipe
 from quorate.studies.advice.costs import cluster_objectives
 from quorate.studies.advice.search import Advice
 
@@ -42,7 +42,7 @@ def write_recipe(advice: Advice, place: Path) -> Path:
     Raises:
         QuorateError: if the recipe can't be written, or refers to files that are not in its folder.
     """
-    text = written(build_best_tables(advice), format_header_comment(advice))
+    text = format_recipe(build_best_tables(advice), format_header_comment(advice))
     parse(text, place.stem, place.resolve().parent)
     place.parent.mkdir(parents=True, exist_ok=True)
     write_atomically(place, text.encode())

@@ -67,4 +67,4 @@ class Goal:
 
     def is_met_by(self, measures: Mapping[str, float]) -> bool:
         """Return whether the metrics reach the target; always False if the goal is a number of steps."""
-        return self.target is not None and self.target.reached(measures.get(self.target.measure))
+        return self.target is not None and self.target.is_reached_by(measures.get(self.target.measure))

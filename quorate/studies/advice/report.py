@@ -12,9 +12,9 @@ from rich.table import Table
 from rich.text import Text
 
 from quorate.core import units
-from quorate.runs.report.figures import COLOURS, Picture, frame
+from quorate.runs.report.figures import COLOURS, Picture, empty_figure
 from quorate.runs.report.markup import Styled, macros
-from quorate.runs.report.page import render_page, written
+from quorate.runs.report.page import render_page, write_text_file
 from quorate.runs.report.table import printable
 from quorate.studies.advice.costs import OBJECTIVES, Objective, cluster_objectives
 from quorate.studies.advice.search import Advice, Outcome
@@ -152,7 +152,7 @@ def write(advice: Advice, to: Path) -> Path:
     title = f"How to train {advice.recipe.name}"
     goal = f"{advice.goal}" if advice.given else f"{advice.goal}, which the recipe reaches as it is"
     lead = f"{advice.recipe.workers} machines; goal: {goal}; least {_objectives(advice)[advice.least].title}"
-    return written(render_page(title, lead=lead, content=[_render_ranking(advice), plot_trade_off(advice), _render_unranked(advice)]), to)
+    return write_text_file(render_page(title, lead=lead, content=[_render_ranking(advice), plot_trade_off(advice), _render_unranked(advice)]), to)
 
 
 def _render_ranking(advice: Advice) -> str:
@@ -192,7 +192,7 @@ def plot_trade_off(advice: Advice) -> Picture:
     title = "Trade-off"
     if not pairs:
         return Picture(title, None, "There is nothing to draw: only one cost is known.")
-    figure = frame(height=420)
+    figure = empty_figure(height=420)
     figure.set_subplots(rows=1, cols=len(pairs), horizontal_spacing=0.1)
     fronts = []
     for column, (x, y) in enumerate(pairs, start=1):

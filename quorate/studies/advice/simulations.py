@@ -8,7 +8,7 @@ from math import inf
 from pathlib import Path
 
 from quorate.core.errors import RunError
-from quorate.runs.pipelines.planning import decided
+from quorate.runs.pipelines.planning import resolve_pipeline
 from quorate.runs.recipe.recipe import Recipe
 from quorate.studies.advice.costs import Costs
 from quorate.studies.advice.goal import Goal
@@ -83,7 +83,7 @@ def prepare_candidate(strategy: Strategy, trainings: Trainings, steps: int) -> C
     tau = recipe.tables.get("period", {}).get("tau", 1)
     every = tau * max(1, round(every / tau))  # when workers have just synchronised
     recipe = replace(recipe, record=recipe.record.model_copy(update={"evaluate": every}))
-    recipe, _ = decided(recipe, recipe.workers, training, simulated=True)
+    recipe, _ = resolve_pipeline(recipe, recipe.workers, training, simulated=True)
     require_memory(recipe, training)
     return Candidate(strategy, recipe, training)
 

@@ -16,8 +16,8 @@ from quorate.core.mesh import Mesh
 from quorate.core.prng import Rand
 from quorate.programs._ways import step_overhead
 from quorate.runs.recipe.recipe import Recipe, resolve
-from quorate.runs.recipe.recipe_tables import Tables, cluster_table, tables_of, with_program
-from quorate.runs.recipe.slow_machines import fastest, slowest, without
+from quorate.runs.recipe.recipe_tables import Tables, cluster_table, minimal_tables, with_program
+from quorate.runs.recipe.slow_machines import fastest, slowest, cluster_without
 from quorate.runs.recipe.tables.machines import mean_speeds
 
 AS_IT_IS = "the recipe as it is"
@@ -90,7 +90,7 @@ def list_strategies(recipe: Recipe, leave_out: bool = True) -> list[Strategy]:
     Args:
         leave_out: whether to include strategies that exclude the slowest machines and give their data to the rest.
     """
-    tables = tables_of(recipe)
+    tables = minimal_tables(recipe)
     found = [_resolve_strategy(each, recipe) for each in _generate_variants(recipe, tables)]
     if leave_out and _data_may_move(recipe):
         for ranks in slowest(recipe.cluster, recipe.workers, Rand(recipe.seed)):
@@ -105,9 +105,9 @@ def single_machine_strategy(recipe: Recipe) -> Strategy | None:
     if not _data_may_move(recipe):
         return None
     rank, size = fastest(recipe.cluster, recipe.workers, Rand(recipe.seed)), recipe.workers
-    cluster = without(recipe.cluster, size, [each for each in range(size) if each != rank], Rand(recipe.seed))
+    cluster = cluster_without(recipe.cluster, size, [each for each in range(size) if each != rank], Rand(recipe.seed))
     program = {**_shared_program_settings(recipe), "name": "synchronous_sgd"}
-    tables = with_program({**tables_of(recipe), **_cluster_tables(cluster, 1)}, program)
+    tables = with_program({**minimal_tables(recipe), **_cluster_tables(cluster, 1)}, program)
     return _resolve_strategy(Strategy(f"rank {rank} alone", None, tables, "alone"), recipe)
 
 
@@ -240,7 +240,7 @@ def _model_parallel_strategies(made: Any, recipe: Recipe) -> Iterator[Strategy]:
 def _strategies_without_ranks(recipe: Recipe, tables: Tables, ranks: Sequence[int]) -> Iterator[Strategy]:
     """Yield strategies that exclude the given ranks, and divide all data among the remaining machines."""
     left = recipe.workers - len(ranks)
-    cluster = without(recipe.cluster, recipe.workers, ranks, Rand(recipe.seed))
+    cluster = cluster_without(recipe.cluster, recipe.workers, ranks, Rand(recipe.seed))
     reduced = replace(recipe, workers=left, cluster=cluster)
     fewer = {**tables, **_cluster_tables(cluster, left)}
     which = f"without rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"

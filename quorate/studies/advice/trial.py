@@ -14,10 +14,10 @@ import torch
 from quorate.core import state_names
 from quorate.core.trees import Tree
 from quorate.engines.trace import Trace
-from quorate.runs.engines.simulator import play, restarts, schedule_of
-from quorate.runs.open_run import exchange_of
+from quorate.runs.engines.simulator import simulate_recipe, restarts_on_member_change, resolve_fault_schedule
+from quorate.runs.open_run import build_run_exchange
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.recorder import IntervalRecorder, is_due, parameters_of
+from quorate.runs.recorder import IntervalRecorder, is_due, committed_parameters
 from quorate.runs.returned_model import model_at_step
 from quorate.studies.advice.costs import Costs, costs_at
 from quorate.training.divided_training import DividedTraining
@@ -66,8 +66,8 @@ class _Observer(IntervalRecorder):
         super().__init__(recipe.record)
         self._recipe, self._training, self._trace, self._enough = recipe, training, trace, enough
         self.points: list[Point] = []
-        elastic = restarts(recipe, schedule_of(recipe, recipe.workers))
-        exchange = exchange_of(recipe, recipe.workers, training)
+        elastic = restarts_on_member_change(recipe, resolve_fault_schedule(recipe, recipe.workers))
+        exchange = build_run_exchange(recipe, recipe.workers, training)
         self._model = None if elastic else model_at_step(recipe.program, training, exchange)
         self._committed: dict[int, dict[int, Tree]] = {}  # states of steps that not all ranks have done yet
         self._costs: dict[int, Costs] = {}
@@ -88,7 +88,7 @@ class _Observer(IntervalRecorder):
             return
         if rank == 0:
             self._costs[step] = costs_at(self._recipe.cluster, self._trace, now)
-        parameters = parameters_of(shared, own)
+        parameters = committed_parameters(shared, own)
         if self._model is not None:
             states = self._committed.setdefault(step, {})
             states[rank] = state_names.copy_codec_state(own)
@@ -126,7 +126,7 @@ def simulate(recipe: Recipe, training: Training, enough: Callable[[Point], bool]
     size, trace = recipe.workers, Trace(recipe.workers)
     observer = _Observer(recipe, training, trace, enough)
     try:
-        returned = play(recipe, size, training, recorder=observer, trace=trace)[0]
+        returned = simulate_recipe(recipe, size, training, recorder=observer, trace=trace)[0]
         divided, last = isinstance(training, DividedTraining), observer.points[-1] if observer.points else None
         measures = last.measures if divided and last is not None else training.measure(returned)[0]
         costs = costs_at(recipe.cluster, trace, trace.seconds)

@@ -13,7 +13,7 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.report.run_record import load
 from quorate.runs.report.target import Target
-from quorate.runs.run import configured
+from quorate.runs.run import apply_overrides
 from quorate.studies.experiments.measure import COSTS, Measure, Wanted, metric_upper_bound, require_direction
 from quorate.studies.experiments.statistics import Difference, Interval, differences, interval, resolution
 from quorate.studies.experiments.trials import Outcome, run_trials
@@ -52,7 +52,7 @@ class Options:
 
     def recipes(self, variant: Variant) -> list[Recipe]:
         """Return the recipes of a variant's runs, one for each seed."""
-        chosen = configured(variant.recipe, self.first, self.workers, self.cluster)
+        chosen = apply_overrides(variant.recipe, self.first, self.workers, self.cluster)
         return [replace(chosen, seed=self.first + number) for number in range(self.seeds)]
 
 

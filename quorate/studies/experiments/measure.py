@@ -178,4 +178,4 @@ def metric_upper_bound(name: str, values: Iterable[float] = ()) -> float:
 
 def _cost_to_target(curve: Sequence[Mapping[str, Any]], target: Target, cost: str) -> float | None:
     """Return the cost at the first evaluation that has reached a target."""
-    return next((point[cost] for point in curve if target.reached(point.get(target.measure))), None)
+    return next((point[cost] for point in curve if target.is_reached_by(point.get(target.measure))), None)

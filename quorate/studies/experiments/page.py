@@ -12,10 +12,10 @@ from typing import Any
 from markupsafe import Markup
 
 from quorate.core import units
-from quorate.runs.report.figures import COLOURS, Picture, frame
+from quorate.runs.report.figures import COLOURS, Picture, empty_figure
 from quorate.runs.report.figures import curves as learning_curves
 from quorate.runs.report.markup import NOTEBOOK, Styled, macros
-from quorate.runs.report.page import render_page, written
+from quorate.runs.report.page import render_page, write_text_file
 from quorate.runs.report.run_record import load
 from quorate.runs.report.table import Cell
 from quorate.studies.experiments.conclusions import describe_reuse, headline, notes, summarize
@@ -49,7 +49,7 @@ def write(found: Experiment, title: str, to: Path) -> Path:
     content += [drawn] if drawn.figure is not None else []
     first, *more = summarize(found)
     summary = [macros().section("Verdict", macros().bullets(more))] if more else []
-    return written(render_page(title, lead=f"{first} {trained}", content=[*summary, *content]), to)
+    return write_text_file(render_page(title, lead=f"{first} {trained}", content=[*summary, *content]), to)
 
 
 def render_notebook_html(found: Experiment) -> str:
@@ -107,7 +107,7 @@ def plot_intervals(found: Experiment) -> Picture:
     if not rows:
         return Picture(title, None, "No variant has results for all of its runs.")
     unit = _axis_unit(found)
-    figure, names = frame(height=100 + 40 * len(rows)), [_escape(row.name) for row in rows]
+    figure, names = empty_figure(height=100 + 40 * len(rows)), [_escape(row.name) for row in rows]
     runs = [(name, value) for name, row in zip(names, rows, strict=True) for value in found.values[row.name].values()]
     figure.add_scatter(
         x=[value / unit.worth for _, value in runs], y=[name for name, _ in runs], mode="markers", name="runs",
@@ -148,7 +148,7 @@ def plot_by_setting(found: Experiment) -> Iterator[Picture]:
         values = sorted({each[key] for each in settings if _is_number(each.get(key))})
         if len(values) < 2 or len(values) < len({str(each.get(key)) for each in settings}):
             continue
-        figure, unit = frame(height=380), _axis_unit(found)
+        figure, unit = empty_figure(height=380), _axis_unit(found)
         for number, (name, rows) in enumerate(_group_by_other_settings(found, key).items()):
             rows.sort(key=lambda row: row.variant.settings[key])
             own = [found.intervals[row.name] for row in rows]

@@ -13,8 +13,8 @@ from rich.text import Text
 from quorate.core import units
 from quorate.runs.console import TextConsole
 from quorate.runs.report import table_file
-from quorate.runs.report.page import written
-from quorate.runs.report.table import Cell, drawn, printable
+from quorate.runs.report.page import write_text_file
+from quorate.runs.report.table import Cell, build_terminal_table, printable
 from quorate.studies.experiments.conclusions import describe_reuse, headline, notes, summarize, verdict
 from quorate.studies.experiments.experiment import Experiment, Row
 from quorate.studies.experiments.statistics import LEVEL, Difference, Interval
@@ -79,7 +79,7 @@ def _describe_test(found: Experiment) -> list[str]:
 
 def table(found: Experiment) -> Table:
     """Return the experiment's results as a terminal table."""
-    made = drawn(*build_table_cells(found))
+    made = build_terminal_table(*build_table_cells(found))
     lines = [*_describe_test(found), *notes(found), *describe_reuse(found)]
     made.caption = Text("\n".join(map(printable, lines)), style="table.caption")
     made.caption_justify = "left"
@@ -133,10 +133,10 @@ def write(found: Experiment, to: Path) -> Path:
 
         text = polars.selectors.string()
         safe = frame(found).with_columns(text.map_elements(table_file.as_text, polars.String))
-        return written(safe.rename(table_file.as_text).write_csv(), to)
+        return write_text_file(safe.rename(table_file.as_text).write_csv(), to)
     heads, rows = build_table_cells(found, deviations=True)
     lines = [*summarize(found), *_describe_test(found), *notes(found)]
-    return written((table_file.latex if to.suffix == ".tex" else table_file.markdown)(heads, rows, lines), to)
+    return write_text_file((table_file.latex if to.suffix == ".tex" else table_file.markdown)(heads, rows, lines), to)
 
 
 def as_json(found: Experiment) -> dict[str, Any]:

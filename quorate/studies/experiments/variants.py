@@ -14,9 +14,9 @@ from typing import Any
 
 from quorate.core import registry
 from quorate.core.errors import RecipeError
-from quorate.runs.recipe.given import Source, table_of
+from quorate.runs.recipe.given import Source, component_to_table
 from quorate.runs.recipe.recipe import Recipe, resolve
-from quorate.runs.recipe.schema import DEFAULTS, OF_LISTS, OF_PROGRAM, PARTS, parts_of
+from quorate.runs.recipe.schema import DEFAULTS, OF_LISTS, OF_PROGRAM, PARTS, component_arguments
 from quorate.training.optimizer import optimizer_class
 
 Grid = Mapping[str, Sequence[Any]]
@@ -157,7 +157,7 @@ def _with_value(variant: Variant, key: str, value: Any) -> Variant:
         source = source._replace(tables={**tables, kind: table})
         return replace(variant, source=source, left_out=(*variant.left_out, *left_out))
     if key in PARTS:
-        return replace(variant, source=source._replace(tables={**tables, key: table_of(key, value)}))
+        return replace(variant, source=source._replace(tables={**tables, key: component_to_table(key, value)}))
     *path, last = key.split(".")
     place: Any = tables
     for depth, part in enumerate(path):
@@ -199,7 +199,7 @@ def _without_unused(variant: Variant) -> Variant:
     """Return the variant without the recipe tables that its program does not use."""
     source = variant.source
     program = registry.find("program", source.tables.get("program", {}).get("name"), source.folder)
-    unused = [kind for kind in OF_PROGRAM if kind in source.tables and kind not in parts_of(program).values()]
+    unused = [kind for kind in OF_PROGRAM if kind in source.tables and kind not in component_arguments(program).values()]
     tables = {key: table for key, table in source.tables.items() if key not in unused}
     left_out = (*variant.left_out, *(f"[{kind}]" for kind in unused))
     return replace(variant, source=source._replace(tables=tables), left_out=left_out)

@@ -105,7 +105,7 @@ def load_subject(path: Path, seed: int | None, data: Path | None) -> Subject:
         raise RunError(
             f"`{path}` has not finished, so it has no model yet", f"quorate audit {quote_path(path / 'recipe.toml')}"
         )
-    recipe = replace(run_folder.recipe_of(path), workers=int(facts["workers"]))
+    recipe = replace(run_folder.read_run_recipe(path), workers=int(facts["workers"]))
     return Subject(recipe, data or (Path(facts["data"]) if facts["data"] else None), path)
 
 

@@ -17,9 +17,9 @@ from rich.table import Table
 from rich.text import Text
 
 from quorate.core import units
-from quorate.runs.report.figures import COLOURS, Picture, frame
+from quorate.runs.report.figures import COLOURS, Picture, empty_figure
 from quorate.runs.report.markup import Styled
-from quorate.runs.report.page import render_page, written
+from quorate.runs.report.page import render_page, write_text_file
 
 Record = Mapping[str, Any]
 """A finding: attack, party, target, measure, value, chance, low, high, and maybe samples."""
@@ -192,12 +192,12 @@ def write(title: str, columns: Sequence[Column], advice: str, notes: Sequence[st
         advice=advice,
         notes=notes,
     )
-    return written(page, to)
+    return write_text_file(page, to)
 
 
 def _plot_bounds(column: Column) -> Picture:
     """Plot the measured membership inference attack together with the bounds that hold for all attacks."""
-    figure, names = frame(height=110 + 34 * len(column.bounds)), [html.escape(each["name"]) for each in column.bounds]
+    figure, names = empty_figure(height=110 + 34 * len(column.bounds)), [html.escape(each["name"]) for each in column.bounds]
     for kind, colour, symbol in (
         ("lower bound", COLOURS[2], "triangle-right"),
         ("attack", COLOURS[1], "circle"),

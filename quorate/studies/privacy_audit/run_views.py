@@ -33,8 +33,8 @@ from quorate.federated.lazy_updates import materialized
 from quorate.federated.private_updates import privacy_of
 from quorate.privacy.leakage import Knowledge, View
 from quorate.runs import run_folder
-from quorate.runs.federation.simulation import exchange_of, simulator_of
-from quorate.runs.open_run import program_of
+from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
+from quorate.runs.open_run import build_program
 from quorate.runs.privacy_ledger import epsilons, with_budget
 from quorate.runs.recipe.recipe import Recipe
 from quorate.studies.privacy_audit.cost import affordable_rounds
@@ -178,17 +178,17 @@ def _record_federated_views(recipe: Recipe, size: int, training: Training, progr
     chosen, all_rounds = program.keywords, int(program.keywords["rounds"])
     cohort = chosen.get("cohort", chosen.get("buffer", 10))
     count = min(all_rounds, _rounds_within_memory(training, cohort), _rounds_within_time(training, cohort, chosen))
-    length, exchange = {"rounds": count}, exchange_of(recipe, size, training)
+    length, exchange = {"rounds": count}, build_simulated_exchange(recipe, size, training)
     clients = client_of(partial(program, **length), training, exchange, size)
     seen = _Rounds(training, clients.algorithm, size, progress, count)
     trainer = CohortTrainer(training.gradient, exact=recipe.needs_bits(size))
     with _temporary_ledger(exchange, recipe) as exchange:
         observed = _with_hooks(exchange, on_decode=seen.on_decode)
-        simulator = simulator_of(
+        simulator = build_federation_simulator(
             recipe, clients, recorder=seen, train=trainer, on_accept=seen.on_accept, on_leave_out=seen.on_leave_out
         )
         with closing(trainer), collecting_less_garbage(10_000):
-            parameters = simulator.run(program_of(recipe, size, training, observed, length))
+            parameters = simulator.run(build_program(recipe, size, training, observed, length))
         spent = epsilons(exchange)
     return RunViews(
         Knowledge(training.task, training.layout, learning_rate(chosen["optimizer"]), *_batch_size_and_epochs(clients)),

@@ -29,8 +29,8 @@ from quorate.exchange.exchange import Exchange
 from quorate.privacy.leakage import View
 from quorate.privacy.leakage.split_learning import CutView
 from quorate.programs.split_learning import GRADIENT, PARAMETERS
-from quorate.runs.engines.simulator import play
-from quorate.runs.open_run import program_of
+from quorate.runs.engines.simulator import simulate_recipe
+from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.gradient import Batch
 from quorate.training.split_model import JoinedParts, ModelPart, find_layers, split_model
@@ -239,14 +239,14 @@ class SplitRun:
             before = self.steps
             recorder = _Start(before, {0: self._of_clients.join([first, *last]), size - 1: middle})
         settings = {"steps": before + steps, **settings}
-        program = program_of(self.recipe, size, self.training, self.recipe.exchange, settings)
+        program = build_program(self.recipe, size, self.training, self.recipe.exchange, settings)
 
         def run_with_proxy(node: Node) -> Any:
             """Run the program on a proxy of the node that records the server's or the client's view."""
             return program(_Server(node, batches) if node.rank == size - 1 else _Client(node, sent, seen))
 
         batching = Batching(exact=True)
-        played = play(self.recipe, size, self.training, program=run_with_proxy, recorder=recorder, batching=batching)
+        played = simulate_recipe(self.recipe, size, self.training, program=run_with_proxy, recorder=recorder, batching=batching)
         return played[0], batches, seen
 
     def last_batches(self, parameters: Tensor) -> tuple[CutView, Tensor]:

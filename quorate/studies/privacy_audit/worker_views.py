@@ -19,8 +19,8 @@ from quorate.engines.simulator.batching import Batching
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.leakage import Knowledge, View
 from quorate.programs._deltas import is_lossless
-from quorate.runs.engines.simulator import play
-from quorate.runs.open_run import exchange_of
+from quorate.runs.engines.simulator import simulate_recipe
+from quorate.runs.open_run import build_run_exchange
 from quorate.runs.recipe.recipe import Recipe
 from quorate.studies.privacy_audit.cost import affordable_rounds
 from quorate.studies.privacy_audit.parties import SECONDS, Progress, RunViews, learning_rate
@@ -89,10 +89,10 @@ def record_worker_views(recipe: Recipe, training: Training, progress: Progress) 
     all_steps, batch = int(chosen["steps"]), chosen.get("batch", 32)
     used = len(training.task.train) if batch == "full" else trainers * batch
     steps = min(all_steps, affordable_rounds(training, SECONDS, used, trainers))
-    exchange = exchange_of(recipe, size, training)
+    exchange = build_run_exchange(recipe, size, training)
     read = _MessageRecorder(exchange, shown.first)
     length = {"steps": max(steps, shown.first + 1)}
-    parameters = play(
+    parameters = simulate_recipe(
         recipe, size, training, exchange=exchange, settings=length, batching=Batching(exact=True), on_update=read
     )[0]
     progress(steps, steps)

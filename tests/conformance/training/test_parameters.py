@@ -15,7 +15,7 @@ from torch import nn
 import quorate
 from quorate.core.errors import QuorateError
 from quorate.runs.forecast import summary
-from quorate.runs.recipe.given import recipe_of
+from quorate.runs.recipe.given import build_recipe
 from tests.conformance.training import parameter_models as models
 from tests.forked import as_torchrun
 
@@ -96,7 +96,7 @@ def simulate(task, folder, workers, optimizer, program, **tables):
 
 
 def batches_of(task, workers):
-    training = recipe_of(task, {}).training(workers, None)
+    training = build_recipe(task, {}).training(workers, None)
     return [torch.cat([training.batch(rank, step, BATCH).indices for rank in range(workers)]) for step in range(STEPS)]
 
 
@@ -227,7 +227,7 @@ def test_a_clients_scheduler_continues_in_each_round(optimizer, tmp_path):
 def test_check_refuses_what_a_run_would():
     optimizer = {"name": f"{models.__name__}:on_plateau"}
     with pytest.raises(QuorateError, match="depends on a metric"):
-        summary(recipe_of(task_of(models.Plain), {"optimizer": optimizer}), None)
+        summary(build_recipe(task_of(models.Plain), {"optimizer": optimizer}), None)
 
 
 def test_a_scheduler_that_needs_a_measure_is_refused(tmp_path):

@@ -74,7 +74,7 @@ def step_of(run: Path) -> int:
 
 def count_of(run: Path, what: str) -> int:
     """Return the number of a run's events of a kind."""
-    return sum(what in each for each in elastic_coordinator.events(run))
+    return sum(what in each for each in elastic_coordinator.read_events(run))
 
 
 def require_exact(run: Path, result: dict[str, Any]) -> None:
@@ -106,7 +106,7 @@ def test_each_sample_is_used_once_though_workers_fail_and_join(tmp_path):
     hashes = {path.read_text() for path in (tmp_path / "hashes").iterdir()}
     assert hashes == {final["parameters_sha256"]}
     assert len(list((tmp_path / "hashes").iterdir())) == 3
-    assert [line["batches"] for line in elastic_coordinator.events(run) if "epoch" in line][-1] == [0, 0, 20]
+    assert [line["batches"] for line in elastic_coordinator.read_events(run) if "epoch" in line][-1] == [0, 0, 20]
     assert (run / "report.html").exists()
 
 
@@ -125,7 +125,7 @@ def test_a_run_stops_without_a_quorum_or_coordinator_and_resumes_with_fewer_work
 
     with started("resume", run, "--workers", 1, **SLOW) as process:
         until(lambda: step_of(run) >= kept + 10)
-        assert [each["step"] for each in elastic_coordinator.events(run) if "epoch" in each][-1] == kept >= 10
+        assert [each["step"] for each in elastic_coordinator.read_events(run) if "epoch" in each][-1] == kept >= 10
         left = list(members(run).values())
         kill(process.pid)
         began = time.monotonic()
@@ -154,7 +154,7 @@ def test_gossip_continues_when_a_worker_is_suspended_and_resumed(tmp_path):
     assert process.returncode == 0, err
     final = result(out)
     assert final["epochs"] >= 3  # a busy machine may be slow enough for further ones
-    epochs = [each for each in elastic_coordinator.events(run) if "epoch" in each]
+    epochs = [each for each in elastic_coordinator.read_events(run) if "epoch" in each]
     until_steps = [each["step"] for each in epochs[1:]] + [final["steps"]]
     pairs = zip(epochs, until_steps, strict=True)
     assert final["samples"] == sum((end - each["step"]) * 8 * len(each["members"]) for each, end in pairs)

@@ -72,7 +72,7 @@ class Grid:
     def _answer(self, id: str, message: Any) -> Any:
         client, recipe = self._nodes[message.metadata.dst_node_id]
         node = {"partition-id": client, "num-partitions": self._recipe.workers, "home": str(self._homes)}
-        one = apps.client(recipe, node)
+        one = apps.build_flower_client(recipe, node)
         if message.metadata.message_type == "query":
             content = one.identify(message.content)
         else:

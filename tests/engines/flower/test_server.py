@@ -164,7 +164,7 @@ def test_a_reply_that_was_not_accepted_has_no_effect(tmp_path):
     chosen = recipe(
         **CALM, **{"[optimizer]": '[[codec]]\nname = "error_feedback"\n[[codec]]\nname = "sign"\n[optimizer]'}
     )
-    client = apps.client(chosen, {"partition-id": 0, "num-partitions": 3, "home": str(tmp_path)})
+    client = apps.build_flower_client(chosen, {"partition-id": 0, "num-partitions": 3, "home": str(tmp_path)})
     training = chosen.training(3, None)
     blob = Blob({"parameters": (training.initial(),)}, 1 << 20)
 
@@ -196,7 +196,7 @@ def test_a_reply_that_was_not_accepted_has_no_effect(tmp_path):
 
 def test_a_client_reports_why_it_has_failed(tmp_path):
     chosen = recipe(**CALM)
-    client = apps.client(chosen, {"partition-id": 0, "num-partitions": 3, "home": str(tmp_path)})
+    client = apps.build_flower_client(chosen, {"partition-id": 0, "num-partitions": 3, "home": str(tmp_path)})
     task = TaskHeader(id="0" * 32, run="a" * 32, last=None, round=0, what="dance", numbers={}, tensors=(), bytes=0)
     header, _ = read_record(client.handle(to_record(task)), (ReplyHeader, Failed))
     assert isinstance(header, Failed)
@@ -209,7 +209,7 @@ def test_a_client_reports_why_it_has_failed(tmp_path):
 )
 def test_an_invalid_node_configuration_is_refused_with_a_hint(node):
     with pytest.raises(RunError, match=r"hint: .*partition-id="):
-        apps.client(recipe(**CALM), node)
+        apps.build_flower_client(recipe(**CALM), node)
 
 
 def test_peer_to_peer_programs_are_refused(tmp_path):

@@ -19,7 +19,7 @@ from quorate.engines.trace import Trace
 from quorate.federated import Request, Server
 from quorate.federated.round_log import RoundLog
 from quorate.network.identity.credentials import ServerIdentity
-from quorate.runs.federation.handshake import configuration
+from quorate.runs.federation.handshake import configuration_hashes
 from tests.engines.federation_lab import Lab, recipe
 
 LIKE = torch.arange(4.0)
@@ -53,7 +53,7 @@ async def stage(
     identity = ServerIdentity.load(identities)
     with closing(ServerStore(folder / "run" / "federation", identity.registry.registrations)) as store:
         limits = {"update": (LIKE,)}
-        rules = SessionRules(store.run, configuration(chosen), lambda kind: limits, chosen.federation, log.append)
+        rules = SessionRules(store.run, configuration_hashes(chosen), lambda kind: limits, chosen.federation, log.append)
         checkpoint = store.checkpoint()
         facts = {} if checkpoint is None else checkpoint.facts
         server = FederationServer(

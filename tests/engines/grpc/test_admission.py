@@ -9,7 +9,7 @@ import pytest
 
 from quorate.engines.grpc.admission import columns_problem, client_facts, recipe_problem
 from quorate.engines.grpc.protocol import PROTECTED_BUFFERS, PROTOCOL, Hello
-from quorate.runs.federation.agreement import columns_of, fingerprints_and_limits
+from quorate.runs.federation.agreement import column_fingerprints, fingerprints_and_limits
 from quorate.runs.recipe.recipe import parse
 from quorate.tasks import Data, Task
 
@@ -26,8 +26,8 @@ def task_of(*names):
     [(("age", "bmi"), True), (("Age ", "BMI"), True), ((), True), (("bmi", "age"), False), (("age", "crp"), False)],
 )
 def test_a_client_whose_table_has_other_columns_is_rejected(names, fits):
-    hello = Hello(protocol=PROTOCOL, configuration={}, facts={"samples": 9.0, **columns_of(task_of(*names))})
-    problem = columns_problem(hello, columns_of(task_of("age", "bmi")))
+    hello = Hello(protocol=PROTOCOL, configuration={}, facts={"samples": 9.0, **column_fingerprints(task_of(*names))})
+    problem = columns_problem(hello, column_fingerprints(task_of("age", "bmi")))
     assert (problem is None) == fits
     assert client_facts(hello) == {"samples": 9.0}
 

@@ -18,7 +18,7 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.engines.hosts import cluster, remote
 from quorate.engines.hosts.kept_run import KeptRun, kept_runs_folder
 from quorate.runs import engines
-from quorate.runs.recipe.given import recipe_of
+from quorate.runs.recipe.given import build_recipe
 from quorate.runs.run import begin, load_recipe, resume, simulate
 from tests.commands import output_of, until, write_signalling
 
@@ -47,8 +47,8 @@ def pretend(folder: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> None:
 def test_a_run_on_several_machines_has_the_result_of_a_simulated_one(tmp_path, monkeypatch):
     pretend(tmp_path, monkeypatch, 'exec sh -c "$2"')
     said: list[str] = []
-    engine = engines.of("hosts").with_options(hosts="localhost, office")
-    result = begin(recipe_of(RECIPE, {}), engine, 2, tmp_path / "run", log=said.append)
+    engine = engines.create_engine("hosts").with_options(hosts="localhost, office")
+    result = begin(build_recipe(RECIPE, {}), engine, 2, tmp_path / "run", log=said.append)
     assert result["run"] == str(tmp_path / "run")
     assert said[0].startswith("starting one worker on each of localhost (")
     simulated = quorate.run(RECIPE, out=tmp_path / "simulated").result

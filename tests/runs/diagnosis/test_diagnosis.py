@@ -44,9 +44,9 @@ def test_the_one_change_that_helps_is_named(changes, cause, tmp_path, monkeypatc
 def test_experiments_encrypt_only_if_the_time_of_messages_matters(deadline, encrypts, tmp_path, monkeypatch):
     program, privacy = {"name": "federated", "rounds": 1, "batch": 80} | deadline, {"secure_aggregation": "homomorphic"}
     diagnosed(tmp_path, monkeypatch, workers=3, program=program, privacy=privacy, diagnosis={"trials": 0})
-    recipe, encrypted = run_folder.recipe_of(tmp_path / "run"), []
+    recipe, encrypted = run_folder.read_run_recipe(tmp_path / "run"), []
     monkeypatch.setattr(bfv, "encrypt", lambda *given, real=bfv.encrypt: encrypted.append(1) or real(*given))
-    parameters = experiments._play_federation(recipe, 3, recipe.training(3, None))
+    parameters = experiments._simulate_federation(recipe, 3, recipe.training(3, None))
     stored = load_file(tmp_path / "run" / "parameters.safetensors")
     assert torch.equal(parameters.sort().values, torch.cat([each.flatten() for each in stored.values()]).sort().values)
     assert bool(encrypted) == encrypts

@@ -12,13 +12,13 @@ pytestmark = pytest.mark.usefixtures("without_reports")
 
 
 def test_an_engine_has_the_name_of_its_file():
-    assert [engines.of(name).name for name in ("simulator", "processes", "elastic")] == [
+    assert [engines.create_engine(name).name for name in ("simulator", "processes", "elastic")] == [
         "simulator",
         "processes",
         "elastic",
     ]
     with pytest.raises(RunError, match="there is no engine `proceses`") as error:
-        engines.of("proceses")
+        engines.create_engine("proceses")
     assert error.value.hint == "did you mean `processes`?"
 
 

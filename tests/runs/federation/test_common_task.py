@@ -15,7 +15,7 @@ from quorate.privacy.differential.accounting import Release, epsilon
 from quorate.privacy.differential.ledger import Ledger
 from quorate.runs.federation.client import run_client
 from quorate.runs.recipe.recipe import parse
-from quorate.runs.run_folder import recipe_of
+from quorate.runs.run_folder import read_run_recipe
 from tests.engines.federation_lab import RECIPE, create_identities, lab
 
 
@@ -85,7 +85,7 @@ def test_counts_have_noise_and_are_charged_if_dp_sgd_protects_each_row(tmp_path,
     text = whole.to_toml().replace("rounds = 20", "rounds = 1").replace("batch = 20", "batch = 800")
     outcomes, (result,), log = federated(tmp_path, identities, parse(text, "federation", tmp_path))
     assert [type(each) for each in outcomes] == [dict] * 3, (outcomes, result, log)
-    age, ward, sick = recipe_of(tmp_path / "run").tables["task"]["features"]
+    age, ward, sick = read_run_recipe(tmp_path / "run").tables["task"]["features"]
     assert (age["center"], age["scale"]) == (pytest.approx(50, abs=4), pytest.approx(20, abs=7))
     assert (ward["categories"], sick["categories"]) == (["a", "b", "c"], ["no", "yes"])
     metrics = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()]
@@ -121,5 +121,5 @@ def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again
     assert results[-1]["steps"] == 20
     model = quorate.load(tmp_path / "run").model  # without the sites' data
     assert model(torch.zeros(4, 5)).shape == (4, 2)
-    (age, *_) = recipe_of(tmp_path / "run").tables["task"]["features"]
+    (age, *_) = read_run_recipe(tmp_path / "run").tables["task"]["features"]
     assert (age["center"], age["scale"]) == (pytest.approx(50, abs=3), pytest.approx(20, abs=4))

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from quorate.core.prng import Rand
-from quorate.runs.federation.deadlines import missed_deadline
-from quorate.runs.federation.description import expected, without_effect
+from quorate.runs.federation.deadlines import describe_late_clients
+from quorate.runs.federation.description import describe_expected_effects, describe_weak_settings
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import parse, resolve
 from quorate.training.training import Training
@@ -49,7 +49,7 @@ SECURE = "secure_aggregation = true"
     ],
 )
 def test_settings_that_protect_less_or_do_nothing_are_named(program, privacy, said):
-    found = without_effect(recipe(program, privacy))
+    found = describe_weak_settings(recipe(program, privacy))
     assert [said in each for each in found] == ([] if said is None else [True])
 
 
@@ -64,7 +64,7 @@ SLOW = '[[cluster.node]]\nranks = [1]\nuplink = "{} B/s"'
 def test_clients_that_miss_each_deadline_are_forecast():
     def said(program, bytes_per_second, privacy=""):
         chosen = recipe(program, privacy, SLOW.format(bytes_per_second))
-        return missed_deadline(chosen, Training(chosen.task(None), chosen.partition, 3, Rand(0)))
+        return describe_late_clients(chosen, Training(chosen.task(None), chosen.partition, 3, Rand(0)))
 
     d = Training((chosen := recipe()).task(None), chosen.partition, 3, Rand(0)).layout.numel
     upload = 4 * d / 9.5  # bytes per second, with which an update takes 9.5 s
@@ -92,7 +92,7 @@ def test_a_federation_says_what_a_language_model_loses(tmp_path):
         tables |= {"program": {"name": "federated", "rounds": 1, "cohort": 3}, "optimizer": {"name": "sgd", "lr": 0.1}}
         tables |= {"privacy": {"example_clip_norm": 1.0, "example_noise_multiplier": noise} if noise else {}}
         chosen = resolve(tables, "made", Path())
-        found = expected(chosen, chosen.training(3, tmp_path))
+        found = describe_expected_effects(chosen, chosen.training(3, tmp_path))
         return ["exactly the mean" in each for each in found if "noise" not in each and "identical" not in each]
 
     assert said(lora={"r": 2}) == [True, False]

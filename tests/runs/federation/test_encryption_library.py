@@ -44,7 +44,7 @@ def test_the_recipe_selects_the_library(protocol, uses_seal):
 
 def test_a_run_of_an_earlier_release_keeps_openfhe(tmp_path):
     for version, uses_seal in {"0.1.0.dev0": False, "0.3.0.dev0": False, "0.4.0": True}.items():
-        recipe = run_folder.as_begun(make_recipe(), tmp_path, {"quorate": version})
+        recipe = run_folder.with_original_loading(make_recipe(), tmp_path, {"quorate": version})
         assert bool(encryption_handshake.describe_library(recipe)) == uses_seal
 
 
@@ -54,7 +54,7 @@ def test_check_run_and_server_name_the_missing_package(tmp_path, monkeypatch, wi
     monkeypatch.setattr(helper_process, "_connect", lambda *others: find_python("no-such-python", 0))
     recipe = make_recipe(protocol)  # it can be read, as that of a stored run must
     for start in (
-        lambda: workloads.of(recipe, 3).details(recipe, None),
+        lambda: workloads.workload_for_recipe(recipe, 3).details(recipe, None),
         lambda: simulate(recipe, 3, tmp_path / "simulated"),
         lambda: run(lambda: run_server(tmp_path / "served", recipe, None, "127.0.0.1:0")),
     ):
@@ -69,7 +69,7 @@ def test_a_machine_that_has_only_openfhe_uses_it_and_says_so(tmp_path, openfhe, 
     simulate(make_recipe(), 3, tmp_path / "run", log=log.append)
     assert sum("uses OpenFHE, because SEAL" in line for line in log) == 1
     assert run_folder.read(tmp_path / "run")["encryption_library"] == "openfhe"
-    engines.of("federation").prepare(make_recipe(), 3, None, log.append)
+    engines.create_engine("federation").prepare(make_recipe(), 3, None, log.append)
     assert sum("uses OpenFHE, because SEAL" in line for line in log) == 2
     with pytest.raises(RunError, match="needs the package tenseal"):
         encryption_library.require_library(make_recipe('{name = "homomorphic", library = "seal"}'))
@@ -77,13 +77,13 @@ def test_a_machine_that_has_only_openfhe_uses_it_and_says_so(tmp_path, openfhe, 
 
 @pytest.mark.integration
 def test_a_run_that_began_with_seal_does_not_change_to_openfhe(tmp_path, without_seal):
-    recipe = run_folder.as_begun(make_recipe(), tmp_path, {"quorate": "0.4.0", "encryption_library": "seal"})
+    recipe = run_folder.with_original_loading(make_recipe(), tmp_path, {"quorate": "0.4.0", "encryption_library": "seal"})
     with pytest.raises(RunError, match="needs the package tenseal"):
         encryption_library.require_library(recipe)
 
 
 def test_a_run_that_began_with_openfhe_keeps_it_when_seal_is_installed(tmp_path):
-    recipe = run_folder.as_begun(make_recipe(), tmp_path, {"quorate": "0.4.0", "encryption_library": "openfhe"})
+    recipe = run_folder.with_original_loading(make_recipe(), tmp_path, {"quorate": "0.4.0", "encryption_library": "openfhe"})
     assert not encryption_handshake.describe_library(recipe)
 
 

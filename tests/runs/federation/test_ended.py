@@ -12,7 +12,7 @@ from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation import ended
 from quorate.runs.federation.client import run_client
-from quorate.runs.federation.server import inform
+from quorate.runs.federation.server import notify_absent_clients
 from tests.engines.federation_lab import create_identities, lab, recipe, run
 
 
@@ -33,7 +33,7 @@ def test_clients_that_are_started_again_after_the_end_are_told_what_has_happened
     async def inform_again():
         listening = asyncio.get_running_loop().create_future()
         server = ServerIdentity.load(identities)
-        serving = inform(where, chosen, server, "127.0.0.1:0", lines.append, listening.set_result, started_again=True)
+        serving = notify_absent_clients(where, chosen, server, "127.0.0.1:0", lines.append, listening.set_result, started_again=True)
         informing = asyncio.create_task(serving)
         port = await listening
         told = await asyncio.gather(*(join(number, port) for number in range(3)))
@@ -52,7 +52,7 @@ def test_clients_that_are_started_again_after_the_end_are_told_what_has_happened
 def test_the_status_of_a_run_outlasts_its_server(tmp_path):
     where = run_folder.create(tmp_path / "run", recipe(), "federation", 3, None, {})
     assert ended.status(where) is None
-    run_folder.stopped(where, RunError("an operator has stopped the server"))
+    run_folder.record_stopped(where, RunError("an operator has stopped the server"))
     stopped = ended.status(where)
     assert stopped is not None
     assert (stopped.state, stopped.round, stopped.rounds, stopped.error) == (

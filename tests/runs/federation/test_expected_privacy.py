@@ -10,8 +10,8 @@ import torch
 from quorate.privacy.differential.accounting import Release, epsilon
 from quorate.privacy.differential.ledger import Charge, Ledger
 from quorate.runs.federation.expected_privacy import (
-    epsilon_of_clients,
-    epsilon_of_examples,
+    describe_client_epsilon,
+    describe_example_epsilon,
     expected_epsilon,
     most_rounds,
 )
@@ -40,7 +40,7 @@ def test_a_client_rarely_takes_part_more_often_than_is_forecast():
 def test_epsilon_is_that_of_the_client_that_takes_part_most():
     chosen = recipe(noise="local", max_epsilon=1.3)
     assert expected_epsilon(chosen) == pytest.approx(epsilon({Release(5.0): 7}, 1e-5))
-    text = epsilon_of_clients(chosen)
+    text = describe_client_epsilon(chosen)
     assert text.startswith(
         "at most 2.12 after all rounds for a client that takes part in 7 of them, delta = 1e-05: reasonable"
     )
@@ -50,17 +50,17 @@ def test_epsilon_is_that_of_the_client_that_takes_part_most():
 def test_what_the_ledger_has_spent_before_counts(tmp_path):
     chosen = recipe(tmp_path, noise="local", ledger="privacy.jsonl", program={"cohort": 100})
     first = epsilon({Release(5.0): 10}, 1e-5)
-    assert epsilon_of_clients(chosen).startswith(f"{first:.3g} after all rounds, delta")
+    assert describe_client_epsilon(chosen).startswith(f"{first:.3g} after all rounds, delta")
     assert not list(tmp_path.iterdir())
     with Ledger(tmp_path / "privacy.jsonl") as ledger:
         ledger.begin("earlier", ["3", "4"])
         ledger.charge("earlier", 0, 0, [Charge(Release(1.0), ("3",))])
         expected = epsilon({Release(5.0): 10, Release(1.0): 1}, 1e-5)
-        assert epsilon_of_clients(chosen).startswith(f"{expected:.3g} after all rounds with earlier runs in the ledger")
+        assert describe_client_epsilon(chosen).startswith(f"{expected:.3g} after all rounds with earlier runs in the ledger")
 
 
 def test_correlated_noise_and_noise_on_examples_have_an_upper_bound():
     assert expected_epsilon(recipe(noise="tree")) > expected_epsilon(recipe(noise="local"))
     chosen = recipe(noise_multiplier=0.0, example_clip_norm=1.0, example_noise_multiplier=1.0)
-    text = epsilon_of_examples(chosen, chosen.training(chosen.workers, None))
+    text = describe_example_epsilon(chosen, chosen.training(chosen.workers, None))
     assert text.startswith("at most 16.9 after all rounds, delta = 1e-05: next to no protection")

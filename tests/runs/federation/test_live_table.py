@@ -40,7 +40,7 @@ def drawn(thing, width=200):
     ],
 )
 def test_durations_are_written_in_two_units(count, text):
-    assert live_table.duration(count) == text
+    assert live_table.format_duration(count) == text
 
 
 def test_a_status_is_shown_as_tables_of_the_run_and_its_clients():

@@ -15,7 +15,7 @@ import quorate
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.runs import forecast, run
 from quorate.runs.recipe import recipe
-from quorate.runs.recipe.given import recipe_of
+from quorate.runs.recipe.given import build_recipe
 from quorate.studies.privacy_audit import run_views
 from tests.commands import call, refusal, stop_at
 
@@ -164,7 +164,7 @@ def test_check_and_run_refuse_what_the_code_would_ignore_or_cannot_promise(write
 
 
 def test_a_task_from_python_gets_no_default_optimizer(script):
-    read = recipe_of(script["task"](), {"program": {"name": "federated", "rounds": 1}})
+    read = build_recipe(script["task"](), {"program": {"name": "federated", "rounds": 1}})
     assert not re.search(r"\[optimizer|batch =|epochs =|learning_rate", read.to_toml())
     with pytest.raises(RecipeError, match="local steps that Quorate computes"):
         read.program.keywords["optimizer"].update(None)

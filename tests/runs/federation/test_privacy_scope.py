@@ -7,7 +7,7 @@ import torch
 
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
-from quorate.runs.federation.expected_privacy import epsilon_of_clients, epsilon_of_examples
+from quorate.runs.federation.expected_privacy import describe_client_epsilon, describe_example_epsilon
 from quorate.runs.federation.privacy_scope import check_private_training, collect_privacy_warnings, describe_scope
 from quorate.runs.recipe.recipe import resolve
 from quorate.runs.result import summary
@@ -65,7 +65,7 @@ def test_a_meaningless_delta_is_warned_of(privacy, delta):
 
 
 def test_a_small_epsilon_with_a_large_delta_is_not_called_strong():
-    assert epsilon_of_clients(recipe_of(CLIENTS | {"delta": 0.5})).endswith(
+    assert describe_client_epsilon(recipe_of(CLIENTS | {"delta": 0.5})).endswith(
         "next to no protection; use a smaller delta"
     )
 
@@ -81,8 +81,8 @@ def test_identical_samples_are_warned_of(in_memory):
 
 @pytest.mark.integration
 def test_the_forecast_leaves_out_samples_that_are_held_out():
-    halved = epsilon_of_examples(recipe_of(EXAMPLES, held_out=0.5), training_of())
-    assert halved == epsilon_of_examples(recipe_of(EXAMPLES), training_of((X[:100], Y[:100])))
+    halved = describe_example_epsilon(recipe_of(EXAMPLES, held_out=0.5), training_of())
+    assert halved == describe_example_epsilon(recipe_of(EXAMPLES), training_of((X[:100], Y[:100])))
 
 
 def test_what_a_step_of_dp_sgd_would_refuse_is_refused_before():

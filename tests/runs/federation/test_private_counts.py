@@ -11,8 +11,8 @@ import pytest
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.privacy.differential.accounting import epsilon, normalize_releases
-from quorate.runs.federation.expected_privacy import epsilon_of_examples
-from quorate.runs.federation.private_counts import charges, deviation, noisy, told
+from quorate.runs.federation.expected_privacy import describe_example_epsilon
+from quorate.runs.federation.private_counts import count_privacy_charges, count_noise_std, add_count_noise, describe_shared_columns
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.encoding import fit_input_feature
@@ -53,30 +53,30 @@ def test_a_row_moves_the_counts_of_k_columns_by_the_root_of_k(tmp_path):
     without = ByName({name: each.take(pl.Series(range(499))) for name, each in columns.items()})
     moved = np.linalg.norm(count_rows(columns, agreed) - count_rows(without, agreed))
     assert moved == pytest.approx(sqrt(6))
-    assert deviation(recipe(tmp_path), 6) == pytest.approx(8.0 * moved)
-    noise = noisy(np.zeros(20_000), 8.0 * moved)
+    assert count_noise_std(recipe(tmp_path), 6) == pytest.approx(8.0 * moved)
+    noise = add_count_noise(np.zeros(20_000), 8.0 * moved)
     assert noise.std() == pytest.approx(8.0 * moved, rel=0.05)
 
 
 def test_epsilon_is_that_of_the_closed_form_of_gaussian_mechanisms(tmp_path):
     """Source: Balle and Wang, "Improving the Gaussian mechanism for differential privacy", ICML 2018, theorem 8."""
-    (charge,) = charges(recipe(tmp_path, count_noise_multiplier=5.0), ["0", "1"])
+    (charge,) = count_privacy_charges(recipe(tmp_path, count_noise_multiplier=5.0), ["0", "1"])
     found = epsilon(normalize_releases({charge.release: charge.times}), 1e-5)
     phi, shift = NormalDist().cdf, sqrt(3) / 5.0  # of three releases together
     assert phi(shift / 2 - found / shift) - exp(found) * phi(-shift / 2 - found / shift) == pytest.approx(
         1e-5, rel=1e-3
     )
-    assert charges(recipe(tmp_path, {"features": [{"name": "sick", "kind": "category"}]}), ["0"]) == []
+    assert count_privacy_charges(recipe(tmp_path, {"features": [{"name": "sick", "kind": "category"}]}), ["0"]) == []
 
 
 def test_names_of_rare_categories_leave_no_site_unless_the_recipe_has_them(tmp_path):
-    found = {each.name: each.categories for each in told(recipe(tmp_path), site(2000), "sick")}
+    found = {each.name: each.categories for each in describe_shared_columns(recipe(tmp_path), site(2000), "sick")}
     assert (found["ward"], found["sick"]) == (("a", "b"), ("no", "yes"))
     known = recipe(tmp_path, {"categories": {"ward": ["rare", "b", "a"]}})
-    found = {each.name: each.categories for each in told(known, site(30), "sick")}
+    found = {each.name: each.categories for each in describe_shared_columns(known, site(30), "sick")}
     assert (found["ward"], found["sick"]) == (("a", "b", "rare"), ())
     with pytest.raises(DataError, match="`sick` can't be predicted: fewer than two of its classes"):
-        merge_schemas([told(known, site(30), "sick")] * 2)
+        merge_schemas([describe_shared_columns(known, site(30), "sick")] * 2)
 
 
 def agreed_with_noise(sites, multiplier=8.0):
@@ -111,13 +111,13 @@ def test_columns_that_noise_hides_are_left_out():
 
 def test_noise_that_hides_a_whole_site_is_refused(tmp_path):
     with pytest.raises(RecipeError, match="noise that hides a whole site would drown these counts"):
-        deviation(recipe(tmp_path, clip_norm=1.0, noise_multiplier=1.0), 3)
+        count_noise_std(recipe(tmp_path, clip_norm=1.0, noise_multiplier=1.0), 3)
 
 
 def test_the_forecast_contains_the_counts(tmp_path):
     rows = "".join(f"{n % 90 / 2},{'ny'[n % 2]}\n" for n in range(600))
     (tmp_path / "a.csv").write_text(f"age,sick\n{rows}")
     chosen = recipe(tmp_path, max_epsilon=0.5)
-    text = epsilon_of_examples(chosen, chosen.training(3, tmp_path))
+    text = describe_example_epsilon(chosen, chosen.training(3, tmp_path))
     assert ", with the counts by which sites agree on columns, delta" in text
     assert text.endswith("; `max_epsilon` = 0.5 ends the run earlier")

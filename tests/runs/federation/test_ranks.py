@@ -8,7 +8,7 @@ import torch
 from quorate.core.errors import RunError
 from quorate.engines.grpc.relay.members import Ranks
 from quorate.runs.federation.agreement import fingerprints
-from quorate.runs.federation.ranks import ranks_of, shard_of, training_of_rank
+from quorate.runs.federation.ranks import assign_ranks, select_client_shard, training_of_rank
 from quorate.runs.recipe.recipe import parse
 
 RECIPE = """
@@ -34,8 +34,8 @@ def recipe(name="split_learning", workers=4, settings="", tables=""):
 
 
 def test_the_server_has_the_last_rank_of_programs_with_a_server():
-    assert ranks_of(recipe()) == Ranks(3, True, frozenset({1, 2}))
-    assert ranks_of(recipe("gossip")) == Ranks(4, False, frozenset())
+    assert assign_ranks(recipe()) == Ranks(3, True, frozenset({1, 2}))
+    assert assign_ranks(recipe("gossip")) == Ranks(4, False, frozenset())
 
 
 @pytest.mark.parametrize(
@@ -54,13 +54,13 @@ def test_the_server_has_the_last_rank_of_programs_with_a_server():
 )
 def test_recipes_that_a_federation_cannot_run_are_refused(given, problem):
     with pytest.raises(RunError, match=problem):
-        ranks_of(recipe(**given))
+        assign_ranks(recipe(**given))
 
 
 def test_a_rank_has_the_batches_of_the_simulation_though_it_knows_no_other_s_data():
     chosen = recipe()
     whole, task = chosen.training(4, None), chosen.task(None)
-    shards = [shard_of(chosen, task, (number, 3)) for number in range(3)]
+    shards = [select_client_shard(chosen, task, (number, 3)) for number in range(3)]
     samples = [len(shard) for shard in shards]
     for rank in range(3):
         own = training_of_rank(chosen, task, samples, rank, shards[rank])
@@ -70,7 +70,7 @@ def test_a_rank_has_the_batches_of_the_simulation_though_it_knows_no_other_s_dat
             assert [own.batch(other, step, 32).size for other in range(3)] == [
                 whole.batch(other, step, 32).size for other in range(3)
             ]
-    assert len(shard_of(chosen, task, None)) == len(task.train)
+    assert len(select_client_shard(chosen, task, None)) == len(task.train)
     many = training_of_rank(chosen, task, [10**15, 1, 0])  # takes no memory
     assert [many.batch(rank, 7, 32).size for rank in range(3)] == [32, 1, 0]
 

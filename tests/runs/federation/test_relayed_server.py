@@ -19,7 +19,7 @@ from quorate.network.serialization import message_specs
 from quorate.runs import final_model, run_folder
 from quorate.runs import run as runs
 from quorate.runs.federation.relayed_client import run_rank
-from quorate.runs.federation.relayed_server import inform, run_server
+from quorate.runs.federation.relayed_server import notify_waiting_clients, run_server
 from quorate.runs.recipe.recipe import load
 from tests.commands import metrics
 from tests.engines.federation_lab import create_identities, run
@@ -287,7 +287,7 @@ def test_clients_that_are_started_after_the_end_are_informed_of_it(tmp_path, ide
     async def inform_again():
         listening = asyncio.get_running_loop().create_future()
         server = ServerIdentity.load(identities)
-        serving = inform(tmp_path / "run", recipe, server, "127.0.0.1:0", log.append, listening.set_result)
+        serving = notify_waiting_clients(tmp_path / "run", recipe, server, "127.0.0.1:0", log.append, listening.set_result)
         informing = asyncio.create_task(serving)
         port = await listening
         told = await asyncio.gather(*(join(number, port) for number in range(3)), return_exceptions=True)

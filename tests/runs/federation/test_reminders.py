@@ -7,7 +7,7 @@ import pytest
 from quorate.network.identity import provisioning, x509
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.identity.expiry import Reminders
-from quorate.runs.federation.reminders import _due
+from quorate.runs.federation.reminders import _due_reminders
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def said(server, monkeypatch, days, invited=True):
     start, reminders, lines = x509.now(), Reminders(), []
     for each in days:
         monkeypatch.setattr(x509, "now", lambda each=each: start + datetime.timedelta(days=each))
-        lines.append(list(_due(server, reminders, invited)))
+        lines.append(list(_due_reminders(server, reminders, invited)))
     return lines
 
 

@@ -97,10 +97,10 @@ def test_a_recipe_that_is_not_federated_is_refused(federation, tmp_path):
 def test_ports_are_the_federations_unless_others_are_named(federation):
     identity = ServerIdentity.load(federation)
     port, control = identity.registry.port, identity.registry.control_port
-    assert operators.Ports().of(identity) == (f"[::]:{port}", f"127.0.0.1:{control}")
-    assert operators.Ports("0.0.0.0", "10.0.0.1:5").of(identity) == (f"0.0.0.0:{port}", "10.0.0.1:5")
+    assert operators.Ports().resolve_addresses(identity) == (f"[::]:{port}", f"127.0.0.1:{control}")
+    assert operators.Ports("0.0.0.0", "10.0.0.1:5").resolve_addresses(identity) == (f"0.0.0.0:{port}", "10.0.0.1:5")
     with pytest.raises(RecipeError, match="is not an address"):
-        operators.Ports("a b").of(identity)
+        operators.Ports("a b").resolve_addresses(identity)
 
 
 def test_a_run_without_a_control_port_is_refused(tmp_path):

@@ -26,7 +26,7 @@ from quorate.exchange.codecs.qsgd import Qsgd
 from quorate.exchange.codecs.random_k import RandomK
 from quorate.exchange.codecs.sign import Sign
 from quorate.exchange.codecs.top_k import TopK
-from quorate.runs.flower.strategy import UpdateCodec, flat, likeness, mod, replaced, strategy
+from quorate.runs.flower.strategy import UpdateCodec, flatten_floats, array_schema, mod, unflatten_floats, strategy
 
 SHAPES = {"layer.bias": (3,), "layer.weight": (4, 3), "norm.count": ()}
 CODECS = [Identity(), Int8(), Qsgd(), RandomK(0.5), TopK(0.3), ErrorFeedback(TopK(0.3)), ErrorFeedback(Sign())]
@@ -68,20 +68,20 @@ def middle(updates: torch.Tensor, weights: torch.Tensor | None = None) -> torch.
 @settings(max_examples=20, deadline=None)
 def test_arrays_can_be_flattened_and_restored(seed):
     one, other = arrays(seed), arrays(seed + 1)
-    assert flat(one).shape == (15,)
-    back = replaced(other, flat(one))
-    assert torch.equal(flat(back), flat(one))
-    assert likeness(back) == likeness(one)
+    assert flatten_floats(one).shape == (15,)
+    back = unflatten_floats(other, flatten_floats(one))
+    assert torch.equal(flatten_floats(back), flatten_floats(one))
+    assert array_schema(back) == array_schema(one)
     assert int(back["norm.count"].numpy()) == seed + 1
 
 
 def test_an_aggregator_combines_the_clients_updates():
     start, replies = arrays(0), [trained(node, node) for node in (3, 1, 2)]
     combined, metrics = started(middle, start).aggregate_train(1, replies)
-    expected = torch.stack([flat(start) - flat(arrays(node)) for node in (1, 2, 3)]).median(dim=0).values
-    torch.testing.assert_close(flat(combined), flat(start) - expected)
+    expected = torch.stack([flatten_floats(start) - flatten_floats(arrays(node)) for node in (1, 2, 3)]).median(dim=0).values
+    torch.testing.assert_close(flatten_floats(combined), flatten_floats(start) - expected)
     assert metrics is not None
-    assert likeness(combined) == likeness(start)
+    assert array_schema(combined) == array_schema(start)
 
 
 def test_weights_are_the_clients_numbers_of_samples():
@@ -104,7 +104,7 @@ def test_a_strategy_decodes_what_a_mod_has_encoded(codec):
         for node, each in own.items():
             sent = message(node, RecordDict({"arrays": start, "config": ConfigRecord()}))
             replies.append(clients(sent, each, lambda *_, node=node: trained(node, node)))
-            assert likeness(replies[-1].content["arrays"]) != likeness(start)
+            assert array_schema(replies[-1].content["arrays"]) != array_schema(start)
         heard: dict[str, torch.Tensor] = {}
         around = started(
             lambda updates, weights, heard=heard: heard.setdefault("all", updates).mean(dim=0),
@@ -116,11 +116,11 @@ def test_a_strategy_decodes_what_a_mod_has_encoded(codec):
         for place, node in enumerate((1, 2)):
             said[node] += heard["all"][place]
             if codec == Identity():
-                torch.testing.assert_close(heard["all"][place], flat(start) - flat(arrays(node)))
+                torch.testing.assert_close(heard["all"][place], flatten_floats(start) - flatten_floats(arrays(node)))
     if isinstance(codec, ErrorFeedback):
         for node, each in own.items():
             residual = torch.from_numpy(np.array(each.state["quorate.codec"]["residual"].numpy()))
-            whole = 3 * (flat(start) - flat(arrays(node)))
+            whole = 3 * (flatten_floats(start) - flatten_floats(arrays(node)))
             torch.testing.assert_close(said[node] + residual, whole, atol=1e-4, rtol=1e-4)
     assert own[1].state["quorate"]["step"] == 3
 
@@ -154,7 +154,7 @@ def test_invalid_replies_are_excluded(what, aggregator):
     good = [trained(1, 1), trained(2, 2)]
     expected, _ = started(aggregator, arrays(0)).aggregate_train(1, good)
     combined, _ = started(aggregator, arrays(0)).aggregate_train(1, [trained(1, 1), trained(2, 2), invalid(what)])
-    assert torch.equal(flat(combined), flat(expected))
+    assert torch.equal(flatten_floats(combined), flatten_floats(expected))
 
 
 @pytest.mark.parametrize("spoil", ["tensors", "cut", "header", "plain"])
@@ -198,4 +198,4 @@ def test_the_example_learns_through_its_mod_and_strategy(monkeypatch):
             answer = example["client"](sent, each)
             replies.append(message(node, answer.content))
         model, _ = around.aggregate_train(round, replies)
-    assert float((flat(model) - 2.0).abs().max()) < 0.1
+    assert float((flatten_floats(model) - 2.0).abs().max()) < 0.1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import RecipeError
-from quorate.runs.pipelines import changed
+from quorate.runs.pipelines import override_tables
 from quorate.runs.pipelines.memory import require_memory
 from tests.runs.pipelines.recipes import UNEQUAL, recipe
 
@@ -19,7 +19,7 @@ def test_what_does_not_fit_is_refused_with_what_does(tmp_path):
     with pytest.raises(RecipeError, match=r"stage 0 of the pipeline takes .* of memory, but rank 0 has 3.50 kB") as no:
         fit(chosen)
     assert no.value.hint == "micro_batches = 16 in [program]"
-    fit(changed(chosen, program={"micro_batches": 16}))
+    fit(override_tables(chosen, program={"micro_batches": 16}))
     with pytest.raises(RecipeError) as no:
         fit(recipe(tmp_path, cluster={"memory": "2.5 kB"}, cut={"name": "equal"}))
     assert no.value.hint == "micro_batches = 16 in [program] and stage = 6 in [mesh] and workers = 6"

@@ -7,7 +7,7 @@ import pytest
 from quorate.runs import run as runs
 from quorate.runs import run_folder
 from quorate.runs.pipelines import planning
-from quorate.runs.pipelines.planning import decided
+from quorate.runs.pipelines.planning import resolve_pipeline
 from quorate.training.pass_times import PassTime, UnitTimes
 from tests.runs.pipelines.recipes import recipe
 
@@ -15,7 +15,7 @@ FAST_LINKS = {"seconds_per_sample": 1e-3, "uplink": float("inf"), "downlink": fl
 
 
 def decide(chosen, *, simulated=True):
-    return decided(chosen, chosen.workers, chosen.training(chosen.workers, None, divided=True), simulated=simulated)
+    return resolve_pipeline(chosen, chosen.workers, chosen.training(chosen.workers, None, divided=True), simulated=simulated)
 
 
 @pytest.mark.parametrize(("fixed", "expected"), [(0.0, 32), (1e-3, 8), (1.0, 1)])
@@ -36,7 +36,7 @@ def test_the_number_of_micro_batches_is_that_of_the_formula(fixed, expected, tmp
 def test_a_run_keeps_what_was_decided(tmp_path, without_reports):
     chosen = recipe(tmp_path, program={"micro_batches": "auto", "steps": 1})
     runs.simulate(chosen, 3, tmp_path / "run")
-    kept = run_folder.recipe_of(tmp_path / "run").tables["program"]["micro_batches"]
+    kept = run_folder.read_run_recipe(tmp_path / "run").tables["program"]["micro_batches"]
     assert kept == run_folder.read(tmp_path / "run")[planning.KEY]["micro_batches"] > 1
 
 

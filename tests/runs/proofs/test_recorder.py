@@ -20,7 +20,7 @@ from tests.proofs.loops import SIGNER
 def proven(folder, recipe, size, processes=False, **more):
     """Run a recipe of 20 steps with a proof, and sign it."""
     given = {"nonce": "ab", "every": 6, "disk_limit": None, "compress": False, **more}
-    chosen, facts = recorder.settings(recipe, size, None, **given)
+    chosen, facts = recorder.enable_proof(recipe, size, None, **given)
     if processes:
         run.processes(chosen, size, folder, None, False, facts)
     else:
@@ -31,7 +31,7 @@ def proven(folder, recipe, size, processes=False, **more):
 def test_a_proof_does_not_change_the_result_of_a_simulated_run(tmp_path):
     recipe = load(write_recipe(tmp_path, ready="local_sgd"))
     claim = proven(tmp_path / "run", recipe, 3)
-    again = run.simulate(recorder.settings(recipe, 3, None, "ab", 6, None, False)[0], 3, tmp_path / "plain")
+    again = run.simulate(recorder.enable_proof(recipe, 3, None, "ab", 6, None, False)[0], 3, tmp_path / "plain")
     assert (
         json.loads((tmp_path / "run" / "run.json").read_text())["result"]["parameters_sha256"]
         == again["parameters_sha256"]
@@ -58,7 +58,7 @@ def test_real_processes_give_the_same_proof_as_the_simulation(tmp_path):
 def test_an_interrupted_run_is_resumed_with_its_proof(tmp_path, monkeypatch):
     recipe = load(write_recipe(tmp_path))
     whole = proven(tmp_path / "whole", recipe, 2)
-    chosen, facts = recorder.settings(recipe, 2, None, "ab", 6, None, False)
+    chosen, facts = recorder.enable_proof(recipe, 2, None, "ab", 6, None, False)
     commit = recorder.ProofRecorder.commit
 
     def torn(self, rank, step, *rest):

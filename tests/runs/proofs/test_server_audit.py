@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 
 from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.proofs.commitments import CLIENT_FILE, FILE, CommittedRound, read
-from quorate.runs.proofs.round_archive import path_of
+from quorate.runs.proofs.round_archive import archive_path
 from quorate.runs.proofs.server_audit import audit
 from tests.proofs.served import CLIENT, RECIPE, ROUND, dropped, half_samples, same, scaled, serve
 
@@ -127,9 +127,9 @@ def test_commitments_that_were_altered_are_detected(change, says, honest, tmp_pa
 
 def test_archived_replies_and_the_final_model_must_match_the_commitments(honest, tmp_path):
     run = shutil.copytree(honest, tmp_path / "run")
-    held = load_file(path_of(run, 2))
+    held = load_file(archive_path(run, 2))
     held["replies.1.update.0"][0] += 1
-    save_file(held, path_of(run, 2))
+    save_file(held, archive_path(run, 2))
     final = load_file(run / "parameters.safetensors")
     save_file({name: tensor + 1 for name, tensor in final.items()}, run / "parameters.safetensors")
     findings = found(run)
@@ -150,10 +150,10 @@ def test_client_records_can_be_given_file_by_file(honest, tmp_path):
 
 def test_a_run_without_commitments_and_damaged_files_are_refused(honest, tmp_path):
     run = shutil.copytree(honest, tmp_path / "run")
-    path_of(run, 4).write_bytes(b"\xff" * 100)
+    archive_path(run, 4).write_bytes(b"\xff" * 100)
     with pytest.raises(QuorateError, match=r"round-00000004.safetensors` is missing or damaged"):
         audit(run)
-    save_file({"parameters": torch.zeros(3)}, path_of(run, 4))
+    save_file({"parameters": torch.zeros(3)}, archive_path(run, 4))
     with pytest.raises(QuorateError, match="has no"):
         audit(run)
     (run / FILE).write_text("".join(lines_of(run)).replace('"client":2', '"client":2000000'))

@@ -16,7 +16,7 @@ from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.collectives.ring import ring
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.sparse_collectives.tree import tree
-from quorate.runs.recipe.builders import codec_of, exchange_of, require_collective_communication
+from quorate.runs.recipe.builders import build_codec_chain, build_exchange, require_collective_communication
 
 HERE = Path()
 TABLES = {name: {"name": name} for name in ("error_feedback", "top_k", "int8", "identity")}
@@ -34,20 +34,20 @@ TABLES = {name: {"name": name} for name in ("error_feedback", "top_k", "int8", "
     ],
 )
 def test_tables_are_codecs_in_their_order_and_one_about_others_takes_all_that_follow(names, codec):
-    assert codec_of("codec", [TABLES[name] for name in names], HERE) == codec
+    assert build_codec_chain("codec", [TABLES[name] for name in names], HERE) == codec
 
 
 def test_a_codec_that_is_switched_off_is_none():
-    assert codec_of("codec", [{"name": "adaptive", "enabled": False}], HERE) == Identity()
+    assert build_codec_chain("codec", [{"name": "adaptive", "enabled": False}], HERE) == Identity()
 
 
 @pytest.mark.parametrize("name", ["top_k", "random_k", "gaussian_k", "sampled_k", "redsync", "dgc_sample"])
 @pytest.mark.parametrize("ratio", [0, -1, 1.5])
 def test_a_ratio_that_is_no_part_is_refused_with_one_that_can_be_typed_in(name, ratio):
     with pytest.raises(RecipeError, match=rf"\[codec\] `ratio`: input should be .*, got {ratio}") as error:
-        codec_of("codec", [{"name": name, "ratio": ratio}], HERE)
+        build_codec_chain("codec", [{"name": name, "ratio": ratio}], HERE)
     assert error.value.hint == "ratio = 0.001"
-    assert codec_of("codec", [{"name": name, **tomllib.loads(error.value.hint)}], HERE).ratio == 0.001
+    assert build_codec_chain("codec", [{"name": name, **tomllib.loads(error.value.hint)}], HERE).ratio == 0.001
 
 
 @pytest.mark.parametrize(
@@ -66,20 +66,20 @@ def test_a_ratio_that_is_no_part_is_refused_with_one_that_can_be_typed_in(name, 
 )
 def test_tables_that_make_no_codec_are_refused(tables, says):
     with pytest.raises(RecipeError) as error:
-        codec_of("codec", tables, HERE)
+        build_codec_chain("codec", tables, HERE)
     assert says in str(error.value)
     assert "`chain`," not in str(error.value)
 
 
 def test_an_exchange_is_put_together_from_its_tables():
     tables = {"codec": [], "aggregator": {"name": "mean"}, "collective": {"name": "ring"}}
-    exchange = exchange_of(tables | {"sparse_collective": {"name": "gather"}}, HERE)
+    exchange = build_exchange(tables | {"sparse_collective": {"name": "gather"}}, HERE)
     assert (exchange.codec, exchange.aggregator, exchange.collective) == (Identity(), mean, ring)
     tables |= {"codec": [TABLES["top_k"]], "collective": {"name": "backend"}, "sparse_collective": {"name": "tree"}}
     with pytest.raises(RecipeError, match="drops entries from the sum, which would be lost without error feedback"):
-        exchange_of(tables, HERE)
+        build_exchange(tables, HERE)
     tables["codec"] = [TABLES["error_feedback"], TABLES["top_k"]]
-    assert exchange_of(tables, HERE).sparse_collective is tree
+    assert build_exchange(tables, HERE).sparse_collective is tree
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from quorate.core.cluster import bytes_per_second, seconds
 from quorate.core.energy_settings import Power
 from quorate.runs.recipe.cluster_file import load_cluster
-from quorate.runs.recipe.cluster_text import _RATES, _SECONDS, Machine, cluster_text, quantity
+from quorate.runs.recipe.cluster_text import _RATES, _SECONDS, Machine, cluster_text, format_quantity
 
 FAST = Machine(host="a", seconds_per_sample=1e-4, uplink=12.5e6, downlink=12.5e6, latency=5e-4)
 
@@ -62,11 +62,11 @@ def test_every_machine_is_read_as_it_was_measured(tmp_path_factory, machines):
 
 @given(st.floats(1e-7, 1e6))
 def test_quantities_have_three_digits_and_a_unit_that_people_write(value):
-    assert seconds(quantity(value, _SECONDS)) == pytest.approx(value, rel=0.006)
-    assert bytes_per_second(quantity(value * 1e5, _RATES)) == pytest.approx(value * 1e5, rel=0.006)
+    assert seconds(format_quantity(value, _SECONDS)) == pytest.approx(value, rel=0.006)
+    assert bytes_per_second(format_quantity(value * 1e5, _RATES)) == pytest.approx(value * 1e5, rel=0.006)
 
 
 def test_rounding_does_not_leave_a_thousand_of_a_unit():
-    assert quantity(0.0009999, _SECONDS) == "1 ms"
-    assert quantity(0.0, _SECONDS) == "0 ns"
-    assert quantity(125e6, _RATES) == "1 Gbit/s"
+    assert format_quantity(0.0009999, _SECONDS) == "1 ms"
+    assert format_quantity(0.0, _SECONDS) == "0 ns"
+    assert format_quantity(125e6, _RATES) == "1 Gbit/s"

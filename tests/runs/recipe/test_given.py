@@ -21,12 +21,12 @@ from quorate.tasks.digits import digits
 
 def test_a_task_is_found_by_its_name():
     task = digits()
-    assert registry.find("task", given.named(task))() is task
+    assert registry.find("task", given.register_task(task))() is task
 
 
 def test_a_function_of_a_module_keeps_its_own_name():
-    assert given.named(digits) == "quorate.tasks.digits:digits"
-    assert given.named(lambda: digits()).startswith("quorate.runs.recipe.given:")
+    assert given.register_task(digits) == "quorate.tasks.digits:digits"
+    assert given.register_task(lambda: digits()).startswith("quorate.runs.recipe.given:")
 
 
 @pytest.mark.parametrize(
@@ -41,19 +41,19 @@ def test_a_function_of_a_module_keeps_its_own_name():
     ],
 )
 def test_parts_that_are_objects_have_tables(kind, part, table):
-    assert given.table_of(kind, part) == table
+    assert given.component_to_table(kind, part) == table
 
 
 def test_a_codec_about_others_gives_one_recipe_builds_again():
     codec = ErrorFeedback(Chain((TopK(0.1), Int8())), warm_up=3)
-    assert given.recipe_of("first_run", {"codec": codec}).exchange.codec == codec
+    assert given.build_recipe("first_run", {"codec": codec}).exchange.codec == codec
 
 
 def test_a_part_that_no_module_holds_is_found_while_the_program_lives():
     class Own(FedProx):
         pass
 
-    recipe = given.recipe_of("federated/fed_avg", {"algorithm": Own(mu=0.3)})
+    recipe = given.build_recipe("federated/fed_avg", {"algorithm": Own(mu=0.3)})
     assert type(recipe.program.keywords["algorithm"]) is Own
     with pytest.raises(RecipeError, match="this run's algorithm was an object in the memory"):
         given.__getattr__("algorithm_999")
@@ -61,4 +61,4 @@ def test_a_part_that_no_module_holds_is_found_while_the_program_lives():
 
 def test_settings_that_no_recipe_can_hold_are_refused():
     with pytest.raises(RecipeError, match=r"\[aggregator\] `f` is an object"):
-        given.table_of("aggregator", partial(trimmed_mean, f=len))
+        given.component_to_table("aggregator", partial(trimmed_mean, f=len))

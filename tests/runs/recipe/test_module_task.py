@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import quorate
 from quorate.core.errors import QuorateError
-from quorate.runs.recipe.given import recipe_of
-from quorate.runs.run import configured
+from quorate.runs.recipe.given import build_recipe
+from quorate.runs.run import apply_overrides
 
 pytestmark = pytest.mark.usefixtures("without_reports")
 X, Y = torch.linspace(-1, 1, 80).reshape(20, 4).sin(), torch.arange(20) % 3
@@ -66,7 +66,7 @@ def test_a_copy_is_trained_from_the_present_weights(model, form):
 )
 def test_a_fifth_of_any_form_of_data_is_held_out(model, data):
     notes = []
-    task = recipe_of(model, {"train_data": data}, notes.append).task(None)
+    task = build_recipe(model, {"train_data": data}, notes.append).task(None)
     train, test = (next(iter(each.batches(20)))[0] for each in (task.train, task.test))
     assert sorted([*train.tolist(), *test.tolist()]) == sorted(X.tolist())
     assert len(test) == 4
@@ -80,7 +80,7 @@ def test_a_fifth_of_any_form_of_data_is_held_out(model, data):
 @pytest.mark.parametrize(("more", "batch", "said"), [({}, 5, "takes batches of 5"), ({"batch": 2}, 2, "not used")])
 def test_the_batch_size_of_a_loader_counts_unless_another_is_given(model, more, batch, said):
     notes = []
-    recipe = recipe_of(model, {"train_data": DataLoader(TensorDataset(X, Y), 5, shuffle=True), **more}, notes.append)
+    recipe = build_recipe(model, {"train_data": DataLoader(TensorDataset(X, Y), 5, shuffle=True), **more}, notes.append)
     assert recipe.tables["program"]["batch"] == batch
     assert said in notes[0]
 
@@ -134,10 +134,10 @@ def test_a_sweep_is_reused_only_for_the_same_weights_and_data(model):
 
 def test_only_a_default_cohort_shrinks_with_the_workers(model):
     task = quorate.Task(model, functional.cross_entropy, (X, Y), (X, Y))
-    recipe = recipe_of(task, {"program": "federated", "rounds": 2})
-    assert [configured(recipe, None, workers).program.keywords["cohort"] for workers in (3, 9)] == [3, 8]
+    recipe = build_recipe(task, {"program": "federated", "rounds": 2})
+    assert [apply_overrides(recipe, None, workers).program.keywords["cohort"] for workers in (3, 9)] == [3, 8]
     with pytest.raises(QuorateError, match="of the 3 clients"):
-        configured(recipe_of(task, {"program": {"name": "federated", "rounds": 2, "cohort": 8}}), None, 3).plan(3)
+        apply_overrides(build_recipe(task, {"program": {"name": "federated", "rounds": 2, "cohort": 8}}), None, 3).plan(3)
 
 
 @pytest.mark.integration

@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 
 from quorate.core.cluster import Cluster
 from quorate.runs.recipe.recipe import load, resolve
-from quorate.runs.recipe.recipe_tables import cluster_table, tables_of, with_program, written
+from quorate.runs.recipe.recipe_tables import cluster_table, minimal_tables, with_program, format_recipe
 from tests.commands import READY
 
 
 @pytest.mark.parametrize("ready", [*READY, "pipeline", "compressed/top_k", "robust"])
 def test_the_tables_without_defaults_give_the_same_recipe(ready):
     recipe = load(Path(ready))
-    text = written(tables_of(recipe), "a comment\nof two lines")
+    text = format_recipe(minimal_tables(recipe), "a comment\nof two lines")
     assert text.startswith("# a comment\n# of two lines\n")
     assert resolve(tomllib.loads(text), recipe.name, recipe.folder).to_toml() == recipe.to_toml()
 
@@ -30,7 +30,7 @@ def test_quantities_with_units_are_read_as_the_same_numbers(seconds, rate, laten
 
 
 def test_another_program_keeps_task_optimizer_and_machines():
-    tables = tables_of(load(Path("diloco")))
+    tables = minimal_tables(load(Path("diloco")))
     other = with_program(tables, {"name": "gossip", "steps": 5}, topology={"name": "ring"}, codec=[])
     assert other.keys() == (tables.keys() - {"period", "outer_optimizer"}) | {"topology"}
     assert all(other[key] == tables[key] for key in ("task", "optimizer", "cluster"))

@@ -4,7 +4,7 @@ import pytest
 
 from quorate.core import limits
 from quorate.core.errors import RecipeError
-from quorate.runs.recipe.given import recipe_of
+from quorate.runs.recipe.given import build_recipe
 from quorate.runs.recipe.recipe import resolve
 
 PLAIN = {"task": {"name": "digits"}, "program": {"name": "synchronous_sgd", "steps": 1}, "optimizer": {"name": "adam"}}
@@ -62,4 +62,4 @@ def test_a_link_may_have_no_limit():
 def test_invalid_toml_is_a_recipe_error_in_programs_too(tmp_path, text):
     (tmp_path / "a.toml").write_text(text)
     with pytest.raises(RecipeError, match="recipe `a` is not valid TOML"):
-        recipe_of(tmp_path / "a.toml", {})
+        build_recipe(tmp_path / "a.toml", {})

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from quorate.core.cluster import Cluster, Distribution
 from quorate.core.prng import Rand
 from quorate.runs.recipe.cluster_file import load_cluster
-from quorate.runs.recipe.slow_machines import fastest, slowest, without
+from quorate.runs.recipe.slow_machines import fastest, slowest, cluster_without
 
 
 def test_the_slowest_machines_are_those_with_slow_processors_or_links():
@@ -25,7 +25,7 @@ def test_the_other_machines_keep_their_speeds_and_links(left_out, drawn):
         speeds = Distribution(name="lognormal")
         cluster = Cluster(seconds_per_sample=speeds, node=cluster.node)
     kept = [rank for rank in range(8) if rank not in left_out]
-    fewer = without(cluster, 8, sorted(left_out), rand)
+    fewer = cluster_without(cluster, 8, sorted(left_out), rand)
     for place, rank in enumerate(kept):
         assert fewer.speed(place, rand)(0, 0) == cluster.speed(rank, rand)(0, 0)
         for field in ("uplink", "downlink", "latency", "watts", "price"):

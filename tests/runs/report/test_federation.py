@@ -7,9 +7,9 @@ import time
 import numpy as np
 import pytest
 
-from quorate.runs.report.federation import drift, labels, participation, pictures, privacy, replies, served
+from quorate.runs.report.federation import draw_client_drift, draw_label_distribution, draw_participation, pictures, draw_privacy, draw_rounds, draw_client_results
 from quorate.runs.report.page import write_report
-from quorate.runs.report.rounds import clients, rounds
+from quorate.runs.report.rounds import read_client_results, read_run_rounds
 from quorate.runs.report.run_record import load
 from quorate.runs.report.table import cells, titles
 from tests.runs.report.runs import write_run
@@ -73,23 +73,23 @@ def test_federations_are_compared_in_rounds(tmp_path):
 
 
 def test_fates_are_drawn_as_they_were(tmp_path):
-    noted = rounds(write_federation(tmp_path / "a"))
-    picture = replies(noted)
+    noted = read_run_rounds(write_federation(tmp_path / "a"))
+    picture = draw_rounds(noted)
     drawn = {trace.name: list(trace.y) for trace in picture.figure.data}
     assert drawn["accepted"] == [3.0] * 40
     assert drawn["late"] == drawn["refused"] == drawn["gone"] == [1.0] * 40
     assert (drawn["up"][-1], drawn["down"][-1]) == (40.0, 120.0)
     assert "120 accepted, 40 late, 40 refused, 40 gone" in picture.reading
     assert "client 0: </script>" in picture.reading
-    part = participation(noted, 8)
+    part = draw_participation(noted, 8)
     taken = next(trace for trace in part.figure.data if trace.name == "accepted")
     assert sum(taken.y) == 120
 
 
 @pytest.mark.parametrize("number", [200, 201, 1000, 1037])
 def test_many_rounds_are_added_up(tmp_path, number):
-    noted = rounds(write_federation(tmp_path / "a", number=number))
-    figure = replies(noted).figure
+    noted = read_run_rounds(write_federation(tmp_path / "a", number=number))
+    figure = draw_rounds(noted).figure
     taken = next(trace for trace in figure.data if trace.name == "accepted")
     assert len(taken.x) <= 200
     assert taken.x[-1] == number
@@ -108,24 +108,24 @@ def test_ten_thousand_clients_stay_small_and_quick(tmp_path):
 
 def test_who_is_worse_off_is_counted(tmp_path):
     write_federation(tmp_path / "a")
-    known = clients(tmp_path / "a")
+    known = read_client_results(tmp_path / "a")
     worse = int((known.values["federated"] < known.values["alone"]).sum())
-    assert f"{worse} of 8 have a better result alone" in served(known).reading
+    assert f"{worse} of 8 have a better result alone" in draw_client_results(known).reading
 
 
 def test_distance_of_labels_by_hand():
-    apart = labels(np.array([[4.0, 0.0], [0.0, 4.0], [2.0, 2.0]]), 3)
+    apart = draw_label_distribution(np.array([[4.0, 0.0], [0.0, 4.0], [2.0, 2.0]]), 3)
     assert "33.3 %" in apart.reading
     assert "Shows" not in apart.reading
-    alike = labels(np.array([[1.0, 3.0], [2.0, 6.0], [0.0, 0.0]]), 5)
+    alike = draw_label_distribution(np.array([[1.0, 3.0], [2.0, 6.0], [0.0, 0.0]]), 5)
     assert "Shows the first 3 of 5 clients" in alike.reading
 
 
 def test_drift_needs_both_lengths():
-    assert drift([{"step": 1.0, "client_norm": 2.0}]) is None
-    assert drift([{"step": 1.0, "client_norm": float("inf"), "step_norm": 1.0}]) is None
-    assert "is 4." in drift([{"step": 1.0, "client_norm": 2.0, "step_norm": 0.5}]).reading
-    assert drift([{"step": 1.0, "client_norm": 0.0, "step_norm": 0.0}]) is not None
+    assert draw_client_drift([{"step": 1.0, "client_norm": 2.0}]) is None
+    assert draw_client_drift([{"step": 1.0, "client_norm": float("inf"), "step_norm": 1.0}]) is None
+    assert "is 4." in draw_client_drift([{"step": 1.0, "client_norm": 2.0, "step_norm": 0.5}]).reading
+    assert draw_client_drift([{"step": 1.0, "client_norm": 0.0, "step_norm": 0.0}]) is not None
 
 
 def test_a_federation_that_was_killed_at_once_is_told(tmp_path):
@@ -136,8 +136,8 @@ def test_a_federation_that_was_killed_at_once_is_told(tmp_path):
 
 
 def test_accuracy_is_drawn_against_epsilon():
-    assert privacy([{"step": 1.0, "accuracy": 0.5}]) is None
-    drawn = privacy([{"accuracy": 0.5, "epsilon": 1.0}, {"step": 3.0}, {"accuracy": 0.75, "epsilon": 2.5}])
+    assert draw_privacy([{"step": 1.0, "accuracy": 0.5}]) is None
+    drawn = draw_privacy([{"accuracy": 0.5, "epsilon": 1.0}, {"step": 3.0}, {"accuracy": 0.75, "epsilon": 2.5}])
     assert list(drawn.figure.data[0].x) == [1.0, 2.5]
     assert "2.5 in the end" in drawn.reading
-    assert "example" in privacy([{"test_loss": 0.5, "example_epsilon": 1.0}]).reading
+    assert "example" in draw_privacy([{"test_loss": 0.5, "example_epsilon": 1.0}]).reading

@@ -15,7 +15,7 @@ def runs(tmp_path):
 
 def test_runs_that_differ_in_their_seeds_are_one_method(runs, tmp_path):
     other = write_run(tmp_path / "other", steps=30)
-    methods = figure_file.methods_of([load(each) for each in (*runs, other)])
+    methods = figure_file.group_by_method([load(each) for each in (*runs, other)])
     assert {name: len(each) for name, each in methods.items()} == {"steps=20": 2, "steps=30": 1}
 
 

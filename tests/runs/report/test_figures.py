@@ -82,7 +82,7 @@ def test_very_long_curves_are_thinned_out_and_keep_their_ends(tmp_path):
 
 
 def test_the_timeline_is_three_lines_with_holes(record):
-    figure = figures.timeline(record.trace, virtual=True).figure
+    figure = figures.draw_timeline(record.trace, virtual=True).figure
     assert {line.name for line in figure.data} == set(KINDS)
     computing = next(line for line in figure.data if line.name == "computing")
     assert len(computing.x) == 3 * 4 * 20
@@ -93,7 +93,7 @@ def test_the_timeline_is_three_lines_with_holes(record):
 
 def test_touching_intervals_become_one():
     intervals = {"computing": np.array([[1, 0, 1], [1, 1, 2], [1, 3, 4], [1, 3.5, 3.7], [1, 5, 5]])}
-    (row,) = figures._stretches(empty(intervals=intervals), np.array([1.0]), 5.0)["computing"]
+    (row,) = figures._timeline_intervals(empty(intervals=intervals), np.array([1.0]), 5.0)["computing"]
     assert row.tolist() == [[0, 0, 2], [0, 3, 4]]
 
 
@@ -101,7 +101,7 @@ def test_a_crowded_timeline_is_thinned_and_opens_at_its_beginning():
     starts = np.arange(200_000) * 1.0
     rows = np.column_stack([starts % 4, starts, starts + 0.5])
     trace = empty(size=4, seconds=4e5, until=2e5, intervals={**dict.fromkeys(KINDS, rows[:0]), "computing": rows})
-    picture = figures.timeline(trace, virtual=False)
+    picture = figures.draw_timeline(trace, virtual=False)
     assert len(picture.figure.to_json()) < 3_000_000
     assert picture.figure.layout.xaxis.range[1] == pytest.approx(96 / 3600)
     assert "Opens at the first 96.0 s" in picture.reading
@@ -109,7 +109,7 @@ def test_a_crowded_timeline_is_thinned_and_opens_at_its_beginning():
 
 def test_the_matrix_adds_up_neighbours_and_loses_no_byte():
     links = np.array([[0, 999, 3e6, 1], [1, 998, 2e6, 1], [500, 500, 7e6, 2]])
-    picture = figures.matrix(empty(size=1000, links=links))
+    picture = figures.draw_traffic_matrix(empty(size=1000, links=links))
     z = np.array(picture.figure.data[0].z, dtype=float)
     assert z.shape == (125, 125)
     assert z[0, 124] == 5
@@ -119,7 +119,7 @@ def test_the_matrix_adds_up_neighbours_and_loses_no_byte():
 
 
 def test_links_without_messages_are_white_and_zero_bytes_are_not():
-    z = figures.matrix(empty(links=np.array([[0, 1, 0, 3], [1, 0, 0, 0]]))).figure.data[0].z
+    z = figures.draw_traffic_matrix(empty(links=np.array([[0, 1, 0, 3], [1, 0, 0, 0]]))).figure.data[0].z
     assert np.array_equal(z, [[np.nan, 0], [np.nan, np.nan]], equal_nan=True)
 
 
@@ -129,7 +129,7 @@ def test_nothing_to_draw_is_said():
 
 
 def test_bars_stack_the_seconds_of_each_worker(record):
-    figure = figures.times(record.trace).figure
+    figure = figures.draw_worker_times(record.trace).figure
     assert figure.layout.barmode == "stack"
     assert [list(bar.x) for bar in figure.data] == [["0", "1", "2", "3"]] * 3
     assert figure.layout.yaxis.title.text == "time (ms)"
@@ -137,12 +137,12 @@ def test_bars_stack_the_seconds_of_each_worker(record):
 
 @pytest.mark.parametrize("n", [1, 64, 65, 10_000])
 def test_workers_shown_are_few_and_spread(n):
-    chosen = figures.spread(n)
+    chosen = figures.evenly_spaced_indices(n)
     assert len(set(chosen)) == min(n, 64)
     assert (chosen[0], chosen[-1]) == (0, n - 1)
 
 
 def test_hosts_are_escaped(record):
     worker = replace(record.trace.workers[0], host="<a href='x'>")
-    figure = figures.times(replace(record.trace, workers=(worker,))).figure
+    figure = figures.draw_worker_times(replace(record.trace, workers=(worker,))).figure
     assert "<a" not in json.dumps(figure.data[0].hovertext)

@@ -3,7 +3,7 @@ from __future__ import annotations
 import numpy as np
 import plotly.graph_objects as go
 
-from quorate.runs.report.lines import LABELS, band, label_ends, room, shortened
+from quorate.runs.report.lines import LABELS, band, label_ends, label_margin, shorten_label
 
 
 def test_a_band_holds_the_mean_and_the_range_where_all_curves_are_known():
@@ -28,5 +28,5 @@ def test_labels_stand_apart_and_keep_their_order():
 
 
 def test_long_names_are_shortened_and_stay_escaped():
-    assert shortened("&lt;b&gt;" * 10) == "&lt;b&gt;" * 7 + "&lt;b\N{HORIZONTAL ELLIPSIS}"
-    assert room(["a" * 100]) == room(["a" * 24])
+    assert shorten_label("&lt;b&gt;" * 10) == "&lt;b&gt;" * 7 + "&lt;b\N{HORIZONTAL ELLIPSIS}"
+    assert label_margin(["a" * 100]) == label_margin(["a" * 24])

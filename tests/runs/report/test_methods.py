@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.runs.report.figure_file import methods_of
-from quorate.runs.report.run_record import Result, RunRecord, line_names, name_methods, names
+from quorate.runs.report.figure_file import group_by_method
+from quorate.runs.report.run_record import Result, RunRecord, line_names, name_methods, unique_run_names
 
 
 def record(text, seed=0, digest="a", **facts):
@@ -49,7 +49,7 @@ def test_runs_before_and_after_a_change_of_code_are_not_averaged():
 
 def test_a_report_of_trials_has_no_hashes():
     records = [record(f"lr = {lr}", seed) for lr in (1, 2) for seed in (0, 1)]
-    assert names(records) == ["lr=1, seed 0", "lr=1, seed 1", "lr=2, seed 0", "lr=2, seed 1"]
+    assert unique_run_names(records) == ["lr=1, seed 0", "lr=1, seed 1", "lr=2, seed 0", "lr=2, seed 1"]
     assert line_names(records) == ["lr=1", "lr=1", "lr=2", "lr=2"]
     assert line_names([replace(each, folder=Path(name)) for each, name in zip(records, "abcd", strict=True)]) == [
         *"abcd"
@@ -58,4 +58,4 @@ def test_a_report_of_trials_has_no_hashes():
 
 def test_a_figure_orders_lines_by_their_numbers_and_counts_unfinished_runs():
     records = [record("tau = 16"), record("tau = 4"), record("tau = 4", 1, status="failed")]
-    assert list(methods_of(records)) == ["tau=4 (1 of 2 unfinished)", "tau=16"]
+    assert list(group_by_method(records)) == ["tau=4 (1 of 2 unfinished)", "tau=16"]

@@ -10,7 +10,7 @@ import pytest
 from plotly.offline import get_plotlyjs
 
 from quorate.core.errors import QuorateError
-from quorate.runs.report.page import embedded, write_report
+from quorate.runs.report.page import script_safe_json, write_report
 from tests.runs.report.runs import DIGEST, write_run
 
 HOSTILE = "</script><script>alert(1)</script>"
@@ -64,8 +64,8 @@ def test_hostile_names_stay_text(tmp_path, number):
 
 def test_embedded_json_means_the_same_and_cannot_end_the_script():
     value = {"a": f"{HOSTILE}<!--&\u2028\u2029"}
-    assert json.loads(embedded(value)) == value
-    assert not set("<>&\u2028\u2029") & set(embedded(value))
+    assert json.loads(script_safe_json(value)) == value
+    assert not set("<>&\u2028\u2029") & set(script_safe_json(value))
 
 
 def test_nothing_is_loaded_from_anywhere(tmp_path):

@@ -6,7 +6,7 @@ import math
 import pytest
 
 from quorate.core.errors import DataError, QuorateError
-from quorate.runs.report.run_record import load, names
+from quorate.runs.report.run_record import load, unique_run_names
 from tests.runs.report.runs import DIGEST, write_run
 
 
@@ -107,17 +107,17 @@ def test_damage_is_refused_with_the_name_of_the_file(tmp_path, file, text, says)
 
 def test_runs_of_the_same_name_are_told_apart(tmp_path):
     records = [load(write_run(tmp_path / parent / "run", steps=1)) for parent in ("a", "b")]
-    assert names(records) == ["a/run", "b/run"]
-    assert names([records[0], records[0]]) == ["a/run (1)", "a/run (2)"]
-    assert names(records[:1]) == ["run"]
+    assert unique_run_names(records) == ["a/run", "b/run"]
+    assert unique_run_names([records[0], records[0]]) == ["a/run (1)", "a/run (2)"]
+    assert unique_run_names(records[:1]) == ["run"]
 
 
 def test_runs_of_different_recipes_need_no_time_in_their_names(tmp_path):
     records = [load(write_run(tmp_path / f"{name}-20260302-093000-2", steps=1)) for name in ("split", "federated")]
-    assert names(records) == ["split", "federated"]
-    assert names(records[:1]) == ["split-20260302-093000-2"]
+    assert unique_run_names(records) == ["split", "federated"]
+    assert unique_run_names(records[:1]) == ["split-20260302-093000-2"]
     records.append(load(write_run(tmp_path / "split-20260302-093001", steps=1)))
-    assert names(records) == [record.name for record in records]
+    assert unique_run_names(records) == [record.name for record in records]
 
 
 def test_unknown_kinds_of_intervals_are_left_out(tmp_path):

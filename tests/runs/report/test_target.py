@@ -9,7 +9,7 @@ from quorate.core.errors import QuorateError
 from quorate.runs.report.page import write_report
 from quorate.runs.report.run_record import load
 from quorate.runs.report.table import cells, titles
-from quorate.runs.report.target import Target, race, waiting
+from quorate.runs.report.target import Target, draw_time_to_target, waiting_fraction
 from tests.runs.report.runs import write_run
 
 
@@ -59,23 +59,23 @@ def test_a_time_between_two_evaluations_is_printed_with_its_resolution(tmp_path)
     ]
     assert [row[column].best for row in cells([often, seldom], target)] == [True, False]
     assert not any(row[column].best for row in cells([often, seldom, first], target))  # `first` may have been faster
-    assert race([often, first], ["a", "b"], target).figure.data[0].error_x.arrayminus == (6.0, 0.0)
+    assert draw_time_to_target([often, first], ["a", "b"], target).figure.data[0].error_x.arrayminus == (6.0, 0.0)
 
 
 def test_waiting_is_the_share_of_all_workers_time(tmp_path):
     run = record(tmp_path, "a", [0.5])
     assert run.trace is not None
     workers = tuple(replace(each, waiting_seconds=0.25 * run.trace.seconds) for each in run.trace.workers)
-    assert waiting(replace(run, trace=replace(run.trace, workers=workers))) == pytest.approx(0.25)
-    assert waiting(replace(run, trace=None)) is None
+    assert waiting_fraction(replace(run, trace=replace(run.trace, workers=workers))) == pytest.approx(0.25)
+    assert waiting_fraction(replace(run, trace=None)) is None
 
 
 def test_the_picture_has_the_fastest_at_the_top_and_names_those_that_never_came(tmp_path):
     runs = [record(tmp_path, name, levels) for name, levels in [("b", [0.1, 0.9]), ("a", [0.9]), ("c", [0.1])]]
-    picture = race(runs, ["b", "a", "c"], Target("accuracy", 0.9))
+    picture = draw_time_to_target(runs, ["b", "a", "c"], Target("accuracy", 0.9))
     assert list(picture.figure.data[0].y) == ["c", "b", "a"]
     assert picture.reading.endswith("Never reached it: c.")
-    assert race(runs, ["b", "a", "c"], Target("accuracy", 0.99)).figure is None
+    assert draw_time_to_target(runs, ["b", "a", "c"], Target("accuracy", 0.99)).figure is None
 
 
 def test_the_report_of_several_runs_shows_it(tmp_path):

@@ -13,7 +13,7 @@ from torch.nn import functional
 import quorate
 from quorate.core.errors import QuorateWarning
 from quorate.runs import forecast
-from quorate.runs.recipe.given import recipe_of
+from quorate.runs.recipe.given import build_recipe
 from quorate.runs.report import additions, run_record
 from quorate.runs.self_check import SelfCheckError, run_self_check
 from quorate.runs.self_check.hidden_state import UntrainedOriginal
@@ -46,7 +46,7 @@ def make_tables(program=SYNCHRONOUS, **tables):
 
 
 def check(task, workers=1, **tables):
-    recipe = recipe_of(task, make_tables(workers=workers, **tables))
+    recipe = build_recipe(task, make_tables(workers=workers, **tables))
     return run_self_check(recipe, workers, recipe.training(workers, None, divided=True), simulated=True)
 
 
@@ -97,7 +97,7 @@ def test_such_a_loss_is_named_where_workers_or_examples_have_their_own():
 
 
 def test_a_pipeline_refuses_such_a_loss_and_so_does_check():
-    recipe = recipe_of(make_task(loss=coupled_loss), make_tables(PIPELINE, workers=2))
+    recipe = build_recipe(make_task(loss=coupled_loss), make_tables(PIPELINE, workers=2))
     with pytest.raises(SelfCheckError, match="not a mean over the samples") as raised:
         forecast.summary(recipe)
     assert "micro_batches = 1" in raised.value.hint
@@ -107,7 +107,7 @@ def test_a_pipeline_refuses_such_a_loss_and_so_does_check():
 
 
 def test_a_client_refuses_what_it_would_have_to_change():
-    recipe = recipe_of(make_task(loss=coupled_loss), make_tables(FEDERATED, workers=1, training={"accumulate": 2}))
+    recipe = build_recipe(make_task(loss=coupled_loss), make_tables(FEDERATED, workers=1, training={"accumulate": 2}))
     with pytest.raises(SelfCheckError) as raised:
         run_self_check(recipe, 1, recipe.training(1, None), simulated=False, may_change=False)
     assert 'plain = ["accumulation"]' in raised.value.hint
@@ -171,7 +171,7 @@ class Noisy(nn.Module):
 
 
 def test_the_check_of_a_random_model_says_what_it_could_not_compare_and_leaves_no_trace():
-    recipe = recipe_of(make_task(Noisy), make_tables())
+    recipe = build_recipe(make_task(Noisy), make_tables())
     training = recipe.training(2, None)
     model, initial = training.gradient.objective.model, training.initial().clone()
     del model.last
@@ -199,7 +199,7 @@ def test_it_costs_at_most_two_steps_and_builds_no_second_model(workers, batch, a
         return models[-1]
 
     tables = make_tables(SYNCHRONOUS | {"batch": batch}, training={"accumulate": accumulate})
-    recipe = recipe_of(make_task(make_model), tables)
+    recipe = build_recipe(make_task(make_model), tables)
     training = recipe.training(workers, None)
     samples.clear()
     assert run_self_check(recipe, workers, training, simulated=True).findings.equal
@@ -343,7 +343,7 @@ def test_a_term_for_rare_labels_has_its_own_normalizer(tmp_path, has_label, work
 
 def test_an_evaluation_leaves_the_mode_of_a_loss_alone():
     loss = Perceptual().requires_grad_(False)
-    training = recipe_of(make_task(loss=loss), make_tables()).training(1, None)
+    training = build_recipe(make_task(loss=loss), make_tables()).training(1, None)
     training.evaluate(training.initial())
     assert loss.training
 

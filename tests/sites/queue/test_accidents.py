@@ -79,7 +79,7 @@ def identities(tmp_path_factory):
 @pytest.fixture
 def stage(tmp_path, identities, monkeypatch):
     it = Stage(tmp_path / "queue", shutil.copytree(identities, tmp_path / "identities"))
-    monkeypatch.setattr(serve, "operated_server", it.train)
+    monkeypatch.setattr(serve, "serve_with_control_port", it.train)
     monkeypatch.setattr(offers, "_SETTLING", 0.0)
     monkeypatch.setattr(board, "_AWAY", 1000.0)
     for name, seconds in (("_LOOK", 0.01), ("_GRACE", 0.0), ("_RESTART", 0.0)):

@@ -7,7 +7,7 @@ import pytest
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
 from quorate.engines.trace import Trace
-from quorate.runs.pipelines import changed
+from quorate.runs.pipelines import override_tables
 from quorate.runs.recipe.cluster_file import load_cluster
 from quorate.runs.recipe.recipe import load
 from quorate.studies.advice.costs import OBJECTIVES, costs_at, forecast_step_costs, require_objective
@@ -37,7 +37,7 @@ def test_an_objective_needs_a_name_and_prices():
 @pytest.mark.parametrize("ready", ["first_run", "local_sgd", "diloco", "pipeline"])
 def test_the_forecast_of_a_step_is_that_of_a_simulation(ready, tmp_path):
     recipe = load(write_recipe(tmp_path, {"record": {"evaluate": 100, "checkpoint": 0}}, ready))
-    recipe = changed(recipe, program={"steps": 60})
+    recipe = override_tables(recipe, program={"steps": 60})
     training = recipe.training(8, None, divided=True)
     forecast, last = forecast_step_costs(recipe, training), simulate(recipe, training).points[-1]
     for name in ("time", "bytes", "energy"):

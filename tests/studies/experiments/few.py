@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorate.runs.recipe.given import Source, source_of
+from quorate.runs.recipe.given import Source, build_recipe_source
 
 TABLES = {
     "workers": 2,
@@ -14,4 +14,4 @@ TABLES = {
 
 def small(name: str = "small", **tables: object) -> Source:
     """Return a small recipe, some of its tables replaced."""
-    return source_of(TABLES, tables)._replace(name=name)
+    return build_recipe_source(TABLES, tables)._replace(name=name)

@@ -10,7 +10,7 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.runs.recipe.given import source_of
+from quorate.runs.recipe.given import build_recipe_source
 from quorate.runs.report.target import Target
 from quorate.studies.experiments import commands
 from quorate.studies.experiments.experiment import Options
@@ -79,7 +79,7 @@ RATES = {"optimizer.lr": [1e-6, 0.1]}
 def test_a_sweep_ranks_by_the_direction_of_its_metric(tmp_path, monkeypatch, name, attributes, mode, best):
     monkeypatch.chdir(tmp_path)
     found = commands.sweep(
-        source_of(task_with(name, **attributes), {key: TABLES[key] for key in ("program", "optimizer")}),
+        build_recipe_source(task_with(name, **attributes), {key: TABLES[key] for key in ("program", "optimizer")}),
         RATES,
         Options(1, 0, 1, processes=1),
         parse_metric_options(None, None, mode),
@@ -105,7 +105,7 @@ def test_an_unknown_direction_is_asked_for_before_any_training(tmp_path, monkeyp
 
 def test_a_target_is_reached_in_the_direction_that_the_user_or_the_name_gives():
     texts = ("cost<=1", "cost>=1", "mse=1", "r2=1")
-    assert [Target.parse(text).reached(0.5) for text in texts] == [True, False, True, False]
-    assert Target.parse("cost=1", "min").reached(0.5)
+    assert [Target.parse(text).is_reached_by(0.5) for text in texts] == [True, False, True, False]
+    assert Target.parse("cost=1", "min").is_reached_by(0.5)
     with pytest.raises(QuorateError, match="contradicts"):
         Target.parse("cost<=1", "max")

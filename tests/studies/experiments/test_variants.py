@@ -10,12 +10,12 @@ from quorate.core.errors import RecipeError
 from quorate.exchange.aggregators.trimmed_mean import trimmed_mean
 from quorate.exchange.codecs.top_k import TopK
 from quorate.federated.algorithms.fed_prox import FedProx
-from quorate.runs.recipe.given import source_of
+from quorate.runs.recipe.given import build_recipe_source
 from quorate.studies.experiments.variants import Variant, parse, variants
 
 
 def of(ready, **tables):
-    return Variant(ready, source_of(ready, tables))
+    return Variant(ready, build_recipe_source(ready, tables))
 
 
 def test_values_are_written_as_in_a_recipe_and_texts_without_quotation_marks():

@@ -159,7 +159,7 @@ def test_a_run_leaves_them_out_and_counts_them(tmp_path, monkeypatch):
     (table,) = skipped.tables(load(tmp_path / "run"))
     assert "<td>3</td><td>60</td><td>3 (OSError: image file is truncated), 7, 50</td>" in table
     monkeypatch.setattr(damaged, "find", None)  # the run's recipe names them, for each process and resumption
-    again = runs.simulate(run_folder.recipe_of(tmp_path / "run"), 3, tmp_path / "again")
+    again = runs.simulate(run_folder.read_run_recipe(tmp_path / "run"), 3, tmp_path / "again")
     assert again["parameters_sha256"] == result["parameters_sha256"]
 
 

@@ -6,14 +6,14 @@ import pytest
 import torch
 
 from quorate.core.errors import RecipeError
-from quorate.runs.recipe.given import recipe_of
+from quorate.runs.recipe.given import build_recipe
 from quorate.tasks.data.validation import evaluate_on_held_out
 from tests.tiny import classes
 
 
 def test_each_training_sample_is_learnt_from_or_evaluated_and_no_test_sample_is():
-    task = recipe_of("first_run", {}).task(None)
-    held = recipe_of("first_run", {"task": {"name": "digits", "validation": 0.25}}).task(None)
+    task = build_recipe("first_run", {}).task(None)
+    held = build_recipe("first_run", {"task": {"name": "digits", "validation": 0.25}}).task(None)
     assert len(held.test) == round(0.25 * len(task.train))
     rows = {tuple(row) for row in torch.cat([held.train.x, held.test.x]).tolist()}
     assert rows == {tuple(row) for row in task.train.x.tolist()}

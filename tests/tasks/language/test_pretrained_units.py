@@ -89,7 +89,7 @@ def compare_run(kind, lora, program, data, **engine):
     """Compare the file of a run and the model that is loaded from it with a plain loop."""
     folder = save_tiny(data / "model", kind, tie_word_embeddings=True)
     run = quorate.run(make_recipe(folder, data, program, lora), data=data, out=data / "run", **engine).folder
-    whole = run_folder.recipe_of(run).training(1, data).gradient.objective.model
+    whole = run_folder.read_run_recipe(run).training(1, data).gradient.objective.model
     expected = train_plainly(folder, whole.state_dict() if lora else None)
     assert load_file(run / "parameters.safetensors").keys() == whole.state_dict().keys()
     loaded = dict(quorate.load(run).model.named_parameters())

@@ -13,8 +13,8 @@ from quorate.core.errors import QuorateWarning, RecipeError, RunError
 from quorate.engines.grpc.admission import is_base_unchecked, recipe_problem
 from quorate.engines.grpc.protocol import PROTOCOL, Hello
 from quorate.runs import run_folder
-from quorate.runs.federation.agreement import base_model_of, fingerprints
-from quorate.runs.federation.handshake import training_of
+from quorate.runs.federation.agreement import base_model_fingerprints, fingerprints
+from quorate.runs.federation.handshake import load_federated_training
 from quorate.runs.recipe.recipe import load
 from quorate.serving.language import model as serving
 from quorate.tasks.language.rows import Held
@@ -117,10 +117,10 @@ def test_a_run_without_a_digest_is_used_with_a_note(project):
 
 def test_adapters_are_continued_only_on_their_base_model(project):
     (project / "recipe.toml").write_text(RECIPE.replace("length", 'weights = "run", length'))
-    training_of(load(project / "recipe.toml"), project)
+    load_federated_training(load(project / "recipe.toml"), project)
     change_weight(project / "base")
     with pytest.raises(RunError, match="were trained on other weights"):
-        training_of(load(project / "recipe.toml"), project)
+        load_federated_training(load(project / "recipe.toml"), project)
 
 
 def test_a_damaged_checkpoint_is_refused(project):
@@ -152,7 +152,7 @@ def test_the_stored_revision_is_loaded_after_the_hub_has_changed(project, monkey
 def admit(server, client, data):
     """Return why a server with a recipe refuses a client with another."""
     ours, theirs = (
-        fingerprints(each) | base_model_of(training_of(each, data).base_model) for each in (load(server), load(client))
+        fingerprints(each) | base_model_fingerprints(load_federated_training(each, data).base_model) for each in (load(server), load(client))
     )
     assert not is_base_unchecked(theirs, ours)
     assert is_base_unchecked(fingerprints(load(client)), ours)

@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from quorate.core.errors import RecipeError
-from quorate.runs.recipe.given import recipe_of
+from quorate.runs.recipe.given import build_recipe
 
 DIRICHLET = {"name": "dirichlet", "alpha": 0.5}
 
 
 def shards(of_run, **more):
-    recipe = replace(recipe_of("first_run", {"partition": DIRICHLET | more}), seed=of_run)
+    recipe = replace(build_recipe("first_run", {"partition": DIRICHLET | more}), seed=of_run)
     return [shard.tolist() for shard in recipe.training(4, None).shards]
 
 
@@ -24,4 +24,4 @@ def test_runs_with_other_seeds_have_the_partition_of_its_seed():
 
 def test_a_seed_is_a_number():
     with pytest.raises(RecipeError, match=r"\[partition\] `seed`"):
-        recipe_of("first_run", {"partition": DIRICHLET | {"seed": "x"}})
+        build_recipe("first_run", {"partition": DIRICHLET | {"seed": "x"}})

@@ -10,7 +10,7 @@ from quorate.core.prng import Rand
 from quorate.federated.evaluation import ClientTestData, split_samples, split_validation_samples
 from quorate.federated.statistics.records import find_test_rows
 from quorate.proofs.procedure import make_job
-from quorate.runs.federation.ranks import shard_of
+from quorate.runs.federation.ranks import select_client_shard
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.stratified import Splitter
@@ -88,7 +88,7 @@ def test_a_partition_gives_all_rows_of_a_group_to_one_worker(tmp_path, name):
     ids = [{people[mark] for mark in list_marks(rows.select(shard.numpy()))} for shard in training.shards]
     assert sum(map(len, ids)) == len(set.union(*ids)) == 16
     assert torch.cat(training.shards).sort().values.tolist() == list(range(64))
-    assert torch.equal(shard_of(recipe, training.task, (1, 3)), training.shards[1])
+    assert torch.equal(select_client_shard(recipe, training.task, (1, 3)), training.shards[1])
     common = ClientTestData("all", torch.arange(16))
     tested = [find_test_rows(training, client, shard, common)[1] for client, shard in enumerate(training.shards)]
     assert sorted(map(len, tested)) == [4, 4, 8]

@@ -9,7 +9,7 @@ from quorate.attacks import Adversary, Attack
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.exchange.aggregators import configured_f
-from quorate.runs.recipe.builders import aggregator_of
+from quorate.runs.recipe.builders import build_aggregator
 from quorate.runs.recipe.recipe import Recipe
 
 
@@ -22,7 +22,7 @@ def attack(recipe: Recipe, table: Mapping[str, Any]) -> Adversary:
     settings, folder = recipe.hostile, recipe.folder
     made: Attack = registry.build("attack", table, folder=folder)
     ranks = settings.ranks or ()
-    tolerated = configured_f(aggregator_of(recipe.tables, folder))
+    tolerated = configured_f(build_aggregator(recipe.tables, folder))
     f = settings.f if settings.f is not None else len(ranks) or max(1, tolerated)
     if ranks and f != len(ranks):
         raise RecipeError(f"[adversary] has {len(ranks)} `ranks`, but f = {f}", f"f = {len(ranks)}")

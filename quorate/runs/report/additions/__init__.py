@@ -19,15 +19,15 @@ _NAMES = sorted(each.name for each in iter_modules(__path__))
 
 def pictures(record: RunRecord) -> Iterator[Picture]:
     """Yield the optional figures that apply to a run."""
-    yield from _added(record, "pictures")
+    yield from _collect_additions(record, "pictures")
 
 
 def tables(record: RunRecord) -> Iterator[str]:
     """Yield the optional HTML tables that apply to a run."""
-    yield from _added(record, "tables")
+    yield from _collect_additions(record, "tables")
 
 
-def _added(record: RunRecord, what: str) -> Iterator[Any]:
+def _collect_additions(record: RunRecord, what: str) -> Iterator[Any]:
     """Yield the results of the function named `what` from each addition module that applies to a run."""
     for name in _NAMES:
         if record.facts.get(name) or getattr(record.trace, name, None) or any(record.folder.glob(f"{name}*.jsonl")):

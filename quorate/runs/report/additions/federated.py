@@ -8,7 +8,7 @@ from quorate.core import units
 from quorate.runs.report import federation
 from quorate.runs.report.figures import Picture
 from quorate.runs.report.markup import macros
-from quorate.runs.report.rounds import MEASURES, compared, rounds
+from quorate.runs.report.rounds import MEASURES, parse_comparison, read_run_rounds
 from quorate.runs.report.run_record import RunRecord
 
 
@@ -21,15 +21,15 @@ def tables(record: RunRecord) -> Iterator[str]:
     """Yield excluded clients, the checks of proofs, the comparison with the baselines, and who could read what."""
     yield _list_exclusions(record)
     yield _summarize_proofs(record)
-    yield _compared(record)
-    yield _readers(record)
+    yield _comparison_table(record)
+    yield _readers_table(record)
 
 
 def _list_exclusions(record: RunRecord) -> str:
     """Return an HTML table of the clients that were excluded from the run; "" if there are none."""
     rows = [
         (f"client {client}", f"in round {units.count(each.number)}: {why}")
-        for each in rounds(record.folder)
+        for each in read_run_rounds(record.folder)
         for client, why in each.excluded
     ]
     return str(macros().table_section("Excluded clients", (), rows, [], "text")) if rows else ""
@@ -53,11 +53,11 @@ def _summarize_proofs(record: RunRecord) -> str:
     return str(macros().table_section("Encrypted proofs", (), rows, [note], "text"))
 
 
-def _compared(record: RunRecord) -> str:
+def _comparison_table(record: RunRecord) -> str:
     """Return an HTML table that compares a federation with local-only and centralised training; "" if there is none."""
     if "comparison" not in record.facts:
         return ""
-    found = compared(record.facts)
+    found = parse_comparison(record.facts)
     if found is None:
         return ""
     heads = [name.replace("_", " ") for name in ("", *MEASURES)]
@@ -74,12 +74,12 @@ def _compared(record: RunRecord) -> str:
     return str(macros().table_section(title, heads, rows, [reading, *found.notes]))
 
 
-def _readers(record: RunRecord) -> str:
+def _readers_table(record: RunRecord) -> str:
     """Return an HTML table of what each party of a federation could read; "" for other runs."""
     parties = record.facts.get("readers")
     if not isinstance(parties, dict) or not parties:
         return ""
-    used = [len(each.fates["accepted"]) for each in rounds(record.folder)]
+    used = [len(each.fates["accepted"]) for each in read_run_rounds(record.folder)]
     notes = [f"The smallest of {len(used)} rounds had {min(used)} updates."] if used else []
     rows = [(party, macros().prose(learns)) for party, learns in parties.items()]
     return str(macros().table_section("Who could read what", (), rows, notes, "text"))

@@ -12,7 +12,7 @@ import numpy as np
 
 from quorate.core.jsonl import read_records
 from quorate.core.units import count, plain
-from quorate.runs.report.figures import COLOURS, Picture, frame
+from quorate.runs.report.figures import COLOURS, Picture, empty_figure
 from quorate.runs.report.run_record import Floats, RunRecord
 
 COLUMNS = 400  # at most so many steps are drawn: there are no more pixels
@@ -58,12 +58,12 @@ def read(run: Path) -> tuple[Distribution, ...]:
     if not path.is_file():
         return ()
     hint = f"remove `{path}` to see the report without its updates"
-    return read_records(path, _distribution, "does not describe an update", hint)
+    return read_records(path, _parse_distribution, "does not describe an update", hint)
 
 
-def _distribution(raw: Mapping[str, Any]) -> Distribution:
-    positive, negative = _counts(raw["positive"]), _counts(raw["negative"])
-    step, entries, zeros = (_whole(raw[key]) for key in ("step", "entries", "zeros"))
+def _parse_distribution(raw: Mapping[str, Any]) -> Distribution:
+    positive, negative = _parse_bin_counts(raw["positive"]), _parse_bin_counts(raw["negative"])
+    step, entries, zeros = (_parse_count(raw[key]) for key in ("step", "entries", "zeros"))
     first = raw["first"]
     if (
         type(first) is not int
@@ -71,25 +71,25 @@ def _distribution(raw: Mapping[str, Any]) -> Distribution:
         or not -OUTERMOST <= first <= OUTERMOST + 1 - len(positive)
     ):
         raise ValueError("invalid bins")
-    top = tuple((float(_whole(k)), _known(energy)) for k, energy in raw["top"])
+    top = tuple((float(_parse_count(k)), _parse_statistic(energy)) for k, energy in raw["top"])
     return Distribution(
-        step, entries, zeros, first, positive, negative, _known(raw["sigma"]), _known(raw["kurtosis"]), top
+        step, entries, zeros, first, positive, negative, _parse_statistic(raw["sigma"]), _parse_statistic(raw["kurtosis"]), top
     )
 
 
-def _whole(value: Any) -> float:
+def _parse_count(value: Any) -> float:
     if type(value) is not int or not 0 <= value <= LARGEST_COUNT:
         raise ValueError(f"not a valid count: {str(value)[:40]}")
     return float(value)
 
 
-def _counts(values: Any) -> Floats:
+def _parse_bin_counts(values: Any) -> Floats:
     if not isinstance(values, list) or len(values) > 2 * OUTERMOST + 1:
         raise ValueError("invalid bins")
-    return np.array([_whole(value) for value in values], dtype=np.float64)
+    return np.array([_parse_count(value) for value in values], dtype=np.float64)
 
 
-def _known(value: Any) -> float:
+def _parse_statistic(value: Any) -> float:
     """Return a finite, non-negative number as a float, and None as NaN; raise ValueError for anything else."""
     if value is None:
         return math.nan
@@ -100,10 +100,10 @@ def _known(value: Any) -> float:
 
 def pictures(record: RunRecord) -> list[Picture]:
     """Draw the histograms that a run has recorded of its updates."""
-    return drawn(read(record.folder))
+    return draw_distributions(read(record.folder))
 
 
-def drawn(noted: Sequence[Distribution]) -> list[Picture]:
+def draw_distributions(noted: Sequence[Distribution]) -> list[Picture]:
     """Draw the magnitudes, the shape and the top-k energy loss of recorded updates; [] if there are none."""
     drawn = [each for each in noted if len(each.positive)]
     if not noted:
@@ -111,12 +111,12 @@ def drawn(noted: Sequence[Distribution]) -> list[Picture]:
     if not drawn:
         text = "There is nothing to draw: every recorded update is zero."
         return [Picture("Magnitudes of the update's entries", None, text)]
-    return [sizes(drawn), shape(drawn), contraction(drawn)]
+    return [draw_magnitudes(drawn), draw_density(drawn), draw_top_k_loss(drawn)]
 
 
-def sizes(noted: Sequence[Distribution]) -> Picture:
+def draw_magnitudes(noted: Sequence[Distribution]) -> Picture:
     """Draw a heatmap of the percentage of an update's elements by step and magnitude."""
-    noted = _thinned(noted)
+    noted = _subsample_steps(noted)
     first = min(each.first for each in noted)
     last = max(each.first + len(each.positive) for each in noted)
     z, signs = np.full((last - first, len(noted)), np.nan), np.full((last - first, len(noted)), np.nan)
@@ -127,7 +127,7 @@ def sizes(noted: Sequence[Distribution]) -> Picture:
             z[rows, column] = np.where(both > 0, 100 * both / each.entries, np.nan)
             signs[rows, column] = 100 * each.positive / both
     centres = np.exp2((np.arange(first, last) + 0.5) / 2)
-    figure = frame(height=420)
+    figure = empty_figure(height=420)
     figure.add_heatmap(
         x=[each.step for each in noted],
         y=centres,
@@ -135,7 +135,7 @@ def sizes(noted: Sequence[Distribution]) -> Picture:
         customdata=np.dstack([z, signs]),
         colorscale="Viridis",
         hoverongaps=False,
-        colorbar=_colours(z),
+        colorbar=_log_colorbar(z),
         hovertemplate="step %{x}: %{customdata[0]:.3g} % of the entries near %{y:.2g},"
         "<br>of which %{customdata[1]:.3g} % are positive<extra></extra>",
     )
@@ -150,17 +150,17 @@ def sizes(noted: Sequence[Distribution]) -> Picture:
     figure.update_xaxes(title_text="steps")
     figure.update_yaxes(title_text="|x|", type="log", exponentformat="power")
     figure.update_layout(hovermode="closest", showlegend=True)
-    return Picture("Magnitudes of the update's entries", figure, _sizes_reading(noted))
+    return Picture("Magnitudes of the update's entries", figure, _magnitudes_caption(noted))
 
 
-def _colours(z: Floats) -> dict[str, Any]:
+def _log_colorbar(z: Floats) -> dict[str, Any]:
     """Return the colour bar settings for percentages on a logarithmic scale."""
     low, high = math.floor(np.nanmin(np.log10(z))), math.ceil(np.nanmax(np.log10(z)))
     ticks = list(range(low, high + 1))
     return {"title": {"text": "% of entries"}, "tickvals": ticks, "ticktext": [f"{10.0**tick:g}" for tick in ticks]}
 
 
-def _sizes_reading(noted: Sequence[Distribution]) -> str:
+def _magnitudes_caption(noted: Sequence[Distribution]) -> str:
     last = noted[-1]
     zeros = 100 * last.zeros / last.entries
     return (
@@ -170,10 +170,10 @@ def _sizes_reading(noted: Sequence[Distribution]) -> str:
     )
 
 
-def shape(noted: Sequence[Distribution]) -> Picture:
+def draw_density(noted: Sequence[Distribution]) -> Picture:
     """Draw the density of an update's elements, in standard deviations, next to the normal density."""
     chosen = dict.fromkeys((0, len(noted) // 2, len(noted) - 1))
-    figure = frame(height=360)
+    figure = empty_figure(height=360)
     for colour, i in zip(COLOURS, chosen, strict=False):
         each = noted[i]
         if not each.sigma > 0:
@@ -210,9 +210,9 @@ def shape(noted: Sequence[Distribution]) -> Picture:
     return Picture("Shape of the distribution", figure, reading)
 
 
-def contraction(noted: Sequence[Distribution]) -> Picture:
+def draw_top_k_loss(noted: Sequence[Distribution]) -> Picture:
     """Draw the fraction of each recorded update's energy that exact top-k would lose, next to its bounds."""
-    noted, figure = _thinned(noted), frame(height=360)
+    noted, figure = _subsample_steps(noted), empty_figure(height=360)
     for colour, i in zip(COLOURS, range(min(len(each.top) for each in noted)), strict=False):
         ratio = noted[-1].top[i][0] / noted[-1].entries
         name, steps = f"k = {100 * ratio:.3g} % of d", [each.step for each in noted]
@@ -234,10 +234,10 @@ def contraction(noted: Sequence[Distribution]) -> Picture:
             )
     figure.update_xaxes(title_text="steps")
     figure.update_yaxes(title_text="‖x - top-k(x)‖² / ‖x‖²", rangemode="tozero", tickformat=".0%")
-    return Picture("Energy lost by top-k", figure, _contraction_reading(noted))
+    return Picture("Energy lost by top-k", figure, _top_k_loss_caption(noted))
 
 
-def _contraction_reading(noted: Sequence[Distribution]) -> str:
+def _top_k_loss_caption(noted: Sequence[Distribution]) -> str:
     measured = [(k / each.entries, 1 - energy) for each in noted for k, energy in each.top if energy == energy]
     above = sum(lost > (1 - share) ** 2 + 1e-12 for share, lost in measured)
     verdict = (
@@ -251,7 +251,7 @@ def _contraction_reading(noted: Sequence[Distribution]) -> str:
     )
 
 
-def _thinned(noted: Sequence[Distribution]) -> Sequence[Distribution]:
+def _subsample_steps(noted: Sequence[Distribution]) -> Sequence[Distribution]:
     """Return at most `COLUMNS` evenly spaced distributions."""
     if len(noted) <= COLUMNS:
         return noted

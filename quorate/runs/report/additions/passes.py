@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from quorate.core.units import seconds, unit_of_seconds
-from quorate.runs.report.figures import Picture, frame
+from quorate.runs.report.figures import Picture, empty_figure
 from quorate.runs.report.run_record import PASSES, Floats, RunRecord, Trace
 
 TITLE = "Schedule of the pipeline"
@@ -47,7 +47,7 @@ def picture(trace: Trace, *, virtual: bool) -> Picture:
         return Picture(TITLE, None, "There is nothing to draw: the passes took no time on the run's clock.")
     unit = unit_of_seconds(end - begin)
     held = {rank: np.unique(every[every[:, _RANK] == rank, _PART]) for rank in ranks}
-    figure = frame(height=30 * len(ranks) + 92)
+    figure = empty_figure(height=30 * len(ranks) + 92)
     for kind in PASSES:
         if kind not in passes:
             continue
@@ -80,13 +80,13 @@ def picture(trace: Trace, *, virtual: bool) -> Picture:
         zeroline=False,
         tickmode="array",
         tickvals=list(range(len(ranks))),
-        ticktext=_labels(held),
+        ticktext=_stage_labels(held),
     )
     figure.update_layout(
         barmode="overlay", hovermode="closest", margin_l=130, uniformtext={"minsize": 9, "mode": "hide"}
     )
     idle = 1 - float((drawn[:, _END] - drawn[:, _START]).sum()) / ((end - begin) * len(ranks))
-    return Picture(TITLE, figure, _reading(trace, held, idle))
+    return Picture(TITLE, figure, _schedule_caption(trace, held, idle))
 
 
 def _last_steps(rows: Floats, number: int) -> Floats:
@@ -100,7 +100,7 @@ def _last_steps(rows: Floats, number: int) -> Floats:
     return chosen
 
 
-def _labels(held: dict[float, Floats]) -> list[str]:
+def _stage_labels(held: dict[float, Floats]) -> list[str]:
     """Return a label for each rank with its stage and, if there are several, its model replica."""
     found, copies = list[tuple[int, int]](), dict[tuple[float, ...], int]()
     stages = {parts: stage for stage, parts in enumerate(dict.fromkeys(tuple(each) for each in held.values()))}
@@ -111,7 +111,7 @@ def _labels(held: dict[float, Floats]) -> list[str]:
     return [f"stage {stage}" + (f", copy {copy}" if several else "") for stage, copy in found]
 
 
-def _reading(trace: Trace, held: dict[float, Floats], idle: float) -> str:
+def _schedule_caption(trace: Trace, held: dict[float, Floats], idle: float) -> str:
     text = "One row per worker; the numbers identify micro-batches. White: idle, since the worker waits for others."
     if any(len(parts) > 1 for parts in held.values()):
         text += " Light: the further parts of the model that a stage holds."

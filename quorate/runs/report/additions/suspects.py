@@ -8,7 +8,7 @@ import numpy as np
 
 from quorate.core.jsonl import read_records
 from quorate.core.units import count
-from quorate.runs.report.figures import COLOURS, Picture, frame
+from quorate.runs.report.figures import COLOURS, Picture, empty_figure
 from quorate.runs.report.run_record import RunRecord
 
 NAMED = 8  # workers with a line of their own, those of the highest scores
@@ -22,24 +22,24 @@ def pictures(record: RunRecord) -> list[Picture]:
         DataError: if a file of scores is damaged.
     """
     paths = sorted(record.folder.glob("suspects*.jsonl"))
-    lines = [line for path in paths for line in read_records(path, _scores_of_step, "does not hold outlier scores")]
+    lines = [line for path in paths for line in read_records(path, _parse_scores, "does not hold outlier scores")]
     lines.sort(key=lambda line: line["step"])
-    return [_scores(lines, _malicious(record))] if lines else []
+    return [_draw_scores(lines, _malicious_ranks(record))] if lines else []
 
 
-def _malicious(record: RunRecord) -> list[int]:
+def _malicious_ranks(record: RunRecord) -> list[int]:
     """Return the workers that carry out the run's simulated attack."""
     ranks = record.facts.get("hostile")
     return [rank for rank in ranks if isinstance(rank, int)] if isinstance(ranks, list) else []
 
 
-def _scores_of_step(line: dict[str, Any]) -> dict[str, Any]:
+def _parse_scores(line: dict[str, Any]) -> dict[str, Any]:
     """Parse one line of outlier scores, with large and missing scores capped at `MOST`."""
     scores = {int(rank): MOST if each is None else min(float(each), MOST) for rank, each in line["scores"].items()}
     return {"step": int(line["step"]), "scores": scores}
 
 
-def _scores(lines: list[dict[str, Any]], malicious: list[int]) -> Picture:
+def _draw_scores(lines: list[dict[str, Any]], malicious: list[int]) -> Picture:
     """Draw the outlier scores over the steps: a line each for the most suspicious workers, and the median of the
     rest.
     """
@@ -51,7 +51,7 @@ def _scores(lines: list[dict[str, Any]], malicious: list[int]) -> Picture:
     typical = {rank: float(np.median(list(of_rank.values()))) for rank, of_rank in by_rank.items()}
     worst = sorted(typical, key=lambda rank: -typical[rank])
     named = sorted(worst, key=lambda rank: rank not in malicious)[:NAMED]
-    figure = frame(height=340)
+    figure = empty_figure(height=340)
     others = [rank for rank in worst if rank not in named]
     if others:
         steps = sorted({step for rank in others for step in by_rank[rank]})

@@ -58,7 +58,7 @@ def list_notes(regression: Regression, forest: Forest) -> list[str]:
     scale = {"logistic": " (log odds)", "poisson": " (log rate)"}.get(regression.family, "")
     terms = dict[str, list[str]]()
     for each in regression.coefficients:
-        if not each.variable and (estimate := _estimate(each, is_ratio=False)) is not None:
+        if not each.variable and (estimate := _term_estimate(each, is_ratio=False)) is not None:
             notes.append(f"Intercept{scale}: {join_interval(format_amount(estimate, 2 * bool(scale)))}.")
         if each.note not in ("", _PER_DAY):
             terms.setdefault(each.note, []).append(f"`{each.term}`")
@@ -72,7 +72,7 @@ def _has_tests(regression: Regression) -> bool:
 
 def _build_row(term: Coefficient, is_ratio: bool, unit: str) -> ForestRow:
     step, term = term.rescale_for_ratio() if is_ratio else (1.0, term)
-    estimate = _estimate(term, is_ratio)
+    estimate = _term_estimate(term, is_ratio)
     text = (
         "not estimable" if estimate is None else join_interval((format_ratio if is_ratio else format_amount)(estimate))
     )
@@ -89,7 +89,7 @@ def _name_step(step: float, unit: str, is_date: bool) -> str:
     return _PER_DAY if is_date else f"per 1 {unit}" if unit else "per unit"
 
 
-def _estimate(term: Coefficient, is_ratio: bool) -> Estimate | None:
+def _term_estimate(term: Coefficient, is_ratio: bool) -> Estimate | None:
     """Return a coefficient with its interval, exponentiated if `is_ratio`; None if it has no value."""
     if term.estimate is None:
         return None

@@ -62,15 +62,15 @@ class Drawing:
 
     def add_line(self, points: Iterable[Point], colour: str = INK, width: float = 1.0, dashes: str = "") -> None:
         """Draw a line through points."""
-        self.shapes.append(Shape(_path(points), colour, width=width, dashes=dashes))
+        self.shapes.append(Shape(_svg_path(points), colour, width=width, dashes=dashes))
 
     def add_polygon(self, points: Iterable[Point], colour: str = BLUE) -> None:
         """Fill a polygon."""
-        self.shapes.append(Shape(f"{_path(points)}Z", fill=colour))
+        self.shapes.append(Shape(f"{_svg_path(points)}Z", fill=colour))
 
     def add_band(self, points: Iterable[Point], colour: str) -> None:
         """Shade a polygon behind all lines."""
-        self.bands.append(Shape(f"{_path(points)}Z", fill=colour))
+        self.bands.append(Shape(f"{_svg_path(points)}Z", fill=colour))
 
     def add_square(self, x: float, y: float, half: float = 3.5) -> None:
         """Draw a filled square centred at (x, y), which marks an estimate."""
@@ -100,7 +100,7 @@ class Drawing:
         return f"data:image/svg+xml;base64,{b64encode(text.encode()).decode()}"
 
 
-def _path(points: Iterable[Point]) -> str:
+def _svg_path(points: Iterable[Point]) -> str:
     return "M" + "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
 
 

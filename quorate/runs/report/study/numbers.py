@@ -60,13 +60,13 @@ def format_estimate(estimate: Estimate, write: Callable[[float], str]) -> tuple[
 
 def format_amount(estimate: Estimate, least_decimals: int = 0) -> tuple[str, str]:
     """Format an estimate of any size, with enough decimals for two digits of its interval's width."""
-    decimals = count_decimals(_width(estimate), 2) if _width(estimate) else count_decimals(estimate.value, 3)
+    decimals = count_decimals(_interval_width(estimate), 2) if _interval_width(estimate) else count_decimals(estimate.value, 3)
     return format_estimate(estimate, lambda value: format_number(value, max(decimals, least_decimals)))
 
 
 def format_ratio(estimate: Estimate) -> tuple[str, str]:
     """Format a ratio with two decimals; with more if it is small or its interval narrow, with fewer from 10 on."""
-    width = _width(estimate)
+    width = _interval_width(estimate)
     narrow = count_decimals(width, 2) if 0 < width < 0.1 else 0
 
     def write(value: float) -> str:
@@ -76,7 +76,7 @@ def format_ratio(estimate: Estimate) -> tuple[str, str]:
     return format_estimate(estimate, write)
 
 
-def _width(estimate: Estimate) -> float:
+def _interval_width(estimate: Estimate) -> float:
     """Return the width of an interval; 0 if there is none, or it is not finite."""
     width = 0.0 if estimate.lower is None or estimate.upper is None else estimate.upper - estimate.lower
     return width if math.isfinite(width) else 0.0

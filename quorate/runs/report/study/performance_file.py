@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from quorate.runs.report.page import written
+from quorate.runs.report.page import write_text_file
 from quorate.runs.report.study.measures import list_measures, name_site, sort_validations
 from quorate.runs.report.study.sections import load_study
 from quorate.runs.report.table_file import csv_text
@@ -19,7 +19,7 @@ def write_performance(run: Path) -> None:
     """Write `performance.csv` into a run folder, if its study has a validation."""
     study = load_study(run)
     if study is not None and study.validations:
-        written(csv_text([COLUMNS, *_list_rows(study)]), run / FILE)
+        write_text_file(csv_text([COLUMNS, *_list_rows(study)]), run / FILE)
 
 
 def _list_rows(study: Study) -> Iterator[tuple[object, ...]]:

@@ -58,7 +58,7 @@ def build_overview(study: Study) -> list[Table]:
     ]
     for name in list_measures(pooled):
         measure = find_measure(name)
-        rows.append(Row((measure.heading, measure.meaning), [_format(each, name) for each in pooled]))
+        rows.append(Row((measure.heading, measure.meaning), [_format_metric(each, name) for each in pooled]))
     heads = [(name_design(each), "") for each in validations]
     return Table("All sites together, with 95% confidence intervals", "Measure", heads, rows).split(_MEASURES)
 
@@ -88,7 +88,7 @@ def build_section(study: Study, validation: Validation) -> ValidationSection:
     if named and main is not None:
         forest = _build_forest(validation, named, main)
         others = [name for name in list_measures(validation.by_site.values()) if name != main]
-        rows = [Row((site, ""), [_format(each, name) for name in others]) for site, each in named]
+        rows = [Row((site, ""), [_format_metric(each, name) for name in others]) for site, each in named]
         heads = [(find_measure(name).heading, "") for name in others]
         tables = Table("Other metrics by site, with 95% confidence intervals", "Site", heads, rows).split(_MEASURES)
     notes = group_notes([(site, each.note) for site, each in [(ALL_SITES, pooled), *named]])
@@ -107,7 +107,7 @@ def _build_forest(validation: Validation, named: Sequence[tuple[str, Performance
 
     def build_row(site: str, found: Performance, is_total: bool = False) -> ForestRow:
         counts = (found.rows, found.events) if has_events else (found.rows,)
-        cells = (*(WITHHELD if each is None else count(each) for each in counts), join_interval(_format(found, name)))
+        cells = (*(WITHHELD if each is None else count(each) for each in counts), join_interval(_format_metric(found, name)))
         return ForestRow(site, cells, found.measures.get(name), "total" if is_total else "plain")
 
     rows = [*(build_row(*each) for each in named), build_row(ALL_SITES, validation.pooled, is_total=True)]
@@ -138,6 +138,6 @@ def build_gains(study: Study, validation: Validation) -> tuple[Forest, list[str]
     return forest, notes + group_notes([(site, gain.note) for site, gain in named])
 
 
-def _format(performance: Performance, name: str) -> Text:
+def _format_metric(performance: Performance, name: str) -> Text:
     """Return the texts of a metric's value and interval, or the mark for a withheld value."""
     return find_measure(name).format(performance.measures[name]) if name in performance.measures else (WITHHELD, "")

@@ -16,7 +16,7 @@ from quorate.network.frames import unframe
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.identity.x509 import fingerprint
-from quorate.runs.federation.handshake import configuration
+from quorate.runs.federation.handshake import configuration_hashes
 from tests.engines.federation_lab import ScriptedClient, create_identities, lab, recipe, run
 
 D = 4810  # parameters of the digits model
@@ -95,7 +95,7 @@ def test_clients_learn_at_once_whom_not_to_serve(tmp_path):
     async def main() -> None:
         async with lab(tmp_path, exchanging(3, 2), identities) as it, ScriptedClient(it, 0) as client:
             facts = {"samples": 9.0, PORT: 0.0}
-            await client.send(Hello(protocol=PROTOCOL, configuration=configuration(it.recipe), facts=facts))
+            await client.send(Hello(protocol=PROTOCOL, configuration=configuration_hashes(it.recipe), facts=facts))
             await client.call.read()  # `Welcome`
             await client.send(Ready(held=(), busy=None))
             assert unframe(await client.call.read(), FROM_SERVERS)[0] == Refused(certificates=())

@@ -7,16 +7,16 @@ import pytest
 import torch
 
 from quorate.core.errors import DataError
-from quorate.runs.report.additions.histogram import COLUMNS, drawn, read
+from quorate.runs.report.additions.histogram import COLUMNS, draw_distributions, read
 from quorate.runs.report.page import write_report
-from quorate.runs.update_histogram import measure
+from quorate.runs.update_histogram import describe_distribution
 from tests.runs.report.runs import write_run
 from tests.tiny import randn
 
 
 def write_lines(run, updates, first=1):
     """Note updates, one for each step."""
-    lines = [{"step": step} | measure(update) for step, update in enumerate(updates, start=first)]
+    lines = [{"step": step} | describe_distribution(update) for step, update in enumerate(updates, start=first)]
     run.mkdir(exist_ok=True)
     (run / "histogram.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
 
@@ -34,7 +34,7 @@ def test_what_is_read_is_what_was_measured(tmp_path):
 
 def test_the_pictures_show_every_entry_and_its_bounds(tmp_path):
     write_lines(tmp_path, [(1 + step) * randn(1, 3000, seed=step)[0] for step in range(5)])
-    sizes, shape, contraction = drawn(read(tmp_path))
+    sizes, shape, contraction = draw_distributions(read(tmp_path))
     heat = sizes.figure.data[0]
     assert list(heat.x) == [1, 2, 3, 4, 5]
     np.testing.assert_allclose(np.nansum(10 ** np.array(heat.z, dtype=float), axis=0), [100] * 5)
@@ -48,21 +48,21 @@ def test_the_pictures_show_every_entry_and_its_bounds(tmp_path):
 
 def test_an_update_without_a_bell_is_told(tmp_path):
     write_lines(tmp_path, [torch.ones(1000)])
-    assert "2 of 2 measured values are above it" in drawn(read(tmp_path))[-1].reading
+    assert "2 of 2 measured values are above it" in draw_distributions(read(tmp_path))[-1].reading
 
 
 @pytest.mark.parametrize("update", [torch.zeros(9), torch.empty(0), torch.tensor([torch.nan])])
 def test_updates_of_which_nothing_can_be_drawn(tmp_path, update):
     write_lines(tmp_path, [update])
-    (picture,) = drawn(read(tmp_path))
+    (picture,) = draw_distributions(read(tmp_path))
     assert picture.figure is None
     write_lines(tmp_path, [update, torch.ones(9), torch.tensor([1e-300, 1e300], dtype=torch.float64)])
-    assert len(drawn(read(tmp_path))) == 3
+    assert len(draw_distributions(read(tmp_path))) == 3
 
 
 def test_very_many_steps_are_thinned_out(tmp_path):
     write_lines(tmp_path, [torch.ones(4)] * (COLUMNS + 50))
-    heat = drawn(read(tmp_path))[0].figure.data[0]
+    heat = draw_distributions(read(tmp_path))[0].figure.data[0]
     assert (len(heat.x), heat.x[0], heat.x[-1]) == (COLUMNS, 1, COLUMNS + 50)
 
 
@@ -75,7 +75,7 @@ def test_a_report_shows_what_was_noted_and_nothing_else(tmp_path):
         assert title in text
 
 
-GOOD = {"step": 1} | measure(torch.ones(4))
+GOOD = {"step": 1} | describe_distribution(torch.ones(4))
 
 
 @pytest.mark.parametrize(
