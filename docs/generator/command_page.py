@@ -15,7 +15,7 @@ from annotations import words
 from typer.models import ArgumentInfo, OptionInfo
 
 from quorate.cli import commands
-from quorate.cli.declarations import GROUPS, declared
+from quorate.cli.declarations import GROUPS, declared_commands
 
 
 def written() -> dict[str, str]:
@@ -23,7 +23,7 @@ def written() -> dict[str, str]:
     module = docstrings.of(commands)
     lines, sections = list[tuple[str, str, str]](), list[str]()
     for group in GROUPS:
-        names = [name for name, each in declared().items() if each.group == group]
+        names = [name for name, each in declared_commands().items() if each.group == group]
         found = [each for name in names for each in _commands(commands.application(name), "quorate")]
         titles = [f"**[{group}](#{pages.anchor(group)})**"] + [""] * (len(found) - 1)
         lines += [

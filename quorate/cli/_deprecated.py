@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from pathlib import Path
 
-from quorate.cli.declarations import Command, declared
+from quorate.cli.declarations import Command, declared_commands
 from quorate.core.errors import RecipeError
 from quorate.core.files import quote_path
 from quorate.runs import engines
@@ -18,7 +18,7 @@ def _locate(command: Command) -> str:
     return f"{command.module}:{'app' if has_subcommands else command.function}"
 
 
-COMMANDS = {name: (_locate(command), command.line) for name, command in declared().items()}
+COMMANDS = {name: (_locate(command), command.line) for name, command in declared_commands().items()}
 """Each command's `module:attribute` below `quorate.cli`, and its line in the help."""
 
 

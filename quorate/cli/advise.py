@@ -80,10 +80,10 @@ def advise(
     out_console.print(f"written: {written}       run it: quorate run {quote_path(written)}", markup=False)
     out_console.print(f"report: {drawing.write(found, place.with_name(drawing.NAME))}", markup=False)
     if as_json:
-        print(to_json(_facts(found, written)))
+        print(to_json(_advice_as_json(found, written)))
 
 
-def _facts(found: Advice, written: Path) -> dict[str, Any]:
+def _advice_as_json(found: Advice, written: Path) -> dict[str, Any]:
     strategies = [
         {
             "name": each.strategy.name,

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import quorate
-from quorate.cli.declarations import GROUPS, declared
-from quorate.cli.elapsed_time import measured
+from quorate.cli.declarations import GROUPS, declared_commands
+from quorate.cli.elapsed_time import time_command
 from quorate.core import torchrun
 from quorate.core.errors import QuorateError, QuorateWarning, format_error, suggestion
 from quorate.core.extras import EXTRAS, package_install_command
@@ -48,7 +48,7 @@ def overview() -> str:
         "",
         "usage: quorate COMMAND ...",
     ]
-    commands = declared()
+    commands = declared_commands()
     for group in GROUPS:
         lines += ["", f"{group}:"]
         lines += [f"  {name:11} {each.line}" for name, each in commands.items() if each.group == group]
@@ -67,7 +67,7 @@ def application(*names: str, completion: bool = False) -> typer.Typer:
 
     made = typer.Typer(name="quorate", add_completion=completion, pretty_exceptions_enable=False, help=_ABOUT)
     made.callback()(lambda: None)  # so that a single command keeps its name
-    commands = declared()
+    commands = declared_commands()
     for name in names or commands:
         command = commands[name]
         module = import_module(f"quorate.cli.{command.module}")
@@ -91,10 +91,10 @@ def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and not stream.encoding.lower().startswith("utf"):
             stream.reconfigure(errors="replace")  # a terminal may know fewer characters than texts have
-    sys.argv[1:] = [_with_home(word) for word in sys.argv[1:]]
+    sys.argv[1:] = [_expand_home_in_option(word) for word in sys.argv[1:]]
     try:
         try:
-            _main(sys.argv[1:])
+            _dispatch(sys.argv[1:])
         finally:
             if sys.stdout is not None:  # a shell can close it
                 sys.stdout.flush()
@@ -107,7 +107,7 @@ def main() -> None:
         sys.exit(141)  # the reader, such as `head`, has closed the pipe; this is the shell's status for SIGPIPE
 
 
-def _with_home(word: str) -> str:
+def _expand_home_in_option(word: str) -> str:
     """Expand `~` in `--out=~/run`, which shells leave as it is."""
     option, equals, value = word.partition("=")
     return f"{option}={os.path.expanduser(value)}" if option.startswith("--") and equals else word
@@ -122,15 +122,15 @@ def _complete(words: list[str]) -> None:
             sys.exit(f"error: unknown shell `{escape_line(words[1])}`\nhint: {suggestion(words[1], _SHELLS)}")
         os.environ[_COMPLETE] = f"source_{words[1]}"
     line = (os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS", "")).split()
-    names = [name for name in line[1:2] if name in declared()]
+    names = [name for name in line[1:2] if name in declared_commands()]
     made = application(*names, completion=True) if names else typer.Typer(name="quorate")
-    for name, command in declared().items():
+    for name, command in declared_commands().items():
         if name not in names and command.group is not None:
             made.command(name, short_help=command.line)(lambda: None)
     made(words, prog_name="quorate")
 
 
-def _main(words: list[str]) -> None:
+def _dispatch(words: list[str]) -> None:
     """Handle completion, --help and --version, or run the named command; then exit with its status."""
     if os.environ.get(_COMPLETE) or words[:1] in (["--install-completion"], ["--show-completion"]):
         _complete(words)
@@ -140,12 +140,12 @@ def _main(words: list[str]) -> None:
     if words[0] == "--version":
         print(f"quorate {quorate.__version__}")
         sys.exit(0)
-    if words[0] not in declared():
-        known = [name for name, each in declared().items() if each.group is not None]
+    if words[0] not in declared_commands():
+        known = [name for name, each in declared_commands().items() if each.group is not None]
         print(f"error: unknown command `{escape_line(words[0])}`\nhint: {suggestion(words[0], known)}", file=sys.stderr)
         sys.exit(2)
-    with measured():
-        status = _run(words[0])
+    with time_command():
+        status = _run_command(words[0])
         if words[:2] == ["federation", "join"]:
             _abandon_computation(status)
         sys.exit(status)
@@ -180,26 +180,26 @@ def _interrupt(*_: object) -> None:
 _with_place = warnings.formatwarning
 
 
-def _formatted(message: Warning | str, category: type[Warning], *place: Any, **more: Any) -> str:
+def _format_warning(message: Warning | str, category: type[Warning], *place: Any, **more: Any) -> str:
     """Format a warning; Quorate's own warnings are shown without their source location."""
     if category is QuorateWarning:
         return f"warning: {escape_paragraph(str(message))}\n"
     return escape_controls(_with_place(message, category, *place, **more))
 
 
-def _run(name: str) -> int:
+def _run_command(name: str) -> int:
     """Run one command, print its errors as messages, and return the exit status."""
     import typer
 
     from quorate.cli.options import err_console
 
     wrong_usage: Any = next(each for each in typer.BadParameter.__mro__ if each.__base__ is Exception)  # or click's
-    command = declared()[name]
+    command = declared_commands()[name]
     if not command.quiet:
         signal.signal(signal.SIGTERM, _interrupt)  # as `docker stop` and batch systems send it
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # which `nohup` sets
             signal.signal(signal.SIGHUP, _interrupt)  # the terminal was closed, or a connection of ssh lost
-    warnings.formatwarning = _formatted
+    warnings.formatwarning = _format_warning
     keep_freed_memory()
     if os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())

@@ -99,7 +99,7 @@ def compare(
             raise RecipeError("--metric is for comparisons by several seeds", "--seeds 5")
         if mode is not None and target is None:
             raise RecipeError("--mode is for a --target, or for comparisons by several seeds", "--seeds 5")
-        _side_by_side(recipes, simulate, cluster, target, mode, leakage, out, table, data, seed, as_json, fresh)
+        _compare_single_runs(recipes, simulate, cluster, target, mode, leakage, out, table, data, seed, as_json, fresh)
         return
     if leakage or any(path.is_dir() for path in recipes):
         what = "--leakage compares" if leakage else "folders of runs are compared"
@@ -113,7 +113,7 @@ def compare(
         grid = variants.parse(tune or [])
         found = commands.compare(sources, options, grid, parse_metric_options(target, metric, mode), tuning_seeds)
     names = ", ".join(row.name for row in found.rows)
-    _show(found, f"Comparison of {names}", out, table, as_json)
+    _show_experiment(found, f"Comparison of {names}", out, table, as_json)
 
 
 @Command("Plan", 2, "try values of a recipe's settings, with several seeds")
@@ -150,7 +150,7 @@ def sweep(
         from quorate.studies.experiments.measure import parse_metric_options
 
         found = commands.sweep(build_recipe_source(recipe, {}), variants.parse(values), options, parse_metric_options(target, metric, mode))
-    _show(found, f"{recipe.stem} by {', '.join(found.rows[0].variant.settings)}", out, table, as_json)
+    _show_experiment(found, f"{recipe.stem} by {', '.join(found.rows[0].variant.settings)}", out, table, as_json)
 
 
 def _require_files(out: Path, table: Path | None) -> None:
@@ -204,7 +204,7 @@ def _progress() -> Iterator[Callable[[int, int], None]]:
         yield show
 
 
-def _show(found: Experiment, title: str, out: Path, table: Path | None, as_json: bool) -> None:
+def _show_experiment(found: Experiment, title: str, out: Path, table: Path | None, as_json: bool) -> None:
     """Print an experiment's conclusions and table, and write its report and, if requested, its table file and JSON."""
     from quorate.studies.experiments import conclusions, page, tables
 
@@ -217,7 +217,7 @@ def _show(found: Experiment, title: str, out: Path, table: Path | None, as_json:
         print(to_json(tables.as_json(found)))
 
 
-def _side_by_side(
+def _compare_single_runs(
     recipes: Sequence[Path],
     simulate: int | None,
     cluster: Path | None,

@@ -55,12 +55,12 @@ _DECLARATION = re.compile(r"^@Command(\(.*?\))\n(?:@[^\n]*\n)*def (\w+)", re.MUL
 
 
 @cache
-def declared() -> dict[str, Command]:
+def declared_commands() -> dict[str, Command]:
     """Return all commands by name, in the order of `quorate --help`; none is imported."""
     found = list[Command]()
     for path in Path(__file__).parent.glob("*.py"):
         for arguments, function in _DECLARATION.findall(path.read_text(encoding="utf-8")):
-            command = _evaluated(arguments)
+            command = _parse_declaration(arguments)
             command.name, command.module, command.function = command.name or function, path.stem, function
             found.append(command)
     order: dict[str | None, int] = {group: place for place, group in enumerate(GROUPS)}
@@ -68,7 +68,7 @@ def declared() -> dict[str, Command]:
     return {each.name: each for each in found}
 
 
-def _evaluated(arguments: str) -> Command:
+def _parse_declaration(arguments: str) -> Command:
     """Build a `Command` from the source text of its decorator's arguments, which must be literals."""
     call = ast.parse(f"Command{arguments}", mode="eval").body
     assert isinstance(call, ast.Call)

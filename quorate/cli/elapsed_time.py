@@ -11,7 +11,7 @@ _began: ContextVar[float | None] = ContextVar("began", default=None)
 
 
 @contextmanager
-def measured() -> Iterator[None]:
+def time_command() -> Iterator[None]:
     """Start the command's timer for the duration of the context; see `elapsed_seconds`."""
     token = _began.set(time.perf_counter())
     try:

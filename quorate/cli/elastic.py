@@ -31,7 +31,7 @@ def member(address: str, number: Annotated[int, typer.Option()] = 0) -> None:
             log(f"error: {error}")
             if joined is not None:
                 record_failure(joined, error)
-        _end(1)
+        _exit_immediately(1)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
 
@@ -51,11 +51,11 @@ def join(
         joined.run()
     except QuorateError as error:
         log(f"error: {error}")
-        _end(1)
+        _exit_immediately(1)
     print(f"the run has ended: {joined.where}")
 
 
-def _end(status: int) -> None:
+def _exit_immediately(status: int) -> None:
     """Exit this process at once: a normal exit would wait for threads that are blocked on a peer, or abort them."""
     sys.stdout.flush()
     sys.stderr.flush()

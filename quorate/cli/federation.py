@@ -137,9 +137,9 @@ def serve(
             own = ServerIdentity.load(identity)
             with ExitStack() as served:
                 if page is not None:
-                    served.enter_context(_page(page, recipe, own, hosts))
+                    served.enter_context(_serve_page(page, recipe, own, hosts))
                 if metrics is not None:
-                    served.enter_context(_metrics(metrics, recipe, hosts))
+                    served.enter_context(_serve_metrics(metrics, recipe, hosts))
                 serve_queue(recipe, own, data, Ports(address, control), _log)
         except KeyboardInterrupt:
             _log("run the same command again to continue the queue")
@@ -156,7 +156,7 @@ def serve(
         print_result(result, run_folder.read(where), as_json)
 
 
-def _metrics(address: str, queue: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:
+def _serve_metrics(address: str, queue: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:
     """Return a context manager that serves the queue's Prometheus metrics at `address`."""
     require("metrics", "prometheus_client")
     from quorate.sites import monitoring
@@ -165,7 +165,7 @@ def _metrics(address: str, queue: Path, hosts: Sequence[str]) -> AbstractContext
     return monitoring.watched_at(address, monitoring.of_queue(Queue(queue)), _log, hosts)
 
 
-def _page(address: str, queue: Path, identity: ServerIdentity, hosts: Sequence[str]) -> AbstractContextManager[str]:
+def _serve_page(address: str, queue: Path, identity: ServerIdentity, hosts: Sequence[str]) -> AbstractContextManager[str]:
     """Return a context manager that serves the operator's live web page at `address`."""
     from quorate.sites.pages import operator_page, server
     from quorate.sites.queue.entries import Queue
@@ -248,7 +248,7 @@ def status(
 
     if watch and as_json:
         raise RecipeError("--watch and --json exclude each other", "give one of them")
-    identity, address = _operator(run, control, operator)
+    identity, address = _load_operator(run, control, operator)
 
     def query() -> Status:
         """Return the recorded status if the run has ended, or else ask the server."""
@@ -272,7 +272,7 @@ def stop(run: Run = None, control: ControlAddress = None, operator: Bundle = Non
     from quorate.engines.grpc import control_plane
     from quorate.runs.federation import ended
 
-    identity, address = _operator(run, control, operator)
+    identity, address = _load_operator(run, control, operator)
     if run is not None and ended.status(run) is not None:
         write_output("the server has ended already")
         return
@@ -280,7 +280,7 @@ def stop(run: Run = None, control: ControlAddress = None, operator: Bundle = Non
     write_output("the server is stopping; `quorate resume RUN` on its machine continues the run")
 
 
-def _operator(run: Path | None, control: str | None, operator: Path | None) -> tuple[Any, str | None]:
+def _load_operator(run: Path | None, control: str | None, operator: Path | None) -> tuple[Any, str | None]:
     """Return the operator's identity and the control address, which is None to use the addresses in the bundle."""
     from quorate.network.addresses import format_address, parse_address
     from quorate.network.identity.credentials import ClientIdentity

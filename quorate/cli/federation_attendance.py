@@ -66,16 +66,16 @@ def attend(
         attendant = Attendant(bundle, folder, data, rules, code, _log, device=device, threads=threads)
         with ExitStack() as served:
             if page is not None:
-                served.enter_context(_page(page, attendant, rules, bundle, hosts))
+                served.enter_context(_serve_page(page, attendant, rules, bundle, hosts))
             if metrics is not None:
-                served.enter_context(_metrics(metrics, attendant, bundle, hosts))
+                served.enter_context(_serve_metrics(metrics, attendant, bundle, hosts))
             run_until_signal(attendant.run())
     except KeyboardInterrupt:
         _log("disconnected; the same command reconnects")
         raise typer.Exit(INTERRUPTED) from None
 
 
-def _page(
+def _serve_page(
     address: str, attendant: Attendant, rules: Path, bundle: Path, hosts: Sequence[str]
 ) -> AbstractContextManager[str]:
     """Return a context manager that serves the site's live web page at `address`."""
@@ -86,7 +86,7 @@ def _page(
     return server.shown_at(address, shown, _log, hosts)
 
 
-def _metrics(address: str, attendant: Attendant, bundle: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:
+def _serve_metrics(address: str, attendant: Attendant, bundle: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:
     """Return a context manager that serves the site's Prometheus metrics at `address`."""
     require("metrics", "prometheus_client")
     from quorate.network.identity.credentials import ClientIdentity

@@ -114,7 +114,7 @@ def request(
     write_output(f"{bundle} holds your private key: keep it here, and secret")
     write_output(f"{sent} is the request, without secrets: send it to the federation's operator, by e-mail if you like")
     write_output("Read the request's fingerprint to the operator by telephone:")
-    write_output(_grouped(fingerprint))
+    write_output(_format_fingerprint(fingerprint))
     write_output(f"Save the operator's answer as {bundles.answer_path(bundle)}. Then:")
     write_output(f"quorate federation join {quote_path(bundle)} RECIPE --data FOLDER")
 
@@ -148,7 +148,7 @@ def invite(
     require_installed()
     from quorate.network.identity import provisioning
 
-    asked = None if request is None else _compared(request, name)
+    asked = None if request is None else _confirm_request(request, name)
     invitation = provisioning.invite(folder, name, out, renew=renew, days=days, request=asked)
     if asked is None:
         write_output(f"client `{name}` has number {invitation.number}; its bundle: {invitation.bundle}")
@@ -160,14 +160,14 @@ def invite(
         write_output(f"client `{name}` has number {invitation.number}; the answer to its request: {invitation.bundle}")
         write_output("This file contains no secrets: send it to the client, by e-mail if you like.")
     write_output("Then compare its fingerprint by telephone with the output of `quorate federation show BUNDLE`:")
-    write_output(_grouped(invitation.fingerprint))
+    write_output(_format_fingerprint(invitation.fingerprint))
     if asked is None:
         bundle = invitation.bundle.name
         write_output(f"on the client: quorate federation join {bundle} RECIPE --data FOLDER")
         write_output(f"or, for many training runs: quorate federation attend {bundle} --data FOLDER --rules FILE")
 
 
-def _compared(path: Path, name: str) -> bytes:
+def _confirm_request(path: Path, name: str) -> bytes:
     """Ask the operator to confirm the fingerprint of a client's certificate request, and return the request.
 
     Raises:
@@ -177,7 +177,7 @@ def _compared(path: Path, name: str) -> bytes:
 
     request = bundles.read_public(path)
     write_output(f"fingerprint of the request in {path}:")
-    write_output(_grouped(x509.key_fingerprint(request)))
+    write_output(_format_fingerprint(x509.key_fingerprint(request)))
     try:
         same = typer.confirm(f"Does `{name}` read out the same fingerprint by telephone?")
     except typer.Abort:  # there is nobody to ask
@@ -200,7 +200,7 @@ def show(bundle: Annotated[Path, typer.Argument(help="A client's bundle.", show_
     write_output(f"client `{client.name}`, number {client.number}, of federation `{client.federation}`")
     write_output(f"server: {', '.join(client.addresses)}")
     write_output(f"valid until {x509.expires(client.cert):%Y-%m-%d}")
-    write_output(_grouped(x509.fingerprint(client.cert)))
+    write_output(_format_fingerprint(x509.fingerprint(client.cert)))
 
 
 def revoke(folder: Folder, name: Named) -> None:
@@ -267,7 +267,7 @@ def list_clients(
         write_output(f"{each['run']}, id {each['id']}: accepted updates of {', '.join(rounds) or 'nobody'}")
 
 
-def _grouped(fingerprint: str) -> str:
+def _format_fingerprint(fingerprint: str) -> str:
     """Split a fingerprint into groups of eight characters."""
     return " ".join(fingerprint[start : start + 8] for start in range(0, len(fingerprint), 8))
 

@@ -48,7 +48,7 @@ def relay(
     from quorate.network.identity.credentials import ServerIdentity
     from quorate.serving.private import federation as private_prediction
 
-    with _stopped():
+    with _exit_on_interrupt():
         private_prediction.relay(ServerIdentity.load(folder), address, _log, protocol)
     _log("the prediction is finished")
 
@@ -144,7 +144,7 @@ def predict(
         given = _load_offer(model, data, share_columns)
     elif inputs is not None and not is_table:
         given = prediction_files.read(inputs)[0]
-    with _stopped():
+    with _exit_on_interrupt():
         classes = private_prediction.take_part(
             bundle, encode if is_table else given, log=_log, protocol=protocol
         ).classes
@@ -208,7 +208,7 @@ def _load_offer(model: Path, data: Path | None, share_columns: bool) -> Offer:
 
 
 @contextmanager
-def _stopped() -> Iterator[None]:
+def _exit_on_interrupt() -> Iterator[None]:
     """On Ctrl-C, log that the prediction is unfinished and exit with status 130; there is nothing to resume."""
     try:
         yield

@@ -81,7 +81,7 @@ def queue(
 
     held = Queue.open(folder)
     if wait:
-        _wait(held)
+        _wait_for_queue(held)
     entries, sites, events, served = held.entries(), held.sites(), held.events(), held.is_served()
     if not served:  # the file has what the last server knew
         sites = [site | {"state": "away", "since": ""} if site["state"] == "connected" else site for site in sites]
@@ -90,7 +90,7 @@ def queue(
         print(to_json({"trainings": dumped, "sites": sites, "events": events, "served": served}))
         return
     if not served:
-        out_console.print(Text(_no_server(folder)))
+        out_console.print(Text(_no_server_message(folder)))
     trainings = Table("training", "state", "priority", "since", "why", box=None)
     for each in entries:
         since = each.ended or each.started or each.submitted
@@ -107,18 +107,18 @@ def queue(
         out_console.print(escape_line(f"{line['time'][:19].replace('T', ' ')} {training}{line['text']}"))
 
 
-def _no_server(folder: Path) -> str:
+def _no_server_message(folder: Path) -> str:
     return f"no server runs this queue: `quorate federation serve {quote_path(folder)} --identity FOLDER` starts one"
 
 
-def _wait(held: Queue) -> None:
+def _wait_for_queue(held: Queue) -> None:
     """Block until all training runs have ended, and print why they are waiting whenever that changes."""
     from quorate.sites.queue.entries import OVER
 
     said = list[str]()
     while pending := [each for each in held.refresh() if each.state not in OVER]:
         if not held.is_served():
-            lines = [_no_server(held.folder)]
+            lines = [_no_server_message(held.folder)]
         elif (first := pending[0]).state == "running" and not first.why:
             lines = [f"`{first.name}` runs", *(f"`{each.name}` waits for its turn" for each in pending[1:])]
         else:

@@ -47,7 +47,7 @@ def measure(
                 measurement.require_writable(out)
             machines = measurement.measure(chosen, node, data)
         if node.rank == 0:
-            _tell(chosen, recipe, machines, out, as_json)
+            _output_cluster_file(chosen, recipe, machines, out, as_json)
         return
     if workers is None:
         raise RecipeError(
@@ -59,10 +59,10 @@ def measure(
     if workers == 1:
         raise RunError("a single worker has no link that could be measured", "--workers 2")
     measurement.require_writable(out)
-    _tell(chosen, recipe, measurement.measure_locally(recipe, workers, data), out, as_json)
+    _output_cluster_file(chosen, recipe, measurement.measure_locally(recipe, workers, data), out, as_json)
 
 
-def _tell(chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path | None, as_json: bool) -> None:
+def _output_cluster_file(chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path | None, as_json: bool) -> None:
     """Write the measured cluster to `out` or to standard output, and print it as JSON if requested."""
     from quorate.studies import measurement
 

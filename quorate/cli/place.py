@@ -56,7 +56,7 @@ def place(
 
     tiers = load_tiers(cluster)
     if (own := tasks.find_task_module(run)) is not None:
-        _place_by_task(own.placed(run, tiers), as_json)
+        _print_task_placement(own.placed(run, tiers), as_json)
         return
     codecs = [None if name == NONE else name for name in codec or ("bf16", "int8")]
     for name in codecs:
@@ -66,15 +66,15 @@ def place(
     with err_console.status("") as status:
         plan = make_plan(final, tiers, settings, lambda what: status.update(escape(what)))
     where = plan.write(run)
-    out_console.print(_table(plan))
-    for line in _lines(plan):
+    out_console.print(_comparison_table(plan))
+    for line in _describe_plan(plan):
         out_console.print(line, markup=False)
     err_console.print(f"written: {where}", markup=False)
     if as_json:
-        print(to_json(_facts(plan)))
+        print(to_json(_plan_to_json(plan)))
 
 
-def _place_by_task(placed: Any, as_json: bool) -> None:
+def _print_task_placement(placed: Any, as_json: bool) -> None:
     """Print the placement computed by a task that has its own way of splitting its model."""
     width = max(map(len, placed.rows))
     for name, rate in placed.rows.items():
@@ -86,7 +86,7 @@ def _place_by_task(placed: Any, as_json: bool) -> None:
         print(to_json(placed.facts))
 
 
-def _table(plan: Plan) -> Table:
+def _comparison_table(plan: Plan) -> Table:
     """Return a table that compares the plan with its alternatives."""
     energy = plan.best.forecast.joules is not None
     table = Table(box=None, pad_edge=False)
@@ -106,7 +106,7 @@ def _table(plan: Plan) -> Table:
     return table
 
 
-def _lines(plan: Plan) -> list[str]:
+def _describe_plan(plan: Plan) -> list[str]:
     """Return lines that list each tier's model units, the activation codec, and the early exits."""
     best, lines = plan.best, list[str]()
     for tier, each in enumerate(plan.tiers):
@@ -123,7 +123,7 @@ def _lines(plan: Plan) -> list[str]:
     return lines
 
 
-def _facts(plan: Plan) -> dict[str, Any]:
+def _plan_to_json(plan: Plan) -> dict[str, Any]:
     """Return a plan as `quorate place --json` prints it.
 
     Keys:
@@ -135,11 +135,11 @@ def _facts(plan: Plan) -> dict[str, Any]:
     options = {**plan.alternatives, "plan": plan.best}
     return {
         "placement": plan.placement().model_dump(mode="json"),
-        "options": {name: _option(option) for name, option in options.items()},
+        "options": {name: _option_to_json(option) for name, option in options.items()},
     }
 
 
-def _option(option: Option) -> dict[str, Any]:
+def _option_to_json(option: Option) -> dict[str, Any]:
     return {
         "seconds": option.forecast.seconds,
         "sent_bytes": option.forecast.sent_bytes,

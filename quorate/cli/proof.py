@@ -21,9 +21,9 @@ from quorate.cli.options import (
     is_interactive,
 )
 from quorate.cli.proof_arguments import (
-    claim_in,
+    read_claim,
     describe_outcome,
-    procedure_of,
+    load_procedure,
     public_key,
     segment_line,
     verdict_json,
@@ -160,7 +160,7 @@ def show(
     """Print the claim of a proof; only its signature is verified."""
     from quorate.proofs.keys import is_signed
 
-    claim = claim_in(proof)
+    claim = read_claim(proof)
     if as_json:
         print(claim.model_dump_json())
         return
@@ -202,7 +202,7 @@ def challenge(
     from quorate.proofs.claim import write_document
     from quorate.proofs.keys import Unsealer
 
-    claim, unsealer = claim_in(proof), Unsealer() if sealed else None
+    claim, unsealer = read_claim(proof), Unsealer() if sealed else None
     drawn = draw_challenge(
         claim, required_segments(detect, forged), ends, None if unsealer is None else unsealer.public
     )
@@ -213,7 +213,7 @@ def challenge(
     out_console.print(f"challenge: {out}, {len(drawn.parts)} of {claim.job.checkpoints - 1} segments", markup=False)
 
 
-def _rules_of(proof: Path, procedure: Procedure, tolerance: Tolerance | None = None) -> tuple[Procedure, bool]:
+def _choose_proof_rules(proof: Path, procedure: Procedure, tolerance: Tolerance | None = None) -> tuple[Procedure, bool]:
     """Return the procedure to verify a complete proof with, and whether it follows an earlier version's rules."""
     from quorate.proofs.response import Proof
     from quorate.runs.proofs.rules import choose_rules
@@ -236,7 +236,7 @@ def open_segments(
     from quorate.proofs.challenge import Challenge
     from quorate.proofs.claim import read_document
 
-    procedure, _ = _rules_of(proof, procedure_of(trained, size, data))
+    procedure, _ = _choose_proof_rules(proof, load_procedure(trained, size, data))
     response.respond(response.Proof(proof, procedure), read_document(challenge, Challenge), out)
     total = sum(path.stat().st_size for path in out.iterdir())
     out_console.print(f"response: {out}, {total / 1e6:.1f} MB", markup=False)
@@ -279,22 +279,22 @@ def verify(
     from quorate.proofs.keys import Unsealer, read_key
     from quorate.runs.proofs.rules import choose_rules
 
-    procedure = procedure_of(trained, size, data)
+    procedure = load_procedure(trained, size, data)
     allowed = None if tolerance is None else read_document(tolerance, Calibration).tolerance
     if (claim is None) != (challenge is None):
         raise DataError(
             "a response is verified with the claim and the challenge that came before it", "--claim --challenge"
         )
     if claim is not None and challenge is not None:
-        commitment, drawn = claim_in(claim), read_document(challenge, Challenge)
+        commitment, drawn = read_claim(claim), read_document(challenge, Challenge)
         if drawn.claim != commitment.id:
             raise DataError(f"the challenge in `{challenge}` is for another claim than `{claim}`")
         unsealer = None if key is None else Unsealer(read_key(key))
         checkpoints: response.CheckpointSource = response.ReceivedResponse(proof, drawn, unsealer)
         procedure, old_rules = choose_rules(procedure, commitment, checkpoints, drawn.parts, allowed)
     else:
-        commitment = claim_in(proof)
-        procedure, old_rules = _rules_of(proof, procedure, allowed)
+        commitment = read_claim(proof)
+        procedure, old_rules = _choose_proof_rules(proof, procedure, allowed)
         checkpoints = response.Proof(proof, procedure, commitment)
         drawn = draw_challenge(commitment, _ALL if everything else required_segments(detect, forged))
     of_run = proof.absolute().parent / "parameters.safetensors"
@@ -346,7 +346,7 @@ def calibrate(
     def print_segment(segment: int, distance: float) -> None:
         err_console.print(f"segment {segment + 1}: relative distance {distance:.3g}", markup=False)
 
-    calibration = measure(procedure_of(trained, size, data), every, parts, on_segment=print_segment)
+    calibration = measure(load_procedure(trained, size, data), every, parts, on_segment=print_segment)
     write_document(out, calibration)
     out_console.print(
         f"tolerance: relative distance {calibration.weights:.3g}; with other seeds it is {calibration.reference:.3g}"
@@ -368,9 +368,9 @@ def dispute(
     """
     from quorate.proofs.dispute import Prover, settle
 
-    agreed = procedure_of(trained, size, data)
-    procedure, old_rules = _rules_of(one, agreed)
-    if old_rules != _rules_of(other, agreed)[1]:
+    agreed = load_procedure(trained, size, data)
+    procedure, old_rules = _choose_proof_rules(one, agreed)
+    if old_rules != _choose_proof_rules(other, agreed)[1]:
         raise DataError(
             "only one of the two proofs follows the rules of an earlier version, so they can't be compared",
             "check each with `quorate proof verify --all`",

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _FORGED_SHARES = (0.5, 0.1, 0.01)  # for which the probability of detection is printed
 
 
-def procedure_of(trained: str, size: int | None, data: Path | None) -> Procedure:
+def load_procedure(trained: str, size: int | None, data: Path | None) -> Procedure:
     """Load the training procedure named on the command line: a recipe, or a function that returns a `Loop`.
 
     Raises:
@@ -56,7 +56,7 @@ def require_provable(recipe: Recipe, data: Path | None) -> list[str]:
     return describe_conditions(recipe)
 
 
-def claim_in(path: Path) -> Claim:
+def read_claim(path: Path) -> Claim:
     """Read a claim from its file, or from the folder of a proof.
 
     Raises:

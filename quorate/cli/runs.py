@@ -36,11 +36,11 @@ from quorate.core.log import print_event
 Given = ParamSpec("Given")
 
 
-def _naming_stopped_runs(command: Callable[Given, None]) -> Callable[Given, None]:
+def _with_resume_hint(command: Callable[Given, None]) -> Callable[Given, None]:
     """Decorate a command to print how to resume a stopped run; typer does not propagate the Ctrl-C exception."""
 
     @wraps(command)
-    def naming(*given: Given.args, **options: Given.kwargs) -> None:
+    def wrapper(*given: Given.args, **options: Given.kwargs) -> None:
         try:
             command(*given, **options)
         except Stopped as stopped:  # by an operator
@@ -50,7 +50,7 @@ def _naming_stopped_runs(command: Callable[Given, None]) -> Callable[Given, None
                 err_console.print(note, markup=False)
             raise
 
-    return naming
+    return wrapper
 
 
 def log(text: str) -> None:
@@ -59,7 +59,7 @@ def log(text: str) -> None:
 
 
 @Command("Try and run", 1, "run a recipe: simulated, on local processes, or under torchrun", resumable=True)
-@_naming_stopped_runs
+@_with_resume_hint
 def run(
     recipe: RecipeFile,
     simulate: Annotated[
@@ -182,7 +182,7 @@ def hosted(where: Path, data: Data = None) -> None:
 
 
 @Command("Try and run", 3, "resume a stopped run from its last checkpoint", resumable=True)
-@_naming_stopped_runs
+@_with_resume_hint
 def resume(
     run: RunFolder,
     data: Data = None,

@@ -156,9 +156,9 @@ def serve(
     from quorate.serving.tiers.batching import BatchSettings
 
     listens, dials = role in (Role.EDGE, Role.CLOUD, Role.LEADER), role in (Role.DEVICE, Role.EDGE, Role.WORKER)
-    _require(role, {"identity": identity, "listen": listen}, listens, "identity")
-    _require(role, {"invitation": invitation}, dials, "invitation")
-    _require(role, {"cut": cut, "codec": codec, "fastest": fastest or None}, role in (Role.DEVICE, Role.EDGE))
+    _check_role_options(role, {"identity": identity, "listen": listen}, listens, "identity")
+    _check_role_options(role, {"invitation": invitation}, dials, "invitation")
+    _check_role_options(role, {"cut": cut, "codec": codec, "fastest": fastest or None}, role in (Role.DEVICE, Role.EDGE))
     if client is not None and role is not None:
         raise RecipeError("a personal model is served as a whole", "leave out --as, or --client")
     if role is not None:
@@ -186,9 +186,9 @@ def serve(
         log=_log,
         device=set_up_device("cpu" if has_tiers and device in (None, "auto") else device, threads),
     )
-    with _stopped_by_ctrl_c(), ExitStack() as stack:
+    with _stop_on_ctrl_c(), ExitStack() as stack:
         served = stack.enter_context(running(asked))
-        _announce(stack, served, address, allow_host or (), access)
+        _start_http_endpoint(stack, served, address, allow_host or (), access)
         if is_interactive():
             from quorate.cli import serving_table
 
@@ -203,7 +203,7 @@ def _wait_for_signal() -> None:
         pass
 
 
-def _require(role: Role | None, given: Mapping[str, object], fits: bool, needed: str | None = None) -> None:
+def _check_role_options(role: Role | None, given: Mapping[str, object], fits: bool, needed: str | None = None) -> None:
     """Raise `RecipeError` if options are given that don't fit the role, or if the `needed` option is missing."""
     named = [name for name, value in given.items() if value is not None]
     if named and not fits:
@@ -218,7 +218,7 @@ def _require(role: Role | None, given: Mapping[str, object], fits: bool, needed:
         raise RecipeError(f"--as {role.value} needs --{needed}", made if needed == "identity" else invited)
 
 
-def _announce(
+def _start_http_endpoint(
     stack: ExitStack, running: Running, http: str | None, allowed_hosts: Sequence[str], access: Access
 ) -> None:
     """Start the HTTP endpoint, if there is one, and print the addresses on which this tier listens."""
@@ -238,7 +238,7 @@ def _announce(
 
 
 @contextmanager
-def _stopped_by_ctrl_c() -> Iterator[None]:
+def _stop_on_ctrl_c() -> Iterator[None]:
     """Treat Ctrl-C as a normal shutdown of the server instead of an error."""
     try:
         yield

@@ -27,14 +27,14 @@ def serving_table(running: Running) -> RenderableType:
     for name in ("computed by", "answers", "share", "median", "99 %"):
         table.add_column(name, justify="left" if name == "computed by" else "right")
 
-    def add(name: str, place: PlaceStatistics) -> None:
+    def add_place_row(name: str, place: PlaceStatistics) -> None:
         share = f"{place.answers / max(1, statistics.total.answers):.0%}"
         table.add_row(Text(name), str(place.answers), share, _milliseconds(place.p50), _milliseconds(place.p99))
 
     for name, place in sorted(statistics.places.items()):
-        add(name, place)
+        add_place_row(name, place)
     if len(statistics.places) != 1:
-        add("all", statistics.total)
+        add_place_row("all", statistics.total)
     lines = [f"{running.waiting()} waiting, {statistics.busy} refused as busy, {statistics.failed} failed"]
     if state is not None:
         up = f"up, round trip {_milliseconds(state.round_trip)}"
@@ -42,7 +42,7 @@ def serving_table(running: Running) -> RenderableType:
     return Group(table, *map(Text, lines))
 
 
-class _Shown:
+class _LazyRenderable:
     """A rich renderable that rebuilds its content on every refresh."""
 
     def __init__(self, content: Callable[[], RenderableType]) -> None:
@@ -54,4 +54,4 @@ class _Shown:
 
 def live(running: Running, console: Console) -> AbstractContextManager[Live]:
     """Return a context manager that keeps the table updated on the console, and leaves it there on exit."""
-    return Live(_Shown(lambda: serving_table(running)), console=console, refresh_per_second=2)
+    return Live(_LazyRenderable(lambda: serving_table(running)), console=console, refresh_per_second=2)

@@ -72,7 +72,7 @@ def serve(
     from quorate.runs import run_folder, workloads
     from quorate.volunteers import server
 
-    held = _seconds(hold)
+    held = _parse_hold_time(hold)
     chosen = runs.load_recipe(recipe, seed, None)
     where = out or run_folder.unused_folder_path(chosen.name)
     with stoppable(), workloads.progress(chosen, is_interactive(), _log) as progress:
@@ -121,18 +121,18 @@ def join(
     from quorate.volunteers.address import parse
 
     where = home or Path.home() / ".quorate" / "volunteer"
-    settings = client.VolunteerSettings(where, name, recipe, data, _size(disk), threads, connections)
+    settings = client.VolunteerSettings(where, name, recipe, data, _parse_disk_size(disk), threads, connections)
     contribution = client.Contribution()
     try:
         measures = client.join(parse(address), settings, contribution, _log)
     except KeyboardInterrupt:
-        _leave(f"left after {contribution}; the same command continues", _INTERRUPTED)
+        _print_and_exit(f"left after {contribution}; the same command continues", _INTERRUPTED)
     accuracy = measures.get("accuracy")
     end = "" if accuracy is None else f"; the model's test accuracy is {accuracy:.4f}"
-    _leave(f"the training is finished; you have contributed {contribution}{end}. Thank you!", 0)
+    _print_and_exit(f"the training is finished; you have contributed {contribution}{end}. Thank you!", 0)
 
 
-def _leave(text: str, status: int) -> None:
+def _print_and_exit(text: str, status: int) -> None:
     """Print a last line and exit immediately, since a thread may still be computing an update that is not needed."""
     out_console.print(text, markup=False)
     sys.stdout.flush()
@@ -140,7 +140,7 @@ def _leave(text: str, status: int) -> None:
     os._exit(status)
 
 
-def _size(text: str) -> int:
+def _parse_disk_size(text: str) -> int:
     """Parse the value of `--disk`, such as 500MB, into bytes."""
     from quorate.core.cluster import parse_size
 
@@ -150,7 +150,7 @@ def _size(text: str) -> int:
         raise RecipeError(f"--disk: {error}", "--disk 2GB") from error
 
 
-def _seconds(text: str) -> float:
+def _parse_hold_time(text: str) -> float:
     """Parse the value of `--hold`, such as 10min, into seconds."""
     from quorate.core.cluster import seconds
 

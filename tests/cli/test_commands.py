@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 
 import quorate
 from quorate.cli import commands
-from quorate.cli.declarations import GROUPS, declared
+from quorate.cli.declarations import GROUPS, declared_commands
 from quorate.core.extras import install_command
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import load
@@ -197,7 +197,7 @@ def test_the_help_fits_into_80_columns_and_has_each_command_in_its_group(monkeyp
     groups = dict(re.findall(r"^(\w[^\n]*):\n((?:  [^\n]+\n)+)", out, re.MULTILINE))
     assert list(groups) == list(GROUPS)
     shown = {name: (group, line) for group in groups for name, line in re.findall(r"  (\w+) +(.+)\n", groups[group])}
-    assert shown == {name: (each.group, each.line) for name, each in declared().items() if each.group is not None}
+    assert shown == {name: (each.group, each.line) for name, each in declared_commands().items() if each.group is not None}
 
 
 def test_the_help_imports_no_command():
@@ -230,7 +230,7 @@ def test_the_version_is_printed(monkeypatch, capsys):
 
 
 def test_every_command_explains_itself(monkeypatch, capsys):
-    for name in declared():
+    for name in declared_commands():
         assert call(monkeypatch, name, "--help") == 0
         assert f"quorate {name} " in capsys.readouterr().out
 

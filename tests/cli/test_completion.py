@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.declarations import declared
+from quorate.cli.declarations import declared_commands
 from tests.commands import call
 
 ROOT = Path(__file__).parents[2]
@@ -30,7 +30,7 @@ def complete(monkeypatch, capsys, tmp_path):
 
 
 def test_all_commands_of_the_help_are_offered(complete):
-    assert set(complete("")) == {name for name, each in declared().items() if each.group is not None}
+    assert set(complete("")) == {name for name, each in declared_commands().items() if each.group is not None}
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ def test_a_result_says_which_clock_its_seconds_are_of(engine, clock, capsys):
 def test_the_user_is_told_the_time_since_the_command_began(monkeypatch, capsys):
     now = iter([100.0, 107.5])
     monkeypatch.setattr(elapsed_time, "time", SimpleNamespace(perf_counter=lambda: next(now)))
-    with elapsed_time.measured():
+    with elapsed_time.time_command():
         print_result(RESULT, FACTS, False)
         print_result(RESULT, FACTS, False, again=True)
     out = capsys.readouterr().out

@@ -5,7 +5,7 @@ from math import inf
 
 import pytest
 
-from quorate.cli.proof_arguments import procedure_of, public_key, segment_line, verdict_json, verdict_lines
+from quorate.cli.proof_arguments import load_procedure, public_key, segment_line, verdict_json, verdict_lines
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.proofs.loop import Loop
 from quorate.proofs.verification import SegmentResult, Tolerance, Verdict
@@ -17,13 +17,13 @@ EXAMPLE = RECIPES.parent / "examples" / "proof.py"
 
 
 def test_a_training_is_a_recipe_or_a_function_that_returns_a_loop():
-    assert isinstance(procedure_of(str(RECIPES / "first_run.toml"), None, None), RecipeProcedure)
-    assert isinstance(procedure_of(f"{EXAMPLE}:agreed", None, None), Loop)
+    assert isinstance(load_procedure(str(RECIPES / "first_run.toml"), None, None), RecipeProcedure)
+    assert isinstance(load_procedure(f"{EXAMPLE}:agreed", None, None), Loop)
 
 
 def test_the_number_of_workers_is_the_recipe_s_or_the_one_that_is_given():
     recipe = str(RECIPES / "first_run.toml")
-    assert [procedure_of(recipe, size, None).declared["workers"] for size in (None, 3)] == [8, 3]
+    assert [load_procedure(recipe, size, None).declared["workers"] for size in (None, 3)] == [8, 3]
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_the_number_of_workers_is_the_recipe_s_or_the_one_that_is_given():
 )
 def test_an_invalid_training_is_refused_with_a_suggestion(text, says):
     with pytest.raises(RecipeError) as caught:
-        procedure_of(text, None, None)
+        load_procedure(text, None, None)
     assert says in str(caught.value)
 
 

@@ -17,7 +17,7 @@ import pytest
 import typer
 
 from quorate.cli.commands import application
-from quorate.cli.declarations import declared
+from quorate.cli.declarations import declared_commands
 from tests.docs.pages import Command, File, blocks, session
 from tests.docs.sessions import ROOT, Session, fork_server
 
@@ -229,7 +229,7 @@ def usage(text: str) -> str:
     words = shlex.split(text.split(" ...")[0], comments=True)
     if words[0] != "quorate" or len(words) == 1 or words[1].startswith("-"):
         return ""
-    if words[1] not in declared():
+    if words[1] not in declared_commands():
         return f"there is no command `{words[1]}`"
     command, words = typer.main.get_command(application(words[1])), words[1:]
     while words and hasattr(command, "commands"):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.proof_arguments import claim_in, procedure_of
+from quorate.cli.proof_arguments import read_claim, load_procedure
 from quorate.proofs import dispute, keys, verification
 from quorate.proofs.recorder import Recording, sign_proof
 from tests.commands import call
@@ -25,7 +25,7 @@ OLD = "rules: those of versions 0.1 and 0.2"
 @pytest.fixture(autouse=True)
 def same_machine(samples, monkeypatch):
     """Compare bits on any machine: the samples compute without rounding."""
-    determinism = claim_in(Path("v0_2/gossip")).determinism
+    determinism = read_claim(Path("v0_2/gossip")).determinism
     for module in (verification, dispute):
         monkeypatch.setattr(module, "current_determinism", lambda device: determinism)
 
@@ -48,7 +48,7 @@ def write_proof(name, rules, shift=0.0):
         rules: "old" or "new", for each segment.
         shift: added to the weights of the last checkpoint.
     """
-    claim, new = claim_in(Path("v0_2", name)), procedure_of(f"{name}.toml", None, None)
+    claim, new = read_claim(Path("v0_2", name)), load_procedure(f"{name}.toml", None, None)
     job, procedures = claim.job, {"new": new, "old": new.candidates(claim.job)[-1]}
     states = [new.begin(job.rand)]
     for number, each in enumerate(rules):
@@ -86,7 +86,7 @@ def test_a_challenge_is_answered_with_a_recomputed_checkpoint(proof, release, na
 def test_a_new_proof_has_the_root_of_0_3(proof, name):
     assert proof("key worker.key")[0] == 0
     assert proof(f"record {name}.toml --key worker.key --nonce c0ffee --every 2 --out run")[0] == 0
-    new, released = claim_in(Path("run/proof")), claim_in(Path("v0_3", name))
+    new, released = read_claim(Path("run/proof")), read_claim(Path("v0_3", name))
     assert (new.job, new.root) == (released.job, released.root)
 
 
@@ -125,8 +125,8 @@ def test_a_proof_with_the_fltrust_of_0_3_is_accepted_by_that_rule(proof):
     text = Path("error_feedback.toml").read_text().split("[[codec]]")[0]
     Path("fltrust.toml").write_text(f'{text}[aggregator]\nname = "fltrust"\nf = 1\n')
     Path("counted.toml").write_text(Path("fltrust.toml").read_text() + "count_own = true\n")
-    new, counted = (procedure_of(f"{name}.toml", None, None) for name in ("fltrust", "counted"))
-    claim = claim_in(Path("v0_3/error_feedback"))
+    new, counted = (load_procedure(f"{name}.toml", None, None) for name in ("fltrust", "counted"))
+    claim = read_claim(Path("v0_3/error_feedback"))
     job = claim.job.model_copy(update={"declared": json.loads(json.dumps(new.declared))})
     recording, state = Recording(Path("made"), job, claim.determinism), counted.begin(job.rand)
     for number in range(3):

@@ -24,7 +24,7 @@ def leakage(folders: Sequence[Path], data: Path | None, fresh: bool = False) -> 
     try:
         for folder in folders:
             with progress_bar(_PARTS, label=f"audit of {folder.name}") as bar:
-                found.append(audited(folder, data, partial(_show, bar), fresh))
+                found.append(audited(folder, data, partial(_update_progress_bar, bar), fresh))
     except KeyboardInterrupt:
         again = " ".join(["quorate compare", *map(str, folders), "--leakage"])
         err_console.print(f"stopped; `{again}` continues the audits", markup=False)
@@ -35,6 +35,6 @@ def leakage(folders: Sequence[Path], data: Path | None, fresh: bool = False) -> 
     return found
 
 
-def _show(bar: Progress | None, share: float) -> None:
+def _update_progress_bar(bar: Progress | None, share: float) -> None:
     if bar is not None:
         bar(round(_PARTS * share), {})
