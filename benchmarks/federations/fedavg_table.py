@@ -47,7 +47,7 @@ from quorate.federated.algorithms import Algorithm
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.algorithms.fed_prox import FedProx
 from quorate.federated.algorithms.scaffold import Scaffold
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.programs.federated import federated
 from quorate.tasks.mnist import mnist
 from quorate.tasks.partitions.dirichlet import dirichlet
@@ -154,7 +154,7 @@ class Run:
         )
         exchange, curve, why = Exchange(), Curve(training, self.target, until), None
         simulator = FederationSimulator(
-            client_of(program, training, exchange, CLIENTS),
+            make_client(program, training, exchange, CLIENTS),
             training.shards,
             rand=training.rand,
             recorder=curve,

@@ -32,7 +32,7 @@ from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.availability.day_and_night import day_and_night
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.programs.fed_buff import fed_buff
 from quorate.programs.federated import federated
 from quorate.tasks import Data, Task
@@ -105,7 +105,7 @@ def simulated(program: Any, training: Training, cluster: Cluster, recorder: Any 
     """Run a program; return what it took."""
     size, trace, train = training.size, Trace(training.size + 1), Timed(training)
     began, exchange = time.perf_counter(), Exchange()
-    clients = client_of(program, training, exchange, size)
+    clients = make_client(program, training, exchange, size)
     simulator = FederationSimulator(
         clients,
         training.shards,

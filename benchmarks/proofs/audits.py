@@ -42,7 +42,7 @@ from quorate.engines.local_training.trainer import CohortTrainer
 from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms import Algorithm, Work
 from quorate.federated.algorithms.fed_avg import FedAvg
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.federated.local import Local
 from quorate.federated.round_log import RoundLog, excluded_clients, read_rounds
 from quorate.programs.federated import federated
@@ -121,7 +121,7 @@ def simulated(task: Task, seed: int, *, rounds: int, audits: float, attacked: bo
     with tempfile.TemporaryDirectory() as folder:
         watches, where = Watches(Path(folder), exact), Path(folder)
         simulator = FederationSimulator(
-            client_of(program, training, exchange, CLIENTS),
+            make_client(program, training, exchange, CLIENTS),
             training.shards,
             rand=training.rand,
             recorder=watches,

@@ -30,7 +30,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.federated import Request
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.audits import Auditor
-from quorate.federated.client import ClientTask, client_of
+from quorate.federated.client import ClientTask, make_client
 from quorate.privacy.encrypted_proofs import key_holder, prover, verifier
 from quorate.privacy.encrypted_proofs.network import describe_network
 from quorate.privacy.encrypted_proofs.statement import Statement
@@ -77,7 +77,7 @@ def make_training(rows: int, hidden: int) -> Training:
 def measure_plain_proof(training: Training, batch: int) -> Costs:
     optimizer = Optimizer("sgd", {"lr": LEARNING_RATE})
     program = partial(federated, algorithm=FedAvg(), optimizer=optimizer, rounds=1, cohort=1, batch=batch)
-    clients, parameters = client_of(program, training, Exchange(), 1), training.initial()
+    clients, parameters = make_client(program, training, Exchange(), 1), training.initial()
     broadcast = clients.algorithm.broadcast(parameters, clients.algorithm.init(parameters), training.layout)
     request = Request(0, {name: (tensor,) for name, tensor in broadcast.items()})
     (_, reply), client = measure(lambda: clients(ClientTask(0, {}, request, training.shards[0])))

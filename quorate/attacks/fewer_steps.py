@@ -14,7 +14,7 @@ from quorate.attacks import Attack
 from quorate.core.errors import RecipeError
 from quorate.core.trees import Tree
 from quorate.federated.algorithms import Algorithm, Outcome, Work
-from quorate.federated.local import Local, limited
+from quorate.federated.local import Local, limit_steps
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class FewerSteps(Attack):
             work = next(honest)
             while True:
                 planned = len(work.sizes)
-                trained = yield limited(work, math.ceil(self.share * planned))
+                trained = yield limit_steps(work, math.ceil(self.share * planned))
                 reported += planned
                 work = honest.send(replace(trained, steps=planned))
         except StopIteration as stop:

@@ -19,7 +19,7 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.core.trees import Tree, branch, leaf
 from quorate.federated.algorithms import Algorithm, Work
 from quorate.federated.client import dry_run
-from quorate.federated.lazy_updates import materialized
+from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.local import Local
 
 _SEEN = "seen_before"  # in the client's memory
@@ -52,7 +52,7 @@ class FreeRider(Attack):
         if outcome is None:
             raise RunError(f"{type(algorithm).__name__} fails with the tensors that the server has sent")
         yield from ()
-        updates = {name: materialized(update) for name, update in outcome.updates.items()}
+        updates = {name: materialize_tensor(update) for name, update in outcome.updates.items()}
         before = branch(memory, _SEEN)
         now = given.get("parameters", given.get("shared"))
         if before and now is not None and "update" in updates:

@@ -28,7 +28,7 @@ from quorate.federated import InMemoryReply, Reply, Request, Server
 from quorate.federated.algorithms import Algorithm
 from quorate.federated.client import Client, ClientTask, dry_run, uplink_context
 from quorate.federated.local import Local, LocalSettings
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.private_updates import find_privacy
 from quorate.federated.round_settings import RoundSettings
 from quorate.training.training import Training
 
@@ -119,7 +119,7 @@ class Audits:
         return self.auditor.find_forgery(reply, request)
 
 
-def audits_of(server: Server, clients: Client, share: float, tolerance: float) -> Audits | None:
+def make_audits(server: Server, clients: Client, share: float, tolerance: float) -> Audits | None:
     """Create the server-side audits of a run; None if `share` is 0.
 
     Args:
@@ -183,7 +183,7 @@ def check_audits(settings: RoundSettings, exchange: Exchange | None, size: int |
     Raises:
         RecipeError: if audits are impossible; the hint names the closest setting that works.
     """
-    privacy = privacy_of(exchange)
+    privacy = find_privacy(exchange)
     if privacy is not None and privacy.settings.auditors:
         if not settings.audits or privacy.protocol is None:
             raise RecipeError(

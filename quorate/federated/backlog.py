@@ -34,6 +34,6 @@ class KeepsBacklog(Protocol):
     backlog: Backlog
 
 
-def backlog_of(server: Server) -> Backlog:
+def find_backlog(server: Server) -> Backlog:
     """Return the server's backlog, or a new empty one if the server does not keep one."""
     return server.backlog if isinstance(server, KeepsBacklog) else Backlog()

@@ -55,10 +55,10 @@ def train_locally(
         for place, trained in zip(works, train(list(works.values())), strict=True):
             models[place] = trained if isinstance(trained, QuorateError) else trained.parameters
             states[place] = {} if isinstance(trained, QuorateError) else trained.state
-    return [_diverged() if isinstance(each, Tensor) and not each.isfinite().all() else each for each in models]
+    return [_divergence_error() if isinstance(each, Tensor) and not each.isfinite().all() else each for each in models]
 
 
-def _diverged() -> QuorateError:
+def _divergence_error() -> QuorateError:
     return QuorateError("the parameters are not finite", "lower the learning rate")
 
 
@@ -125,6 +125,6 @@ def train_centrally(
             raise trained
         parameters = trained.parameters
         if not parameters.isfinite().all():
-            raise _diverged()
+            raise _divergence_error()
         keep(segment + 1, parameters)
     return parameters

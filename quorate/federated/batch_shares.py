@@ -114,7 +114,7 @@ class BatchShares:
         if not known:
             return counts
         if self._ends - now < _WORTH * self._length:
-            missing = self._batch - held - sum(self._asked[each] for each in self._since if self._due(each) > now)
+            missing = self._batch - held - sum(self._asked[each] for each in self._since if self._reply_deadline(each) > now)
             if missing <= 0:
                 return counts
             self._length = self._seconds_for(_RESERVE * missing, list(known.values()), len(counts), now)
@@ -132,7 +132,7 @@ class BatchShares:
         Args:
             newcomers: number of idle clients whose speed is not measured yet; they are assumed to be average.
         """
-        working = [(self._rest(each, now), self._measured[each]) for each in self._since if each in self._measured]
+        working = [(self._remaining_seconds(each, now), self._measured[each]) for each in self._since if each in self._measured]
         begins = [(each.overhead, each.rate) for each in free]
         begins += [(rest + each.overhead, each.rate) for rest, each in working]
         unknown = newcomers + len(self._since) - len(working)
@@ -146,14 +146,14 @@ class BatchShares:
             samples, total = samples + begin * rate, total + rate
         return samples / total
 
-    def _rest(self, client: int, now: float) -> float:
+    def _remaining_seconds(self, client: int, now: float) -> float:
         """Return the seconds until a client's reply is expected; if it is overdue, the request's full expected
         duration.
         """
         usual = self._measured[client].duration(self._asked[client])
-        return usual if self._due(client) <= now else max(0.0, self._since[client] + usual - now)
+        return usual if self._reply_deadline(client) <= now else max(0.0, self._since[client] + usual - now)
 
-    def _due(self, client: int) -> float:
+    def _reply_deadline(self, client: int) -> float:
         """Return the time after which a client's reply counts as overdue; -inf if its speed is not measured yet."""
         if client not in self._measured:
             return -math.inf
@@ -161,14 +161,14 @@ class BatchShares:
 
     def next_due(self, now: float) -> float:
         """Return the time at which the next reply becomes overdue and may have to be reassigned; inf for never."""
-        return min((due for client in self._since if (due := self._due(client)) > now), default=math.inf)
+        return min((due for client in self._since if (due := self._reply_deadline(client)) > now), default=math.inf)
 
-    def sent(self, client: int, samples: int, now: float) -> None:
+    def record_request(self, client: int, samples: int, now: float) -> None:
         """Record that a client was sent a request."""
         self._since[client], self._asked[client] = now, samples
         self.waited += now - self._idle.pop(client, now)
 
-    def replied(self, client: int, now: float, failed: bool = False) -> None:
+    def record_reply(self, client: int, now: float, failed: bool = False) -> None:
         """Record that a client's request has ended, and update the client's speed estimate unless it failed."""
         since, samples = self._since.pop(client, now), self._asked.pop(client, 0)
         if failed:
@@ -197,18 +197,18 @@ class BatchShares:
         measured = torch.full((self._size, len(fields(_Measured))), math.nan, dtype=torch.float64)
         for client, each in self._measured.items():
             measured[client] = torch.tensor(astuple(each), dtype=torch.float64)
-        return {"measured": measured, **{name: _to_tensor(each, self._size) for name, each in self._parts().items()}}
+        return {"measured": measured, **{name: _to_tensor(each, self._size) for name, each in self._tables_by_name().items()}}
 
     def load(self, state: Tree) -> None:
         """Continue from a state that `state` returned."""
         rows = enumerate(leaf(state, "measured").tolist())
         self._measured = {client: _Measured(*row) for client, row in rows if not math.isnan(row[0])}
-        for name, each in self._parts().items():
+        for name, each in self._tables_by_name().items():
             each.clear()
             values = leaf(state, name).tolist()
             each |= {client: value for client, value in enumerate(values) if not math.isnan(value)}
 
-    def _parts(self) -> dict[str, dict[int, float]]:
+    def _tables_by_name(self) -> dict[str, dict[int, float]]:
         """Return the per-client dictionaries of request times, request sizes and idle times, by checkpoint key."""
         return {"since": self._since, "asked": self._asked, "idle": self._idle}
 

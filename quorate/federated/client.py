@@ -37,16 +37,16 @@ from quorate.federated.client_measures import MEASURE, asks_for_measures
 from quorate.federated.evaluation import ClientEvaluator, ClientTestData, split_samples, split_validation_samples
 from quorate.federated.example_checks import check_examples
 from quorate.federated.folds import Fold, FoldRows, read_fold
-from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, materialized
+from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, materialize_tensor
 from quorate.federated.local import Local, LocalSettings, LocalWork, Train, Trained, train
 from quorate.federated.own_work import require_plain_work, train_by_own_code
 from quorate.federated.pooled_measures import SUMS, PooledMeasure, find_pooled_measure, list_pooled_measures
-from quorate.federated.private_updates import hides_losses, privacy_of, private_updates, train_privately
+from quorate.federated.private_updates import hides_losses, find_privacy, private_updates, train_privately
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.protection import choose_protection
 from quorate.federated.round_settings import least_samples
 from quorate.federated.sample_gradient import SampleGradient
-from quorate.federated.statistics import is_of_study, is_query
+from quorate.federated.statistics import is_study_request, is_query
 from quorate.federated.statistics.catalog import build_statistics, trains_model
 from quorate.federated.statistics.messages import Sums
 from quorate.federated.statistics.records import build_site, find_schema
@@ -151,7 +151,7 @@ class Client:
     def statistics(self) -> SiteStatistics:
         """The statistics that the recipe allows the server to ask for."""
         found = [] if self.program is None else build_statistics(self.training, self.study, self.program, self.size)
-        return SiteStatistics(found, Sums.of(self.uplink, self.size))
+        return SiteStatistics(found, Sums.from_exchange(self.uplink, self.size))
 
     @cached_property
     def schema(self) -> Schema | None:
@@ -168,7 +168,7 @@ class Client:
         assert self.schema is not None
         own = self.disclosure()
         disclosure = replace(own, min_cell=max(own.min_cell, self.study.min_cell))
-        trained_on, tested = self._trained_on(client, shard), self.evaluator.own(client, shard)
+        trained_on, tested = self._training_indices(client, shard), self.evaluator.find_test_data(client, shard)
         personal = partial(self.personal, memory=memory)
         alone = self.own_models.get(client)
         return build_site(self.training, self.schema, client, shard, trained_on, tested, personal, disclosure, alone)
@@ -183,7 +183,7 @@ class Client:
         """Return the cross-validation fold that a request with these `numbers` belongs to, if any; see `read_fold`."""
         return read_fold(numbers, self.study, self.size)
 
-    def _enter_training(self, task: ClientTask) -> ClientTask:
+    def _enter_fold(self, task: ClientTask) -> ClientTask:
         """Return the task unchanged, or with empty memory if its request starts a different cross-validation fold.
 
         Raises:
@@ -203,7 +203,7 @@ class Client:
         Raises:
             RunError: If the kind is not allowed; the message names it.
         """
-        if not (self.trains or kind == "evaluate" or is_of_study(kind)):
+        if not (self.trains or kind == "evaluate" or is_study_request(kind)):
             raise RunError(f"the server sends a request `{kind[:100]}`, but this client's recipe has no training")
 
     @cached_property
@@ -246,7 +246,7 @@ class Client:
         data.
         """
         if self.training.task.early_stopping.validation is None:
-            return self._validator.own(client, shard)
+            return self._validator.find_test_data(client, shard)
         return ClientTestData("held out", self._split(client, shard)[1])
 
     @cached_property
@@ -272,7 +272,7 @@ class Client:
         parameters = self.personal(self.decode_broadcast(task.request)["parameters"], task.memory)
         return pooled.summarize(self.training.outputs(parameters, data.x[positions]), data.y[positions])
 
-    def _measured(self, task: ClientTask) -> dict[str, float]:
+    def _evaluate_received_model(self, task: ClientTask) -> dict[str, float]:
         """Return the early-stopping metric of the model that a client has received; {} if it has no data for that."""
         parameters = self.personal(self.decode_broadcast(task.request)["parameters"], task.memory)
         (value,) = self._validator.values(parameters, [self.find_selection_data(task.client, task.shard)])
@@ -295,14 +295,14 @@ class Client:
         for work in works:
             try:
                 if training.own_code is None:
-                    results.append(self._release(train(training.gradient, training.layout, work), work))
+                    results.append(self._release_parameters(train(training.gradient, training.layout, work), work))
                 else:
                     results.append(train_by_own_code(training.own_code, work))
             except QuorateError as error:
                 results.append(error)
         return results
 
-    def _release(self, trained: Trained, work: LocalWork) -> Trained:
+    def _release_parameters(self, trained: Trained, work: LocalWork) -> Trained:
         """Detach large trained parameters from the module, which would keep them in memory until the next round."""
         initial, gradient = self.training.initial(), self.training.gradient
         if not is_large_update(initial):
@@ -323,33 +323,33 @@ class Client:
         for place, task in enumerate(tasks):
             try:
                 self.require_known(task.request.kind)
-                if is_of_study(task.request.kind):
+                if is_study_request(task.request.kind):
                     results[place] = task.memory, self._take_part_in_study(task)
                 elif task.request.kind == "train":
-                    tasks[place] = self._enter_training(task)
+                    tasks[place] = self._enter_fold(task)
             except QuorateError as error:
                 results[place] = error
         rounds = [place for place, task in enumerate(tasks) if task.request.kind == "train" and place not in results]
         results |= zip(rounds, self._train_round([tasks[place] for place in rounds], train), strict=True)
         for place, task in enumerate(tasks):
             if place not in results:
-                results[place] = (self._protocol if task.request.kind in KINDS else self._evaluate)(task, train)
+                results[place] = (self._handle_protocol_request if task.request.kind in KINDS else self._evaluate)(task, train)
         return [results[place] for place in range(len(tasks))]
 
     def _take_part_in_study(self, task: ClientTask) -> InMemoryReply:
         """Answer a statistics query, or a secure-aggregation request for the masks of its sum."""
         request = task.request
 
-        def own() -> Participant:
+        def own_participant() -> Participant:
             return self._participant(task.client, request.round)
 
         self.statistics.describe_request(request.kind)  # or refuse it
         if not is_query(request.kind):
-            return self.statistics.help_with_masks(request, own)
+            return self.statistics.help_with_masks(request, own_participant)
         site = self.build_site(task.client, task.shard, task.memory)
-        return self.statistics.answer(request, site, own, self.on_contribution)
+        return self.statistics.answer(request, site, own_participant, self.on_contribution)
 
-    def _protocol(self, task: ClientTask, train: Train) -> Result:
+    def _handle_protocol_request(self, task: ClientTask, train: Train) -> Result:
         """Handle a request of the secure-aggregation protocol, which needs no training."""
         if self.protected is None:
             return RunError("the server asks for secure aggregation, which this client's recipe does not use")
@@ -369,21 +369,21 @@ class Client:
             if key not in broadcasts:
                 broadcasts[key] = self.decode_broadcast(task.request)
         running = [
-            _Running(self._start(task, broadcasts[key]), branch(task.memory, _OWN_STATE))
+            _RunningClient(self._start_algorithm(task, broadcasts[key]), branch(task.memory, _OWN_STATE))
             for key, task in zip(keys, tasks, strict=True)
         ]
         while waiting := [each for each in running if each.work is not None]:
             trained = deque(self._train_waiting(tasks, running, train))
             for each in waiting:
                 each.resume(trained.popleft())  # and release it, before the next client's update needs memory
-        return [self._reply(task, each) for task, each in zip(tasks, running, strict=True)]
+        return [self._build_reply(task, each) for task, each in zip(tasks, running, strict=True)]
 
     def _train_waiting(
-        self, tasks: Sequence[ClientTask], running: Sequence[_Running], train: Train
+        self, tasks: Sequence[ClientTask], running: Sequence[_RunningClient], train: Train
     ) -> Sequence[Trained | QuorateError]:
         """Execute the clients' pending local work, with DP-SGD if the recipe has example-level privacy."""
         works = [(task, each.work) for task, each in zip(tasks, running, strict=True) if each.work is not None]
-        privacy = privacy_of(self.uplink)
+        privacy = find_privacy(self.uplink)
         if privacy is None or privacy.settings.example_clip_norm is None:
             return train([work for _, work in works])
         if self._refusal_of_examples is not None:
@@ -394,7 +394,7 @@ class Client:
     @cached_property
     def _refusal_of_examples(self) -> QuorateError | None:
         """The error that explains why DP-SGD can't protect this task's examples; None if it can."""
-        privacy = privacy_of(self.uplink)
+        privacy = find_privacy(self.uplink)
         assert privacy is not None
         try:
             if self.training.own_code is not None:
@@ -450,7 +450,7 @@ class Client:
             shard: (n,) indices of all samples of the client.
             numbers: the request's scalar values.
         """
-        training, trained_on = self.training, self._trained_on(client, shard, self._find_fold(numbers))
+        training, trained_on = self.training, self._training_indices(client, shard, self._find_fold(numbers))
         weights = training.train.sampling_weights
         return Local(
             client,
@@ -470,7 +470,7 @@ class Client:
     def _all_samples(self) -> Tensor:
         return torch.arange(self.training.samples)
 
-    def _trained_on(self, client: int, shard: Tensor, fold: Fold | None = None) -> Tensor:
+    def _training_indices(self, client: int, shard: Tensor, fold: Fold | None = None) -> Tensor:
         """Return the indices of the samples that a client trains on, without held-out samples and those of `fold`."""
         positions = self._all_samples if self.replicated else self._split(client, shard)[0]
         if fold == Fold("leave_one_site_out", client):
@@ -487,7 +487,7 @@ class Client:
 
     def samples(self, client: int, shard: Tensor) -> int:
         """Return the number of samples that a client trains on."""
-        return self._trained_on(client, shard).shape[0]
+        return self._training_indices(client, shard).shape[0]
 
     def personal(self, parameters: Tensor, memory: Tree) -> Tensor:
         """Return the parameters (d,) that a client uses: the server's, or its own.
@@ -505,12 +505,12 @@ class Client:
         if request.kind != "train":
             times = int(request.numbers.get("times", 1)) if request.kind == "alone" else 0
             return times * self.settings.epochs * self.samples(task.client, task.shard)
-        return dry_run(self._start(task, self.broadcast_templates())).samples
+        return dry_run(self._start_algorithm(task, self.broadcast_templates())).samples
 
     def plan_work(self, task: ClientTask) -> Sequence[LocalWork]:
         """Return the local work that a training request would cause, without computing anything."""
         planned = list[LocalWork]()
-        dry_run(self._start(task, self.broadcast_templates()), planned.append)
+        dry_run(self._start_algorithm(task, self.broadcast_templates()), planned.append)
         return planned
 
     def require_plain_work(self) -> None:
@@ -547,7 +547,7 @@ class Client:
                     self.own_models[task.client] = trained
             value = None  # without a training, measures leave a site as statistics only
             if self.trains:
-                (value,) = self.evaluator.values(parameters, [self.evaluator.own(task.client, shard)])
+                (value,) = self.evaluator.values(parameters, [self.evaluator.find_test_data(task.client, shard)])
         except QuorateError as error:
             return error
         numbers = {"samples": float(len(shard)), "steps": 0.0, "loss": 0.0}
@@ -566,7 +566,7 @@ class Client:
             return parameters
         return torch.cat([parameters[: -self._own_buffers], leaf(own, "values")])
 
-    def _start(self, task: ClientTask, broadcast: Mapping[str, Tensor]) -> Work:
+    def _start_algorithm(self, task: ClientTask, broadcast: Mapping[str, Tensor]) -> Work:
         """Create the generator for a client's round: the algorithm's, or the attack's if the client is Byzantine."""
         if "parameters" in broadcast:
             start = self._with_own_buffers(broadcast["parameters"], task.memory)
@@ -578,7 +578,7 @@ class Client:
             return work
         return self.algorithm.client(memory, broadcast, local)
 
-    def _reply(self, task: ClientTask, done: _Running) -> Result:
+    def _build_reply(self, task: ClientTask, done: _RunningClient) -> Result:
         """Encode the updates of a client that has finished its local work, and return its new memory and its reply."""
         outcome, client, request = done.outcome, task.client, task.request
         if done.error is not None or outcome is None:
@@ -587,28 +587,28 @@ class Client:
         updates, buffers = dict(outcome.updates), dict[str, Tree]()
         if (count := self._own_buffers) and len(updates.get("update", ())) == self.training.layout.numel:
             start = self._with_own_buffers(self.decode_broadcast(request)["parameters"], task.memory)
-            update = materialized(updates["update"]).clone()
+            update = materialize_tensor(updates["update"]).clone()
             buffers[BUFFERS] = {"values": start[-count:] - update[-count:]}
             update[-count:] = 0
             updates["update"] = update
         kept = {_OWN_STATE: done.state} if done.state else {}
         try:
-            privacy = privacy_of(self.uplink)
+            privacy = find_privacy(self.uplink)
             for name, update in sorted(private_updates(updates, privacy, client, request.round).items()):
                 at = uplink_context(self.training, self.size, name, client, request.round)
                 state = map_tree(Tensor.clone, branch(before, name)) if name in before else self.uplink.init(update)
-                dense = update if isinstance(self.uplink.codec, Identity) else materialized(update)
+                dense = update if isinstance(self.uplink.codec, Identity) else materialize_tensor(update)
                 messages[name], states[name] = self.uplink.encode(dense, state, at)
             fold = self._find_fold(request.numbers)
             named = {} if fold is None else fold.numbers
-            numbers = {"samples": float(len(self._trained_on(client, task.shard, fold))), "steps": float(done.steps)}
+            numbers = {"samples": float(len(self._training_indices(client, task.shard, fold))), "steps": float(done.steps)}
             numbers |= {"loss": 0.0 if self.withholds_loss or hides_losses(privacy) else done.loss} | dict(
                 outcome.numbers
             )
             if self.pooled is not None:
                 messages[SUMS] = (self._sum_measure(task, self.pooled),)
             elif self._measures and not self.withholds_measures:
-                numbers |= self._measured(task)
+                numbers |= self._evaluate_received_model(task)
             if self.protected is not None and self.protected.has_proofs:
                 messages, numbers = self._prove(task, messages["update"][0], numbers)
             elif self.protected is not None:
@@ -617,7 +617,7 @@ class Client:
                 messages, numbers = protect(messages, numbers, request, own)
         except QuorateError as error:
             return error
-        memory: dict[str, Tensor | Tree] = {"algorithm": map_tree(materialized, outcome.memory), "codec": states}
+        memory: dict[str, Tensor | Tree] = {"algorithm": map_tree(materialize_tensor, outcome.memory), "codec": states}
         memory |= buffers | kept
         if named and flatten(memory):
             memory[_FOLD] = {name: torch.tensor(value) for name, value in named.items()}
@@ -632,7 +632,7 @@ class Client:
         return proven.make_upload(update, numbers, request, local, self._participant(task.client, request.round))
 
 
-class _Running:
+class _RunningClient:
     """Drives a client's generator, and holds its pending local work and finally its outcome or error."""
 
     def __init__(self, generator: Work, state: Tree) -> None:
@@ -670,7 +670,7 @@ class _Running:
             self.work, self.error = None, error
 
 
-def client_of(
+def make_client(
     program: Any,
     training: Training,
     uplink: Exchange,
@@ -705,7 +705,7 @@ def client_of(
         )
     local = LocalSettings(chosen["optimizer"], chosen["epochs"], chosen["batch"])
     chosen["algorithm"].check(local, training.layout)
-    openings, privacy = None, privacy_of(uplink)
+    openings, privacy = None, find_privacy(uplink)
     if chosen.get("audits") and privacy is not None and privacy.protocol is not None:
         from quorate.federated.openings import Openings  # needs `cryptography`
 
@@ -774,7 +774,7 @@ def dry_run(work: Work, visit: Callable[[LocalWork], None] = lambda planned: Non
         while True:
             visit(planned)
             steps, samples = steps + len(planned.sizes), samples + planned.samples
-            planned = work.send(Trained(LazyUpdate.of(UnchangedParameters(planned.start), 0), 0.0, len(planned.sizes)))
+            planned = work.send(Trained(LazyUpdate.from_batch(UnchangedParameters(planned.start), 0), 0.0, len(planned.sizes)))
     except StopIteration as stop:
         return DryRun(stop.value, steps, samples)
     except QuorateError:

@@ -14,11 +14,11 @@ from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, NoClientsLeft, Reply, Request, Server
 from quorate.federated.algorithms import Algorithm
-from quorate.federated.audits import audits_of, make_upload_audits
+from quorate.federated.audits import make_audits, make_upload_audits
 from quorate.federated.client import Client
 from quorate.federated.participants import CONNECTIONS
 from quorate.federated.private_mean import OWN_LIMIT, Accounts
-from quorate.federated.private_updates import privacy_of, protects_clients
+from quorate.federated.private_updates import find_privacy, protects_clients
 from quorate.federated.protected_updates import ATTEMPT, Revealed
 from quorate.federated.protection import choose_protection
 from quorate.federated.round_settings import RoundSettings, least_samples
@@ -72,7 +72,7 @@ class ClientManager:
         """Clients whose replies were found to be forged since the program was started."""
         self._server, self._rand, self._partial, self._replies = server, training.rand, partial, replies
         self._accounts = None
-        if (privacy := privacy_of(exchange)) is not None:
+        if (privacy := find_privacy(exchange)) is not None:
             self._accounts = Accounts(privacy, settings.selection, settings.rounds, settings.batch, settings.epochs)
             if protects_clients(privacy):
                 self._rand = server.secret()  # sampling protects a client only if nobody can tell who was drawn
@@ -90,7 +90,7 @@ class ClientManager:
             self._secure = SecureRounds(server, protected, settings.patience, most or replies, discounted, accept)
         share = settings.audits / replies
         self._audits = (
-            audits_of(server, clients, share, settings.tolerance)
+            make_audits(server, clients, share, settings.tolerance)
             if self._secure is None
             else make_upload_audits(server, clients, share, self._secure)
         )
@@ -163,7 +163,7 @@ class ClientManager:
 
     def candidates(self, excluded: Collection[int]) -> list[int]:
         """Return the clients that could be selected now, in ascending order, except those in `excluded`."""
-        found, secure = self._eligible(excluded), self._secure
+        found, secure = self._eligible_clients(excluded), self._secure
         return found if secure is None else [client for client in found if secure.unit.fits(self._round, client)]
 
     def require_unit(self, excluded: Collection[int]) -> None:
@@ -176,13 +176,13 @@ class ClientManager:
             UnitTooSmall: if there is such a client, so that the round must restart with a larger unit.
         """
         if (secure := self._secure) is not None:
-            for client in self._eligible(excluded):
+            for client in self._eligible_clients(excluded):
                 if not secure.unit.fits(self._round, client):
                     raise UnitTooSmall(f"client {client} has too many samples for the secure sum of this round")
 
-    def _eligible(self, excluded: Collection[int]) -> list[int]:
+    def _eligible_clients(self, excluded: Collection[int]) -> list[int]:
         """Return the present, non-excluded clients that meet `require` and have privacy budget left."""
-        found = self._affordable([client for client in self._server.present() if client not in excluded], self._replies)
+        found = self._filter_by_privacy_budget([client for client in self._server.present() if client not in excluded], self._replies)
         if self.settings.require:
             found = [client for client in found if self._meets_requirements(self._server.facts(client))]
         known = self.model.known.samples
@@ -194,14 +194,14 @@ class ClientManager:
         least = least_samples(None)
         return [client for client in found if known.get(client, least) >= least]
 
-    def _affordable(self, clients: list[int], drawn: int) -> list[int]:
+    def _filter_by_privacy_budget(self, clients: list[int], drawn: int) -> list[int]:
         """Return the `clients` whose own epsilon limits allow a round that selects `drawn` of them."""
         accounts, among = self._accounts, len(clients)
         if accounts is None:
             return clients
         limits = {client: self._server.facts(client).get(OWN_LIMIT, math.inf) for client in clients}
         kept = [each for each in clients if accounts.affords(each, limits[each], drawn, among)]
-        return kept if len(kept) == among else self._affordable(kept, drawn)  # the others are now selected more often
+        return kept if len(kept) == among else self._filter_by_privacy_budget(kept, drawn)  # the others are now selected more often
 
     def select(self, candidates: Sequence[int], count: int, round: int, requests: int) -> list[int]:
         """Select `count` candidates, or all if there are no more.
@@ -211,13 +211,13 @@ class ClientManager:
         """
         known = self.model.known
         if self._accounts is not None:
-            candidates, known = self._affordable(list(candidates), count), self._accounts.hide_statistics(known)
+            candidates, known = self._filter_by_privacy_budget(list(candidates), count), self._accounts.hide_statistics(known)
             if not candidates:
                 raise NoClientsLeft(
                     f"round {round + 1}: selecting {count} clients would exceed the `max_epsilon` of each one present",
                     "raise `max_epsilon` in the clients' recipes, or lower `over_selection`; then `quorate resume`",
                 )
-            self._accounts.selected(round, requests, count, len(candidates))
+            self._accounts.charge_selection(round, requests, count, len(candidates))
         rand = self._rand.fold("selection", round, requests)
         return self.settings.selection(candidates, count, rand, known)
 
@@ -233,14 +233,14 @@ class ClientManager:
             self._proofs.begin(request)
         return request
 
-    def protected(self, request: Request, clients: Collection[int] = ()) -> Request:
+    def add_protection_data(self, request: Request, clients: Collection[int] = ()) -> Request:
         """Return the request with the data that its clients need for secure aggregation; unchanged if that is off."""
         if self._secure is None:
             return request
-        request, attempt = self._secure.request(request, clients), self._attempt(request.round)
+        request, attempt = self._secure.request(request, clients), self._restart_count(request.round)
         return replace(request, numbers={**request.numbers, ATTEMPT: float(attempt)}) if attempt else request
 
-    def _attempt(self, round: int) -> int:
+    def _restart_count(self, round: int) -> int:
         """Return how many times a round has been restarted."""
         return self._anew[1] if self._anew[0] == round else 0
 
@@ -291,7 +291,7 @@ class ClientManager:
         assert self._secure is not None
         return sorted(await self._secure.prepare(round, clients))
 
-    def begin_anew(self, round: int, error: NotRecoverable, late: Sequence[Reply] = ()) -> None:
+    def restart_round(self, round: int, error: NotRecoverable, late: Sequence[Reply] = ()) -> None:
         """Discard the requests and replies of a round that had too few clients, or too small a weight unit.
 
         Args:
@@ -300,16 +300,16 @@ class ClientManager:
         Raises:
             NotRecoverable: if another attempt would not help.
         """
-        if self._secure is None or not (self.prepares_rounds or isinstance(error, UnitTooSmall)) or self._in_vain():
+        if self._secure is None or not (self.prepares_rounds or isinstance(error, UnitTooSmall)) or self._should_give_up():
             raise error
-        self._anew = round, self._attempt(round) + 1
+        self._anew = round, self._restart_count(round) + 1
         self._server.note(ATTEMPT, json.dumps(self._anew))  # a request must differ from those of earlier attempts
         for reply in late:
             self._server.refuse(reply, f"round {round + 1} begins anew: {error.problem}")
         self._server.forget(round)
         self._secure.unit.reset()
 
-    def _in_vain(self) -> bool:
+    def _should_give_up(self) -> bool:
         """Count a failed attempt at secure aggregation, and return whether retrying is pointless.
 
         It is pointless if no client has reconnected during several attempts, or if `patience` has run out.
@@ -321,9 +321,9 @@ class ClientManager:
         self._vain, self._seen = (self._vain + 1 if seen == self._seen else 1), seen
         return self._vain >= _ATTEMPTS or server.now() - self._vain_since > self.settings.patience
 
-    def interrupted(self, round: int, replies: Sequence[Reply]) -> list[Reply] | None:
+    def interrupted_replies(self, round: int, replies: Sequence[Reply]) -> list[Reply] | None:
         """Return the replies whose sum was being revealed when the server crashed; None if there was no such sum."""
-        return None if self._secure is None else self._secure.interrupted(round, replies)
+        return None if self._secure is None else self._secure.interrupted_replies(round, replies)
 
     async def reveal(
         self, round: int, replies: Sequence[Reply], discounts: Sequence[float] | None = None
@@ -337,13 +337,13 @@ class ClientManager:
             RunError: if too few clients reply in several consecutive rounds, or a client has spent its privacy budget.
         """
         if self._accounts is not None:
-            self._accounts.used(round, [reply.client for reply in replies])
+            self._accounts.charge_sum(round, [reply.client for reply in replies])
         if self._secure is None:
             return None
         try:
             revealed = await self._secure.reveal(round, replies, discounts)
         except NotRecoverable as error:  # some may have revealed a part of the sum, and must not reveal another one
-            if self._in_vain():
+            if self._should_give_up():
                 raise
             for reply in replies:
                 self._server.leave_out(reply, f"the round is lost: {error.problem}")
@@ -362,7 +362,7 @@ class ClientManager:
         if not clients:
             return
         self.charge(clients, request.round)
-        request = self.protected(request, clients)
+        request = self.add_protection_data(request, clients)
         limits = {client: self._step_limit(client) for client in clients}
         for client in clients:
             self.model.learn("since", client, self._server.now())
@@ -383,7 +383,7 @@ class ClientManager:
         if self._accounts is not None and clients:
             known = self.model.known.samples
             samples = {each: self._server.facts(each).get("samples", known.get(each, 0.0)) for each in clients}
-            self._accounts.asked(round, samples, resumed)
+            self._accounts.charge_requests(round, samples, resumed)
 
     def _step_limit(self, client: int) -> int | None:
         """Return the maximum number of local steps that a client can do before the deadline; None for no limit."""
@@ -391,9 +391,9 @@ class ClientManager:
         if not self._partial or rate is None:
             return None
         possible = max(1, math.floor(_SAFETY * self.settings.deadline * rate))
-        return possible if possible < self._all_steps(client) else None
+        return possible if possible < self._full_step_count(client) else None
 
-    def _all_steps(self, client: int) -> float:
+    def _full_step_count(self, client: int) -> float:
         """Return the number of local steps in a client's full round; inf if its number of samples is unknown."""
         samples, batch = self.model.known.samples.get(client), self.settings.batch
         if samples is None:
@@ -402,7 +402,7 @@ class ClientManager:
 
     def accept_or_reject(self, reply: Reply) -> bool:
         """Validate and perhaps audit a reply, and accept or reject it; return whether it was accepted."""
-        settled = None if self._secure is None else self._secure.settled(reply)
+        settled = None if self._secure is None else self._secure.take_decision(reply)
         return self._accept_or_reject(reply) if settled is None else settled
 
     def _accept_or_reject(self, reply: Reply) -> bool:
@@ -456,7 +456,7 @@ class ClientManager:
         self._proofs.require_clients(self.excluded)
         return {each.reply.client for each in rejections}
 
-    def audited(self) -> dict[str, float]:
+    def take_audit_metrics(self) -> dict[str, float]:
         """Return the metrics of audits or encrypted proofs since the last call, such as `audited`; {} without them."""
         if self._proofs is not None:
             return self._proofs.take_metrics()
@@ -473,14 +473,14 @@ class ClientManager:
             if seconds > 0 and steps > 0:
                 self.model.learn("rates", reply.client, steps / seconds)
 
-    def missed_deadline(self, clients: Sequence[int]) -> None:
+    def record_missed_deadline(self, clients: Sequence[int]) -> None:
         """Record that clients have not replied by the deadline, estimating their time as twice the time waited."""
         known, now, deadline = self.model.known, self._server.now(), self.settings.deadline
         for client in clients:
             waited = now - known.since.get(client, now)
             if waited >= deadline > 0:
                 self.model.learn("seconds", client, 2 * waited)
-                steps = min(self._step_limit(client) or math.inf, self._all_steps(client))
+                steps = min(self._step_limit(client) or math.inf, self._full_step_count(client))
                 if steps < math.inf:
                     self.model.learn("rates", client, steps / (2 * waited))
 

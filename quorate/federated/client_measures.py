@@ -71,7 +71,7 @@ class BestModel:
     round: int = 0
     since: int = 0
 
-    def measured(self, round: int, value: float, parameters: Tensor) -> bool:
+    def record_metric(self, round: int, value: float, parameters: Tensor) -> bool:
         """Record a model's metric, and return whether training should stop because the patience is exhausted.
 
         Args:

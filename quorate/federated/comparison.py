@@ -81,7 +81,7 @@ def participation_counts(where: Path, size: int) -> tuple[int, list[int]]:
     return len(lines), counts
 
 
-def sampled(size: int, count: int, rand: Rand) -> list[int]:
+def sample_clients(size: int, count: int, rand: Rand) -> list[int]:
     """Return `count` random clients in ascending order, or all clients if there are not that many."""
     order = torch.randperm(size, generator=rand.fold("comparison").generator())
     return sorted(order[:count].tolist())
@@ -108,14 +108,14 @@ class Comparison:
     ) -> None:
         self._clients, self._shards, self._settings = clients, shards, settings
         self._train, self._keeps_models = train or clients.train, keeps_models
-        self._sample = sampled(len(shards), settings.clients, clients.training.rand)
+        self._sample = sample_clients(len(shards), settings.clients, clients.training.rand)
 
     @cached_property
     def _test_data(self) -> list[ClientTestData]:
-        own = self._clients.evaluator.own
+        own = self._clients.evaluator.find_test_data
         return [own(client, shard) for client, shard in enumerate(self._shards)]
 
-    def federated(self, parameters: Tensor, memory: Callable[[int], Tree]) -> Values:
+    def evaluate_federated(self, parameters: Tensor, memory: Callable[[int], Tree]) -> Values:
         """Evaluate the federated model on all clients, or, if clients have personal models, those of a sample of them.
 
         Args:
@@ -129,7 +129,7 @@ class Comparison:
 
     def metrics(self, parameters: Tensor, memory: Callable[[int], Tree]) -> dict[str, float]:
         """Return metrics of the clients for an evaluation during the run: the mean, and the worst and best decile."""
-        values = spread(list(self.federated(parameters, memory).values()), self._clients.evaluator.rises)
+        values = spread(list(self.evaluate_federated(parameters, memory).values()), self._clients.evaluator.rises)
         return {f"clients_{name}": values[name] for name in ("mean", "worst_decile", "best_decile")}
 
     def _evaluate(self, parameters: Tensor, clients: Sequence[int]) -> Values:
@@ -148,7 +148,7 @@ class Comparison:
             The `comparison` of `run.json`; see `summary`. Each client's values are in `clients.json`.
         """
         rounds, counts = participation_counts(where, len(self._shards))
-        found = ClientMeasurements(self.federated(parameters, memory))
+        found = ClientMeasurements(self.evaluate_federated(parameters, memory))
         progress = _Progress(where / FOLDER, f"{rounds} {self._settings!r}")
         if self._settings.local_only:
             self._compare_local(found, progress, max(counts), rounds)
@@ -156,17 +156,17 @@ class Comparison:
             self._compare_pooled(found, progress, counts, rounds)
         evaluator = self._clients.evaluator
         tested = sorted({TESTED[own.how] for own in self._test_data})
-        write_json(where / FILE, self._file(found, counts))
+        write_json(where / FILE, self._clients_json(found, counts))
         return summary(found, evaluator.name, evaluator.rises, " or ".join(tested))
 
-    def _samples(self, client: int) -> int:
+    def _gradients_per_round(self, client: int) -> int:
         """Return the number of per-sample gradients that a client computes in a round."""
         return self._clients.settings.epochs * self._clients.samples(client, self._shards[client])
 
     def _compare_local(self, found: ClientMeasurements, progress: _Progress, most: int, rounds: int) -> None:
         """Train the sampled clients on their own data only, and store their metrics in `found`."""
         wanted = self._settings.times or max(1, most)
-        affordable = self._settings.samples // max(1, sum(map(self._samples, self._sample)))
+        affordable = self._settings.samples // max(1, sum(map(self._gradients_per_round, self._sample)))
         found.times = min(wanted, max(1, affordable))
         if found.times < wanted:
             found.notes.append(
@@ -201,16 +201,16 @@ class Comparison:
         self, found: ClientMeasurements, progress: _Progress, counts: Sequence[int], rounds: int
     ) -> None:
         """Train one model on the pooled data of all clients, and store its per-client metrics in `found`."""
-        wanted = sum(count * self._samples(client) for client, count in enumerate(counts))
+        wanted = sum(count * self._gradients_per_round(client) for client, count in enumerate(counts))
         found.samples = min(wanted, self._settings.samples)
         if found.samples < wanted:
             found.notes.append(f"pooled data: {found.samples:,} instead of {wanted:,} gradients, to save time")
         everything = torch.cat([self._clients.local(i, 0, each, {}).shard for i, each in enumerate(self._shards)])
         local = replace(self._clients.local(0, 0, self._shards[0], {}), shard=everything.sort().values)
-        first, parameters = progress.pooled(local.initial)
+        first, parameters = progress.restore_pooled(local.initial)
         try:
             if self._clients.training.own_code is not None:
-                parameters = self._pool_own_code(local, found, rounds)
+                parameters = self._train_pooled_with_user_code(local, found, rounds)
             else:
                 parameters = train_centrally(
                     local,
@@ -226,7 +226,7 @@ class Comparison:
         except QuorateError as error:
             found.notes.append(f"pooled data: training failed: {error.problem}")
 
-    def _pool_own_code(self, local: Local, found: ClientMeasurements, rounds: int) -> Tensor:
+    def _train_pooled_with_user_code(self, local: Local, found: ClientMeasurements, rounds: int) -> Tensor:
         """Train on pooled data with the user's training function, which can only be called for whole rounds."""
         times = max(1, round(found.samples / local.samples))
         found.samples = times * local.samples
@@ -242,7 +242,7 @@ class Comparison:
             raise trained
         return trained
 
-    def _file(self, found: ClientMeasurements, counts: Sequence[int]) -> dict[str, Any]:
+    def _clients_json(self, found: ClientMeasurements, counts: Sequence[int]) -> dict[str, Any]:
         """Return the content of `clients.json`: lists with an entry per client, null where nothing was measured."""
         numbers, evaluator = range(len(self._shards)), self._clients.evaluator
         labels = [evaluator.labels(self._shards[client]) for client in numbers[:LABELS]]
@@ -281,7 +281,7 @@ class _Progress:
         self._number += 1
         checkpoint.write(self._folder, self._number, 0, 1, self._tree, {}, self.facts)
 
-    def pooled(self, initial: Tensor) -> tuple[int, Tensor]:
+    def restore_pooled(self, initial: Tensor) -> tuple[int, Tensor]:
         """Return the number of completed segments of the pooled training, and the parameters (d,) after them."""
         held = self._tree.get("parameters")
         return (int(self.facts.get("pieces", 0)), held) if isinstance(held, Tensor) else (0, initial)
@@ -347,9 +347,9 @@ def summary_lines(compared: Mapping[str, Any]) -> list[str]:
     if federated is None:
         return ["no client has data to evaluate its model on"]
     count = federated["clients"]
-    parts = [_described("federated", federated, count)]
-    parts += [_described("local training", alone, count)] if alone else []
-    parts += [_described("pooled data", pooled, count)] if pooled else []
+    parts = [_format_result("federated", federated, count)]
+    parts += [_format_result("local training", alone, count)] if alone else []
+    parts += [_format_result("pooled data", pooled, count)] if pooled else []
     differences = [f"federated over local training {alone['gain']:+.4f}"] if alone and "gain" in alone else []
     differences += [f"pooled data over federated {pooled['gap']:+.4f}"] if pooled and "gap" in pooled else []
     return [
@@ -360,7 +360,7 @@ def summary_lines(compared: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _described(name: str, values: Mapping[str, Any], count: int) -> str:
+def _format_result(name: str, values: Mapping[str, Any], count: int) -> str:
     """Format the mean and worst decile of one kind of training, with its number of clients if that is not `count`."""
     clients = f", {values['clients']} clients" if values["clients"] != count else ""
     return f"{name} {values['mean']:.4f} (worst decile {values['worst_decile']:.4f}{clients})"

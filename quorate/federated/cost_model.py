@@ -30,7 +30,7 @@ def rounds_table(program: Any, exchange: Exchange, cluster: Cluster, size: int, 
         seed: the run's seed.
     """
     assert isinstance(program, partial)
-    at_once, links = _at_once(program, size), _links(cluster, size)
+    at_once, links = _concurrent_clients(program, size), _link_properties(cluster, size)
     table = Table(
         box=None, pad_edge=False, title_justify="left", title=f"cost of a round, with {at_once} clients at a time"
     )
@@ -44,8 +44,8 @@ def rounds_table(program: Any, exchange: Exchange, cluster: Cluster, size: int, 
     ):
         table.add_column(heading, justify="right")
     for each in SIZES:
-        down, up = (sum(message_cost(way, each, size).messages) for way in (_downlink(program), exchange))
-        times = _transfers(links, size, down, up, at_once)
+        down, up = (sum(message_cost(way, each, size).messages) for way in (_downlink_exchange(program), exchange))
+        times = _transfer_times(links, size, down, up, at_once)
         row = (down, up, at_once * (down + up))
         shown = [*map(units.size, row), *map(units.seconds, (statistics.median(times), max(times)))]
         table.add_row(units.size(each), *shown)
@@ -67,27 +67,27 @@ def transfer_seconds(
     The other arguments are those of `rounds_table`.
     """
     down, up = (
-        sum(message_cost(way, each, size).messages) for way, each in ((_downlink(program), down), (exchange, up))
+        sum(message_cost(way, each, size).messages) for way, each in ((_downlink_exchange(program), down), (exchange, up))
     )
-    return _transfers(_links(cluster, size), size, down, up, _at_once(program, size))
+    return _transfer_times(_link_properties(cluster, size), size, down, up, _concurrent_clients(program, size))
 
 
-def _at_once(program: Any, size: int) -> int:
+def _concurrent_clients(program: Any, size: int) -> int:
     """Return how many clients train at the same time: the program's `cohort` or `concurrency`, at most `size`."""
     return int(min(size, program.keywords.get("cohort", program.keywords.get("concurrency", size))))
 
 
-def _downlink(program: Any) -> Exchange:
+def _downlink_exchange(program: Any) -> Exchange:
     codec = program.keywords.get("downlink")
     return Exchange() if codec is None else Exchange(codec)
 
 
-def _links(cluster: Cluster, size: int) -> dict[str, Sequence[float]]:
+def _link_properties(cluster: Cluster, size: int) -> dict[str, Sequence[float]]:
     """Return the uplink, downlink and latency of every client and the server, by property name."""
     return {field: values_by_machine(cluster, size + 1, field) for field in ("uplink", "downlink", "latency")}
 
 
-def _transfers(links: Mapping[str, Sequence[float]], size: int, down: float, up: float, at_once: int) -> list[float]:
+def _transfer_times(links: Mapping[str, Sequence[float]], size: int, down: float, up: float, at_once: int) -> list[float]:
     """Return the seconds of each client's download and upload, with the server's links shared by `at_once` clients."""
     times = []
     for client in range(size):

@@ -11,7 +11,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms import Algorithm
 from quorate.federated.private_mean import SAMPLINGS, selection_name
-from quorate.federated.private_updates import privacy_of, protects_clients
+from quorate.federated.private_updates import find_privacy, protects_clients
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.round_settings import RoundSettings
 from quorate.privacy.differential.accounting import import_accounting
@@ -40,7 +40,7 @@ def check_differential_privacy(
     Raises:
         RecipeError: if the settings are unsound; the hint names settings that work.
     """
-    privacy, selection = privacy_of(exchange), selection_name(settings.selection)
+    privacy, selection = find_privacy(exchange), selection_name(settings.selection)
     if selection == "poisson" and (not protects_clients(privacy) or late):
         raise RecipeError(
             "`poisson` selects any number of clients, maybe none, which only synchronous rounds with noise can use",
@@ -60,11 +60,11 @@ def check_differential_privacy(
     import_accounting()
     lines = []
     if chosen.example_noise_multiplier:
-        _check_examples(settings, chosen)
+        _check_example_privacy(settings, chosen)
         lines.append(("private examples", f"DP-SGD on clients, noise {chosen.example_noise_multiplier:g}"))
     if chosen.noise_multiplier:
-        _check_clients(exchange, settings, chosen, over_selection, late)
-        lines.append(("private clients", _protection(chosen, selection)))
+        _check_client_privacy(exchange, settings, chosen, over_selection, late)
+        lines.append(("private clients", _describe_protection(chosen, selection)))
     return tuple(lines)
 
 
@@ -151,7 +151,7 @@ def _check_delta(chosen: PrivacySettings, selection: str) -> None:
         )
 
 
-def _check_examples(settings: RoundSettings, chosen: PrivacySettings) -> None:
+def _check_example_privacy(settings: RoundSettings, chosen: PrivacySettings) -> None:
     """Reject algorithms, selections and audits that are incompatible with example-level privacy (DP-SGD)."""
     if (algorithm := _algorithm_name(settings.algorithm)) not in _ONE_TRAINING:
         raise RecipeError(
@@ -190,7 +190,7 @@ def _check_clipping(exchange: Exchange, settings: RoundSettings, chosen: Privacy
         )
 
 
-def _check_clients(
+def _check_client_privacy(
     exchange: Exchange, settings: RoundSettings, chosen: PrivacySettings, over_selection: float, late: bool
 ) -> None:
     """Reject settings that are incompatible with the chosen kind of client-level noise."""
@@ -238,7 +238,7 @@ def _check_clients(
         )
 
 
-def _protection(chosen: PrivacySettings, selection: str) -> str:
+def _describe_protection(chosen: PrivacySettings, selection: str) -> str:
     """Describe for the plan from whom clients are protected, and by how much noise."""
     who = {
         "central": "from all who see the model; the server must be trusted",

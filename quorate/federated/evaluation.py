@@ -145,11 +145,11 @@ class ClientEvaluator:
         if not self.rises and task.tokens and "perplexity" in task.metrics:
             # The targets weigh tokens for a whole data set; a part of it has its own number of tokens.
             self._measure = lambda output, y: math.log(task.metrics["perplexity"](output, y))
-        self._keys = _Keys(task.train, task.test)
-        self._classes, self._of_train, self._of_test = _classes(task.train, task.test)
+        self._keys = _TestSamplesByKey(task.train, task.test)
+        self._classes, self._of_train, self._of_test = _index_classes(task.train, task.test)
         self._tested = torch.bincount(self._of_test, minlength=self._classes) > 0 if self._classes else None
 
-    def own(self, client: int, shard: Tensor) -> ClientTestData:
+    def find_test_data(self, client: int, shard: Tensor) -> ClientTestData:
         """Return a client's own test data.
 
         Args:
@@ -160,7 +160,7 @@ class ClientEvaluator:
         is_replaced = task.records is not None and task.records.splitter is not None and not len(held)
         if self._held_out and not (is_replaced and _has_own_test_rows(task, shard)):
             return ClientTestData("held out", held)
-        positions = self._keys.tested(shard)
+        positions = self._keys.find_test_indices(shard)
         if positions is not None:
             return ClientTestData("keys", positions)
         if self._tested is not None and self.rises:
@@ -180,9 +180,9 @@ class ClientEvaluator:
         training, test = self._training, self._training.task.test
         in_memory = test.in_memory and training.train.in_memory
         if training.own_code is not None and not (training.task.has_loss and len(test)):
-            return self._one_by_one(parameters, owns)
+            return self._evaluate_separately(parameters, owns)
         if not in_memory or training.task.loss is own_loss or not self._returns_one_tensor:
-            return self._one_by_one(parameters, owns)
+            return self._evaluate_separately(parameters, owns)
         held = [each.positions for each in owns if each.how == "held out"]
         positions = torch.cat(held) if held else torch.empty(0, dtype=torch.int64)
         pieces: Iterator[tuple[Tensor, Tensor]] = iter([(positions, positions)] * len(held))
@@ -196,15 +196,15 @@ class ClientEvaluator:
         for own in owns:
             if own.how == "held out":
                 output, y = next(pieces)
-                found.append(self._of(output, y))
+                found.append(self._compute_metric(output, y))
             elif own.how == "labels" and own.shares is not None:
-                by_class = self._by_class(outputs) if by_class is None else by_class
+                by_class = self._metric_by_class(outputs) if by_class is None else by_class
                 found.append(_weigh_classes(own.shares, by_class))
             elif own.how == "all":
-                whole = self._of(outputs, test.y) if whole is None else whole
+                whole = self._compute_metric(outputs, test.y) if whole is None else whole
                 found.append(whole)
             else:
-                found.append(self._of(outputs[own.positions], test.y[own.positions]))
+                found.append(self._compute_metric(outputs[own.positions], test.y[own.positions]))
         return found
 
     @cached_property
@@ -214,7 +214,7 @@ class ClientEvaluator:
         training.gradient.adopt(initial)
         return isinstance(compute_output(training.gradient.objective, training.train.x[:1], device=training.device), Tensor)
 
-    def _one_by_one(self, parameters: Tensor, owns: Sequence[ClientTestData]) -> list[float | None]:
+    def _evaluate_separately(self, parameters: Tensor, owns: Sequence[ClientTestData]) -> list[float | None]:
         """Evaluate a model on each client's test data separately, for lazily read data or models that need the targets.
 
         The model is applied to the common test data only once.
@@ -224,20 +224,20 @@ class ClientEvaluator:
         whole: float | None = None
         for own in owns:
             if own.how == "held out":
-                found.append(self._on(parameters, self._training.train, own.positions))
+                found.append(self._evaluate_on(parameters, self._training.train, own.positions))
             elif own.how == "labels" and own.shares is not None:
                 if by_class is None:
                     classes = [(self._of_test == number).nonzero()[:, 0] for number in range(self._classes)]
-                    by_class = [self._on(parameters, task.test, positions) for positions in classes]
+                    by_class = [self._evaluate_on(parameters, task.test, positions) for positions in classes]
                 found.append(_weigh_classes(own.shares, by_class))
             elif own.how == "all":
-                whole = self._on(parameters, task.test, own.positions) if whole is None else whole
+                whole = self._evaluate_on(parameters, task.test, own.positions) if whole is None else whole
                 found.append(whole)
             else:
-                found.append(self._on(parameters, task.test, own.positions))
+                found.append(self._evaluate_on(parameters, task.test, own.positions))
         return found
 
-    def _on(self, parameters: Tensor, data: Data, positions: Tensor) -> float | None:
+    def _evaluate_on(self, parameters: Tensor, data: Data, positions: Tensor) -> float | None:
         """Return the model's metric on the samples of `data` at `positions`; None if there are none."""
         if not len(positions):
             return None
@@ -254,7 +254,7 @@ class ClientEvaluator:
         targets = (y for part in parts for _, y in data.take_for_evaluation(part))
         return None if math.isnan(values[name]) and self._has_no_labels(targets) else values[name]
 
-    def _of(self, output: Tensor, y: Tensor) -> float | None:
+    def _compute_metric(self, output: Tensor, y: Tensor) -> float | None:
         """Return the metric for the given outputs and targets; None if they are empty, or all labels are ignored."""
         if not len(y):
             return None
@@ -266,10 +266,10 @@ class ClientEvaluator:
         model = self._training.gradient.objective.model
         return self.rises or all(compute_normalizer(self._training.task.loss, y, model) == 0 for y in targets)
 
-    def _by_class(self, outputs: Tensor) -> list[float | None]:
+    def _metric_by_class(self, outputs: Tensor) -> list[float | None]:
         """Return the metric on each class's test samples; None for a class that has none, or is ignored."""
         y = self._training.task.test.y
-        return [self._of(outputs[chosen], y[chosen]) for chosen in (self._of_test == c for c in range(self._classes))]
+        return [self._compute_metric(outputs[chosen], y[chosen]) for chosen in (self._of_test == c for c in range(self._classes))]
 
     def labels(self, shard: Tensor) -> list[int] | None:
         """Return the number of training samples of each class that a client has; None if there are no classes."""
@@ -288,7 +288,7 @@ def _weigh_classes(shares: Tensor, by_class: Sequence[float | None]) -> float | 
     return value if math.isfinite(value) else None
 
 
-class _Keys:
+class _TestSamplesByKey:
     """The test samples of each key, for clients that have all training samples of their keys."""
 
     def __init__(self, train: Data, test: Data) -> None:
@@ -300,7 +300,7 @@ class _Keys:
         self._order = test.key.argsort(stable=True)
         self._sorted = test.key[self._order]
 
-    def tested(self, shard: Tensor) -> Tensor | None:
+    def find_test_indices(self, shard: Tensor) -> Tensor | None:
         """Return the sorted indices of the test samples with a shard's keys; None if another client shares a key."""
         if self._key is None:
             return None
@@ -312,7 +312,7 @@ class _Keys:
         return torch.cat(ranges).sort().values if ranges else None
 
 
-def _classes(trained: Data, tested: Data) -> tuple[int, Tensor, Tensor]:
+def _index_classes(trained: Data, tested: Data) -> tuple[int, Tensor, Tensor]:
     """Return the number of classes, and the class index of each training and test sample; (0, ...) without classes."""
     for data in (trained, tested):
         if len(data) and data.take(torch.arange(1), Rand(0), ("targets",))[1].dim() != 1:

@@ -42,7 +42,7 @@ def check_examples(training: Training, settings: PrivacySettings, batch: int | s
             "use layers without running statistics, such as torch.nn.GroupNorm; or `track_running_stats=False`",
         )
     if not training.task.train.absent:
-        _require_each_once(training, batch)
+        _require_unique_examples(training, batch)
         take_examples(training.train, torch.zeros(1, dtype=torch.int64), training.rand, ("trial",))
 
 
@@ -60,7 +60,7 @@ def try_private_step(training: Training, settings: PrivacySettings) -> None:
         private(training.initial(), Batch(marked, len(marked), ("trial",), training.rand))
 
 
-def _require_each_once(training: Training, batch: int | str) -> None:
+def _require_unique_examples(training: Training, batch: int | str) -> None:
     """Reject training data in which an example can appear more than once in a step."""
     data = training.task.train
     if data.sampling_weights is not None and batch != "full":

@@ -44,9 +44,9 @@ class LazyUpdate(Tensor):
     _dense: Tensor | None
 
     @staticmethod
-    def of(changes: UpdateBatch, client: int, *, is_update: bool = False) -> LazyUpdate:
+    def from_batch(changes: UpdateBatch, client: int, *, is_update: bool = False) -> LazyUpdate:
         """Create the lazy parameters, or the lazy update, of one client of a batch."""
-        made = Tensor._make_subclass(LazyUpdate, _without_memory(changes.start.shape, changes.start.dtype))
+        made = Tensor._make_subclass(LazyUpdate, _meta_tensor(changes.start.shape, changes.start.dtype))
         made.changes, made.client, made.is_update, made._dense = changes, client, is_update, None
         return made
 
@@ -63,13 +63,13 @@ class LazyUpdate(Tensor):
             only: LazyUpdate = args[0]
             if only.is_lazy and only.is_update:
                 return only.changes.squares()[only.client]
-        named = {name: _materialized(value) for name, value in (kwargs or {}).items()}
-        return func(*(_materialized(each) for each in args), **named)
+        named = {name: _materialize_nested(value) for name, value in (kwargs or {}).items()}
+        return func(*(_materialize_nested(each) for each in args), **named)
 
     def __rsub__(self, other: Any) -> Tensor:
         """Return `other - self`, which stays lazy if `other` is the batch's starting parameters."""
         if other is self.changes.start and self.is_lazy and not self.is_update:
-            return LazyUpdate.of(self.changes, self.client, is_update=True)
+            return LazyUpdate.from_batch(self.changes, self.client, is_update=True)
         difference: Tensor = other - self.materialize()
         return difference
 
@@ -110,20 +110,20 @@ class LazyUpdate(Tensor):
 
 
 @cache
-def _without_memory(shape: torch.Size, dtype: torch.dtype) -> Tensor:
+def _meta_tensor(shape: torch.Size, dtype: torch.dtype) -> Tensor:
     return torch.empty(shape, dtype=dtype, device="meta")
 
 
-def _materialized(value: Any) -> Any:
+def _materialize_nested(value: Any) -> Any:
     """Materialise a `LazyUpdate`, also inside lists and tuples; return any other value unchanged."""
     if isinstance(value, LazyUpdate):
         return value.materialize()
     if isinstance(value, list | tuple) and not isinstance(value, torch.Size):
-        return type(value)([_materialized(each) for each in value])
+        return type(value)([_materialize_nested(each) for each in value])
     return value
 
 
-def materialized(tensor: Tensor) -> Tensor:
+def materialize_tensor(tensor: Tensor) -> Tensor:
     """Return the dense values of a `LazyUpdate`; return any other tensor unchanged."""
     return tensor.materialize() if isinstance(tensor, LazyUpdate) else tensor
 

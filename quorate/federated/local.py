@@ -19,7 +19,7 @@ from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum, find_marked, mark
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
-from quorate.federated.lazy_updates import materialized
+from quorate.federated.lazy_updates import materialize_tensor
 from quorate.tasks.data import epoch_order
 from quorate.training.device_gradient import DeviceGradient
 from quorate.training.gradient import Batch, Gradient
@@ -211,7 +211,7 @@ class LocalWork:
     scheduler_steps: Sequence[int] | None = None
     state: Tree = field(default_factory=dict)
 
-    def _sizes_of(self, samples: int) -> list[int]:
+    def _epoch_batch_sizes(self, samples: int) -> list[int]:
         """Return the batch sizes of an epoch with `samples` samples."""
         if not samples or self.batch == "full":
             return [samples] if samples else []
@@ -228,7 +228,7 @@ class LocalWork:
         """The batches, in order."""
         number = 0
         for order in self.orders:
-            for piece in order.split(self._sizes_of(len(order))) if len(order) else ():
+            for piece in order.split(self._epoch_batch_sizes(len(order))) if len(order) else ():
                 if number == self.max_steps:
                     return
                 yield Batch(piece, len(piece), (*self.stream, number), self.rand)
@@ -253,7 +253,7 @@ class LocalWork:
         orders = self.orders
         lengths = orders.lengths if isinstance(orders, ShuffledEpochs) else [order.shape[0] for order in orders]
         for n in lengths:
-            sizes += self._sizes_of(n)
+            sizes += self._epoch_batch_sizes(n)
         return sizes
 
     @property
@@ -345,13 +345,13 @@ def train(
         if work.accumulates:
             return _accumulate(gradient, work)
         return _take_steps(gradient, layout, work, work.start.clone())
-    start = materialized(work.start)
+    start = materialize_tensor(work.start)
     if work.accumulates:
         trained = _accumulate(gradient, replace(work, start=start.to(device)))
         assert trained.gradient is not None
         return replace(trained, parameters=work.start, gradient=trained.gradient.cpu())
-    anchor = materialized(start if work.anchor is None else work.anchor).to(device) if work.proximal else None
-    shift = None if work.shift is None else materialized(work.shift).to(device)
+    anchor = materialize_tensor(start if work.anchor is None else work.anchor).to(device) if work.proximal else None
+    shift = None if work.shift is None else materialize_tensor(work.shift).to(device)
     trained = _take_steps(gradient, layout, replace(work, anchor=anchor, shift=shift), start.to(device, copy=True))
     return replace(trained, parameters=trained.parameters.cpu())
 
@@ -425,7 +425,7 @@ def _complement(places: Sequence[slice], d: int) -> list[slice]:
     return [slice(a, b) for a, b in zip(ends, starts, strict=True) if a < b]
 
 
-def limited(work: LocalWork, steps: int) -> LocalWork:
+def limit_steps(work: LocalWork, steps: int) -> LocalWork:
     """Return a copy of the local work that ends after at most `steps` steps."""
     return replace(work, max_steps=steps if work.max_steps is None else min(steps, work.max_steps))
 

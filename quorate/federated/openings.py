@@ -105,10 +105,10 @@ class Openings:
         content = _HEAD.pack(clients.withholds_loss, clients.withholds_measures, self.task) + masks
         auditor = self.auditor or get_simulated_key(clients).public
         try:
-            sealed = seal(content, auditor, _label(own.number, request.round, own.signer.public))
+            sealed = seal(content, auditor, _sealing_label(own.number, request.round, own.signer.public))
         except ValueError as error:
             raise Refused(f"the auditor's key {auditor.hex()} is not valid", "correct it in [privacy]") from error
-        signature = own.signer.sign(_statement(own.number, digest_request(request), uploaded[NAME], told, sealed))
+        signature = own.signer.sign(_signed_content(own.number, digest_request(request), uploaded[NAME], told, sealed))
         return {**uploaded, OPENING: (torch.frombuffer(bytearray(sealed + signature), dtype=torch.uint8),)}, told
 
 
@@ -129,7 +129,7 @@ def is_signed_upload(reply: Reply, request: bytes, identity: bytes) -> bool:
     """
     content = reply.message(OPENING)[0].numpy().tobytes()
     sealed, signature = content[:-SIGNATURE_BYTES], content[-SIGNATURE_BYTES:]
-    return is_signed(identity, _statement(reply.client, request, reply.message(NAME), reply.numbers, sealed), signature)
+    return is_signed(identity, _signed_content(reply.client, request, reply.message(NAME), reply.numbers, sealed), signature)
 
 
 def unseal_opening(reply: Reply, identity: bytes, key: Unsealer) -> Opening:
@@ -143,7 +143,7 @@ def unseal_opening(reply: Reply, identity: bytes, key: Unsealer) -> Opening:
         DataError: if it is not encrypted to this auditor, or is of another client or round.
     """
     sealed = reply.message(OPENING)[0].numpy().tobytes()[:-SIGNATURE_BYTES]
-    content = key.open(sealed, _label(reply.client, reply.round, identity))
+    content = key.open(sealed, _sealing_label(reply.client, reply.round, identity))
     withholds_loss, withholds_measures, task = _HEAD.unpack_from(content)
     return Opening(withholds_loss, withholds_measures, task, content[_HEAD.size :])
 
@@ -153,7 +153,7 @@ def digest_request(request: Request) -> bytes:
     return _digest([request.kind, request.round], request.tensors, request.numbers)
 
 
-def _statement(client: int, request: bytes, upload: Message, numbers: Mapping[str, float], sealed: bytes) -> bytes:
+def _signed_content(client: int, request: bytes, upload: Message, numbers: Mapping[str, float], sealed: bytes) -> bytes:
     """Return the bytes that a client signs: the request digest, its upload and numbers, and the sealed opening."""
     return _LABEL + request + _digest([client], {NAME: upload}, numbers) + sealed
 
@@ -170,6 +170,6 @@ def _digest(head: list[object], messages: Mapping[str, Message], numbers: Mappin
     return digest.digest()
 
 
-def _label(client: int, round: int, identity: bytes) -> bytes:
+def _sealing_label(client: int, round: int, identity: bytes) -> bytes:
     """Return the label that binds a sealed opening to its client, round and public key."""
     return _LABEL + struct.pack("<IQ", client, round) + identity

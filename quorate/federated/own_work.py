@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from quorate.core.errors import RecipeError
-from quorate.federated.lazy_updates import materialized
+from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.local import LocalWork, Trained
 from quorate.training.own_code import OwnCodeRunner
 
@@ -17,7 +17,7 @@ def train_by_own_code(runner: OwnCodeRunner, work: LocalWork) -> Trained:
         QuorateError: If the work is not a plain round, or the function fails.
     """
     require_plain_work(work)
-    start = materialized(work.start)
+    start = materialize_tensor(work.start)
     if not work.samples:
         return Trained(start.clone(), 0.0, 0, state=work.state)
     seed = work.rand.fold(*work.stream).seed >> 31  # NumPy and Lightning take 32 bits

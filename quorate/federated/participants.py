@@ -23,7 +23,7 @@ def identity_fact(public: bytes) -> float:
     return float(int.from_bytes(public[:6], "little"))  # which a float holds exactly
 
 
-def clients_of_same(server: Server, client: int) -> set[int]:
+def clients_of_same_participant(server: Server, client: int) -> set[int]:
     """Return all clients that belong to the same participant as `client`, including `client` itself."""
     participant = server.facts(client).get(PARTICIPANT)
     if participant is None:

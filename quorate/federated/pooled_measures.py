@@ -76,7 +76,7 @@ def list_pooled_measures(task: Task) -> dict[str, PooledMeasure]:
     if task.records is None:
         return {}
     schema = task.records.schema
-    return _of_classes(task, schema) if schema.target.categories else _of_numbers(schema)
+    return _classification_metrics(task, schema) if schema.target.categories else _regression_metrics(schema)
 
 
 def find_pooled_measure(task: Task) -> PooledMeasure | None:
@@ -99,7 +99,7 @@ def require_unchecked(task: Task, has_checks: bool) -> None:
         )
 
 
-def _of_classes(task: Task, schema: Schema) -> dict[str, PooledMeasure]:
+def _classification_metrics(task: Task, schema: Schema) -> dict[str, PooledMeasure]:
     """Return the poolable metrics of a classification task, by name."""
     classes = len(schema.target.categories)
     scored = [schema.event if schema.event is not None else 1] if classes == 2 else list(range(classes))
@@ -113,7 +113,7 @@ def _of_classes(task: Task, schema: Schema) -> dict[str, PooledMeasure]:
     return found
 
 
-def _of_numbers(schema: Schema) -> dict[str, PooledMeasure]:
+def _regression_metrics(schema: Schema) -> dict[str, PooledMeasure]:
     """Return the poolable metrics of a regression task, by name."""
     center, scale = schema.target.center, schema.target.scale
 

@@ -14,7 +14,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms import Algorithm
 from quorate.federated.encrypted_proofs.checks import check_encrypted_proofs
-from quorate.federated.private_updates import equal_weights, privacy_of
+from quorate.federated.private_updates import equal_weights, find_privacy
 from quorate.federated.round_settings import RoundSettings
 from quorate.privacy.fixed_point import FixedPoint
 from quorate.privacy.secure_aggregation import MAX_WEIGHT, SecureAggregation
@@ -23,7 +23,7 @@ from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 KEY_HOLDERS = 'secure_aggregation = "key_holders" in [privacy]'
 
 
-def _typed(protocol: SecureAggregation, hint: str | None, numbers: tuple[int, int, int]) -> str | None:
+def _format_protocol_hint(protocol: SecureAggregation, hint: str | None, numbers: tuple[int, int, int]) -> str | None:
     """Rewrite a protocol's `name = value` hint as a recipe line, keeping its other settings if they remain valid."""
     match = re.fullmatch(r"(\w+) = (\d+)", hint or "")
     if match is None or not is_dataclass(protocol):
@@ -73,7 +73,7 @@ def check_privacy(
     Raises:
         RecipeError: if the round can't be protected; the hint names settings that work.
     """
-    privacy = privacy_of(exchange)
+    privacy = find_privacy(exchange)
     if exchange is None or privacy is None or privacy.protocol is None:
         return 0
     protocol, least = privacy.protocol, privacy.settings.min_clients
@@ -84,7 +84,7 @@ def check_privacy(
     try:
         protocol.check(size, cohort, least)
     except RecipeError as error:
-        raise RecipeError(error.problem, _typed(protocol, error.hint, (size, cohort, least))) from error
+        raise RecipeError(error.problem, _format_protocol_hint(protocol, error.hint, (size, cohort, least))) from error
     if isinstance(protocol, EncryptedProofs):
         check_encrypted_proofs(protocol, privacy.settings, exchange, settings, size, late)
     FixedPoint(privacy.settings.bits, 1.0, size * MAX_WEIGHT if late else cohort)

@@ -18,7 +18,7 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.core.trees import Tree, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.federated.client_selection import ClientStatistics, Selection
-from quorate.federated.private_updates import example_charge, privacy_of, protects_clients, steps_of
+from quorate.federated.private_updates import example_charge, find_privacy, protects_clients, batch_size_and_steps
 from quorate.privacy import Privacy
 from quorate.privacy.differential.accounting import Release, Sampling, epsilon, total
 from quorate.privacy.differential.budget import Budget
@@ -79,7 +79,7 @@ class PrivateMean:
         """Whether there is noise; else updates are only clipped."""
         return protects_clients(self._privacy)
 
-    def shared_out(self, mean: Tensor, replies: float) -> Tensor:
+    def rescale_mean(self, mean: Tensor, replies: float) -> Tensor:
         """With noise, rescale the mean (d,) of `replies` updates to their sum divided by the expected number of
         updates.
         """
@@ -128,7 +128,7 @@ def private_mean(uplink: Exchange, training: Training, clients: int) -> PrivateM
     Raises:
         RecipeError: if noise would damage the model's running statistics.
     """
-    privacy = privacy_of(uplink)
+    privacy = find_privacy(uplink)
     if privacy is None or privacy.settings.clip_norm is None:
         return None
     if protects_clients(privacy) and training.layout.buffers:
@@ -201,7 +201,7 @@ class Accounts:
             more = {Release(noise, self._sampling or "none", min(drawn, among), among): 1}
         return epsilon(total(budget.ledger.spent_releases(name), more), settings.delta) <= limit
 
-    def selected(self, round: int, draw: int, drawn: int, among: int) -> None:
+    def charge_selection(self, round: int, draw: int, drawn: int, among: int) -> None:
         """Charge all clients for one random selection, since any of them may have been drawn.
 
         Args:
@@ -214,7 +214,7 @@ class Accounts:
             release = Release(self._settings.noise_multiplier, self._sampling, min(drawn, among), among)
             self._budget.charge(round, draw, [Charge(release)])
 
-    def asked(self, round: int, clients: Mapping[int, float], resumed: bool = False) -> None:
+    def charge_requests(self, round: int, clients: Mapping[int, float], resumed: bool = False) -> None:
         """Charge clients that add their own noise, before they are asked to train.
 
         Args:
@@ -233,7 +233,7 @@ class Accounts:
             charges.append(Charge(release, tuple(str(client) for client in clients)))
         if self._settings.example_noise_multiplier:
             for client, samples in clients.items():
-                size, steps = steps_of(samples, self._batch, self._epochs)
+                size, steps = batch_size_and_steps(samples, self._batch, self._epochs)
                 charges.append(example_charge(self._privacy, client, max(1, math.floor(samples)), size, steps))
         if charges:
             self._budget.charge(round, min(clients), charges)
@@ -242,7 +242,7 @@ class Accounts:
         """Reuse the charge of a failed request, for which the client sent nothing, for the client's next attempt."""
         self._unused = {each for each in self._unused if each[0] >= round} | {(round, client)}
 
-    def used(self, round: int, clients: Sequence[int]) -> None:
+    def charge_sum(self, round: int, clients: Sequence[int]) -> None:
         """Charge clients for a sum with correlated noise, or for a second sum of a round with central noise.
 
         Args:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from quorate.core.errors import NOT_FINITE, QuorateError, RecipeError, RunError
 from quorate.exchange.exchange import Exchange
-from quorate.federated.lazy_updates import materialized
+from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.local import LocalWork, Trained, find_gpu, train
 from quorate.privacy import Privacy
 from quorate.privacy.differential.accounting import Release
@@ -25,7 +25,7 @@ from quorate.training.gradient import Gradient
 _SHORTER = 1 - 2.0**-20  # margin by which an update is shortened if rounding has made it too long
 
 
-def privacy_of(exchange: Exchange | None) -> Privacy | None:
+def find_privacy(exchange: Exchange | None) -> Privacy | None:
     """Return an exchange's [privacy] configuration; None if it has none."""
     return exchange.privacy if exchange is not None and isinstance(exchange.privacy, Privacy) else None
 
@@ -40,7 +40,7 @@ def equal_weights(exchange: Exchange, weights: Sequence[float]) -> Sequence[floa
 
     A client with many samples would have a large weight, and need more noise; and the number of samples is private.
     """
-    return [1.0] * len(weights) if protects_clients(privacy_of(exchange)) else weights
+    return [1.0] * len(weights) if protects_clients(find_privacy(exchange)) else weights
 
 
 def private_updates(
@@ -59,7 +59,7 @@ def private_updates(
     local = settings.noise == "local" and settings.noise_multiplier > 0
     if privacy.protocol is None and not local:
         return updates
-    dense = {name: materialized(update) for name, update in sorted(updates.items())}
+    dense = {name: materialize_tensor(update) for name, update in sorted(updates.items())}
     norm = joint_norm(dense.values())
     if local and not math.isfinite(norm):  # noise would not hide which entries these are
         raise RunError("the update holds NaN or infinity", NOT_FINITE)
@@ -85,7 +85,7 @@ def encode_clipped(
     Args:
         weight: See `FixedPoint.encode`, also for `generator`.
     """
-    words, privacy = encoding.encode(update, weight, generator), privacy_of(exchange)
+    words, privacy = encoding.encode(update, weight, generator), find_privacy(exchange)
     if privacy is None or not protects_clients(privacy):
         return words
     longest = encoding.levels + (math.sqrt(len(update)) / 2 if privacy.settings.noise == "distributed" else 0.0)
@@ -104,7 +104,7 @@ def add_part_of_noise(words: Tensor, units: float, exchange: Exchange, client: i
     Raises:
         QuorateError: if the noise would be too coarse, or the client has spent its privacy budget.
     """
-    privacy = privacy_of(exchange)
+    privacy = find_privacy(exchange)
     if privacy is None or not protects_clients(privacy):
         return
     settings = privacy.settings
@@ -182,7 +182,7 @@ def example_charge(privacy: Privacy, client: int, samples: int, batch: int, step
     return Charge(release, (str(client),), steps, unit="example")
 
 
-def steps_of(samples: float, batch: int | str, epochs: int) -> tuple[int, int]:
+def batch_size_and_steps(samples: float, batch: int | str, epochs: int) -> tuple[int, int]:
     """Return a client's batch size, and its number of steps in a round."""
     size = max(1, int(samples)) if batch == "full" else min(int(batch), max(1, int(samples)))
     return size, epochs * math.ceil(max(1, int(samples)) / size)

@@ -25,7 +25,7 @@ from quorate.federated import InMemoryReply, Request, member_cards
 from quorate.federated.algorithms import Algorithm, Averaging
 from quorate.federated.client_measures import MEASURE
 from quorate.federated.pooled_measures import SUMS, PooledMeasure, find_pooled_measure
-from quorate.federated.private_updates import add_part_of_noise, encode_clipped, equal_weights, privacy_of
+from quorate.federated.private_updates import add_part_of_noise, encode_clipped, equal_weights, find_privacy
 from quorate.privacy.differential.discrete_noise import noise_terms
 from quorate.privacy.fixed_point import DTYPES, FixedPoint, MultiplePrecision
 from quorate.privacy.secure_aggregation import KINDS, MEMBERS, Participant, Refused, SecureAggregation, Words
@@ -217,7 +217,7 @@ class ProtectedUpdates:
         generator = None
         if entries.bits < 32:
             generator = self.training.rand.fold("rounding", request.round, own.number).generator()
-        flat, buffers = self._separated(messages)
+        flat, buffers = self._split_off_buffers(messages)
         summed = [numbers["loss"], numbers.get(MEASURE, 0.0), float(MEASURE in numbers)][: self._numbers]
         own_numbers = torch.tensor(summed).clamp(-_LOSS_LIMIT, _LOSS_LIMIT)
         precise, sums = MultiplePrecision(losses.terms), messages.get(SUMS, ())
@@ -247,7 +247,7 @@ class ProtectedUpdates:
             )
         return weight / unit
 
-    def _separated(self, messages: Mapping[str, Message]) -> tuple[Tensor, Tensor]:
+    def _split_off_buffers(self, messages: Mapping[str, Message]) -> tuple[Tensor, Tensor]:
         """Flatten encoded updates into two tensors: the ordinary elements, and the running statistics."""
         entries, buffers = list[Tensor](), [torch.empty(0)]
         for name, count in self._buffers.items():
@@ -304,7 +304,7 @@ def protected_updates(
     uplink: Exchange, algorithm: Algorithm, training: Training, clients: int
 ) -> ProtectedUpdates | None:
     """Return how a recipe's updates are protected; None without secure aggregation."""
-    privacy = privacy_of(uplink)
+    privacy = find_privacy(uplink)
     if privacy is None or privacy.protocol is None:
         return None
     return ProtectedUpdates(privacy.settings, privacy.protocol, uplink, algorithm, training, clients)

@@ -16,7 +16,7 @@ from quorate.core.files import write_json
 from quorate.core.settings import ComparisonSettings
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.client import Client
-from quorate.federated.comparison import FILE, ClientMeasurements, Values, participation_counts, sampled, summary
+from quorate.federated.comparison import FILE, ClientMeasurements, Values, participation_counts, sample_clients, summary
 from quorate.federated.round_log import read_rounds
 
 _NAMES = ("loss", "accuracy")
@@ -41,7 +41,7 @@ async def compare(
         The `comparison` of `run.json`; see `summary`. Each client's values are in `clients.json`.
     """
     rounds, counts = participation_counts(where, server.size)
-    found, excluded = ClientMeasurements(), _without_reply(where)
+    found, excluded = ClientMeasurements(), _never_accepted_clients(where)
     evaluate = Request(rounds, {"parameters": (parameters,)}, {}, "evaluate")
     included = [client for client in range(server.size) if client not in excluded]
     evaluator = clients.evaluator
@@ -50,7 +50,7 @@ async def compare(
     )
     if settings.local_only:
         found.times = settings.times or max(1, *counts)
-        sample = sampled(server.size, settings.clients, clients.training.rand)
+        sample = sample_clients(server.size, settings.clients, clients.training.rand)
         request = Request(rounds, {}, {"times": float(found.times), "rounds": float(rounds)}, "alone")
         selected = [client for client in sample if client not in excluded]
         found.alone = await _collect_metrics(server, request, selected, settings.patience, found.notes, evaluator.rises)
@@ -79,7 +79,7 @@ async def send_model(server: Server, parameters: Tensor, rounds: int, patience: 
     await _collect_metrics(server, request, range(server.size), patience, [], False)
 
 
-def _without_reply(where: Path) -> set[int]:
+def _never_accepted_clients(where: Path) -> set[int]:
     """Return the clients that were selected for rounds, but of which no reply was accepted."""
     lines = read_rounds(where)
     return {each for line in lines for each in line["asked"]} - {each for line in lines for each in line["accepted"]}
@@ -97,7 +97,7 @@ async def _collect_metrics(
     missing: dict[int, str] = {}
     until = server.now() + patience
 
-    def take(reply: Reply) -> None:
+    def record_metric(reply: Reply) -> None:
         """Store the metric of a reply, or the reason why it has no usable one."""
         value = reply.numbers.get("value")
         if value is None:
@@ -113,7 +113,7 @@ async def _collect_metrics(
 
     for reply in server.accepted():
         if (reply.round, reply.kind) == (request.round, request.kind):
-            take(reply)
+            record_metric(reply)
     present, done = set(server.present()), values.keys() | missing.keys()
     pending = {client for client in clients if client in present and client not in done}
     server.ask(sorted(pending), request)
@@ -134,7 +134,7 @@ async def _collect_metrics(
         else:
             server.accept(answer)
             pending.discard(answer.client)
-            take(answer)
+            record_metric(answer)
     server.release(sorted(pending), request.round)
     missing |= dict.fromkeys(pending, "it did not reply in time")
     notes += [f"{request.kind}: client {client}: {why}" for client, why in sorted(missing.items())]

@@ -48,9 +48,9 @@ class RoundLog:
         self._path, self._publish = None if folder is None else folder / FILE, publish
         if self._path is not None:
             write_lines(self._path, [line for line in read_lines(self._path) if line["round"] <= after])
-        self._begin()
+        self._reset_events()
 
-    def _begin(self) -> None:
+    def _reset_events(self) -> None:
         self._asked: list[int] = []
         self._accepted: list[int] = []
         self._late: list[int] = []
@@ -78,7 +78,7 @@ class RoundLog:
         self._unused, self._refused, self._failed = (list(events.get(key, ())) for key in ("unused", "refused", "gone"))
         self._up, self._down = events["bytes_up"], events["bytes_down"]
 
-    def asked(self, clients: Sequence[int], size: int, kind: str = "train") -> None:
+    def record_request(self, clients: Sequence[int], size: int, kind: str = "train") -> None:
         """Record that clients were sent a request of `size` bytes each.
 
         Args:
@@ -88,50 +88,50 @@ class RoundLog:
         self._asked += [client for client in clients if client not in self._asked] if is_query(kind) else []
         self._down += size * len(clients)
 
-    def replied(self, size: int) -> None:
+    def record_reply_bytes(self, size: int) -> None:
         """Add a reply of `size` bytes to the round's uploaded bytes."""
         self._up += size
 
-    def accepted(self, client: int) -> None:
+    def record_accepted(self, client: int) -> None:
         """Record that a client's reply was accepted."""
         self._accepted.append(client)
 
-    def acknowledged(self, reply: Reply) -> None:
+    def record_acknowledged(self, reply: Reply) -> None:
         """Record a reply that the server does not store; a reply to a query counts as accepted, once per round."""
         if is_query(reply.kind) and reply.client not in self._accepted:
             self._accepted.append(reply.client)
 
-    def left_out(self, client: int, why: str) -> None:
+    def record_left_out(self, client: int, why: str) -> None:
         """Record that a client's accepted reply is not part of the model."""
         if client in self._accepted:  # a reply that arrives during a sum is accepted in the line before
             self._accepted.remove(client)
         self._unused.append({"client": client, "why": why})
 
-    def begun_anew(self) -> None:
+    def record_restart(self) -> None:
         """Discard the accepted replies recorded so far, because the round has been restarted."""
         self._accepted.clear()
 
-    def refused(self, client: int, why: str, malicious: bool = False, final: bool = False) -> None:
+    def record_refused(self, client: int, why: str, malicious: bool = False, final: bool = False) -> None:
         """Record that a client's reply was rejected; `final`: the client is excluded from the rest of the run."""
         entry = {"client": client, "why": why, "hostile": malicious} | ({"final": True} if final else {})
         if not (final and entry in self._refused):  # a resumed server may exclude a client again
             self._refused.append(entry)
 
-    def resumed(self, excluded: Mapping[int, str]) -> None:
+    def record_missing_exclusions(self, excluded: Mapping[int, str]) -> None:
         """After a resume, record the excluded clients, with their reasons, that a crash kept out of the file."""
         known = set() if self._path is None else {each["client"] for each in excluded_clients(self._path.parent)}
         for client in sorted(excluded.keys() - known):
-            self.refused(client, excluded[client], malicious=True, final=True)
+            self.record_refused(client, excluded[client], malicious=True, final=True)
 
-    def failed(self, client: int, why: str, malicious: bool = False) -> None:
+    def record_failure(self, client: int, why: str, malicious: bool = False) -> None:
         """Record that a client has disconnected or failed, and will not reply."""
         self._failed.append({"client": client, "why": why, "hostile": malicious})
 
-    def late(self, clients: Sequence[int]) -> None:
+    def record_stragglers(self, clients: Sequence[int]) -> None:
         """Record stragglers: clients whose requests were cancelled."""
         self._late += clients
 
-    def done(
+    def finish_round(
         self,
         round: int,
         clock: float,
@@ -151,7 +151,7 @@ class RoundLog:
         line = {"round": round, "clock_seconds": clock, **self.events()}
         if self._path is not None:
             append_line(self._path, to_json(line))
-        self._begin()
+        self._reset_events()
 
 
 def read_rounds(folder: Path) -> list[dict[str, Any]]:

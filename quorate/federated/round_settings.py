@@ -134,7 +134,7 @@ def with_round_settings(function: Callable[..., T]) -> Callable[..., T]:
     signature, hints = inspect.signature(function), get_type_hints(function, include_extras=True)
 
     @functools.wraps(function)
-    def called(*args: Any, **kwargs: Any) -> T:
+    def wrapper(*args: Any, **kwargs: Any) -> T:
         shared = {name: kwargs.pop(name) for name in common if name in kwargs}
         return function(*args, settings=RoundSettings(**shared), **kwargs)
 
@@ -148,6 +148,6 @@ def with_round_settings(function: Callable[..., T]) -> Callable[..., T]:
     ]
     own = [each for name, each in signature.parameters.items() if name != "settings"]
     parameters = sorted([*own, *added], key=lambda each: each.kind)
-    vars(called)["__signature__"] = signature.replace(parameters=parameters)
-    called.__annotations__ = {**hints, **get_type_hints(RoundSettings, include_extras=True)}
-    return called
+    vars(wrapper)["__signature__"] = signature.replace(parameters=parameters)
+    wrapper.__annotations__ = {**hints, **get_type_hints(RoundSettings, include_extras=True)}
+    return wrapper

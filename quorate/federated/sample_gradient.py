@@ -43,7 +43,7 @@ class SampleGradient(Averaging):
                 f"the server asks for {count:g} samples from {first:g} on, but a request has 1 to {self.largest}",
                 "start server and clients with the same recipe",
             )
-        chosen = shuffled(local.shard, int(first), int(count), local.rand)
+        chosen = shuffled_range(local.shard, int(first), int(count), local.rand)
         trained = yield local.accumulation(given["parameters"], chosen)
         gradient = trained.gradient
         if gradient is None:  # nothing was computed, as the request was only to be measured
@@ -51,17 +51,17 @@ class SampleGradient(Averaging):
         return Outcome({}, {"update": gradient}, {SAMPLES: count})
 
 
-def shuffled(samples: Tensor, first: int, count: int, rand: Rand) -> Tensor:
+def shuffled_range(samples: Tensor, first: int, count: int, rand: Rand) -> Tensor:
     """Return `count` samples, from position `first`, of an endless stream that reshuffles `samples` (n,) each epoch."""
     n, pieces = len(samples), list[Tensor]()
     end = first + count
     while first < end:
         epoch, offset = divmod(first, n)
-        pieces.append(_order(rand, n, epoch)[offset : offset + end - first])
+        pieces.append(_epoch_permutation(rand, n, epoch)[offset : offset + end - first])
         first += len(pieces[-1])
     return samples[torch.cat(pieces)]
 
 
 @lru_cache(maxsize=2)
-def _order(rand: Rand, n: int, epoch: int) -> Tensor:
+def _epoch_permutation(rand: Rand, n: int, epoch: int) -> Tensor:
     return torch.randperm(n, generator=rand.fold("samples", epoch).generator())

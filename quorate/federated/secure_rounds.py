@@ -13,7 +13,7 @@ import torch
 
 from quorate.core.messages import Message
 from quorate.federated import ClientFailure, Reply, Request, Server
-from quorate.federated.backlog import backlog_of
+from quorate.federated.backlog import find_backlog
 from quorate.federated.client import uplink_context
 from quorate.federated.member_cards import MemberCards
 from quorate.federated.participants import IDENTITY, identity_fact
@@ -71,7 +71,7 @@ class SecureRounds:
         self._weight = MAX_WEIGHT if discounted else 1
         self._terms = most * self._weight
         self.unit = WeightUnit(server, protected, discounted)
-        self.backlog = backlog_of(server)
+        self.backlog = find_backlog(server)
         self._accept, self._settled, self._stash = accept, self.backlog.settled, self.backlog.replies
         self._rounding = RoundingMonitor(protected.settings)
         self._announcement: Mapping[str, Message] = {}
@@ -102,15 +102,15 @@ class SecureRounds:
         Raises:
             NotRecoverable: if too few clients can take part.
         """
-        await self._introduce(round)
+        await self._distribute_key_cards(round)
         if self._announcement and not self.per_round:
-            await self._renew(round)
+            await self._renew_lost_keys(round)
             return clients
         if self.restore_announcement():
             return clients
         steps = self._protected.protocol.prepare(round, clients, self._server.size)
-        able, announcement = await self._run(steps, round)
-        self._announce(announcement)
+        able, announcement = await self._run_protocol(steps, round)
+        self._set_announcement(announcement)
         return able
 
     def restore_announcement(self) -> bool:
@@ -126,14 +126,14 @@ class SecureRounds:
         self._last = None
         return True
 
-    def _announce(self, announcement: Mapping[str, Message]) -> None:
+    def _set_announcement(self, announcement: Mapping[str, Message]) -> None:
         """Use a new protocol announcement for training requests, and store it durably unless it is per round."""
         self._announcement, self._last = announcement, None
         if not self.per_round:
             announced = {name: message[0].numpy().tobytes().hex() for name, message in announcement.items()}
             self._server.note(_ANNOUNCEMENT, json.dumps(announced))
 
-    async def _renew(self, round: int) -> None:
+    async def _renew_lost_keys(self, round: int) -> None:
         """Renew the announcement if key holders have lost their keys or are gone."""
         protocol, server = self._protected.protocol, self._server
         holders, gone = protocol.identities(self._announcement), server.gone()
@@ -145,21 +145,21 @@ class SecureRounds:
         ]
         if lost:
             steps = protocol.renew(self._announcement, lost, server.present(), server.size)
-            announcement = await self._run(steps, round)
+            announcement = await self._run_protocol(steps, round)
             if announcement is not self._announcement:
-                self._announce(announcement)
-                await self._introduce(round)  # a holder may have arrived since, with a new key
+                self._set_announcement(announcement)
+                await self._distribute_key_cards(round)  # a holder may have arrived since, with a new key
         self.backlog.uncertain = False
 
-    async def _introduce(self, round: int) -> None:
+    async def _distribute_key_cards(self, round: int) -> None:
         """Send all clients the new, certificate-signed public keys of clients that have lost their old ones."""
         steps = self._cards.introduce()
         with suppress(StopIteration):
             phase = next(steps)
             while True:
-                phase = steps.send(await self._carry_out(phase, round))
+                phase = steps.send(await self._run_phase(phase, round))
 
-    def settled(self, reply: Reply) -> bool | None:
+    def take_decision(self, reply: Reply) -> bool | None:
         """Remove and return the early decision on whether a reply was accepted; None if it has not been decided."""
         return self._settled.pop((reply.client, reply.round), None)
 
@@ -174,7 +174,7 @@ class SecureRounds:
         numbers = {**request.numbers, **self._protected.numbers(self._terms, self.unit.fix(request.round, clients))}
         return Request(request.round, self._last[1], numbers, request.kind)
 
-    def interrupted(self, round: int, replies: Sequence[Reply]) -> list[Reply] | None:
+    def interrupted_replies(self, round: int, replies: Sequence[Reply]) -> list[Reply] | None:
         """Return the replies whose sum was being revealed when the server crashed; None if none was."""
         noted = json.loads(self._server.noted(_SUM) or "{}")
         if noted.get("round") != round:
@@ -213,7 +213,7 @@ class SecureRounds:
             self._require_range(valid)
             uploads = [Upload(each.client, each.round, weight, partial(each.message, NAME)) for each, weight in valid]
             try:
-                total = await self._run(protected.protocol.recover(uploads, protected.words, server.size), round)
+                total = await self._run_protocol(protected.protocol.recover(uploads, protected.words, server.size), round)
                 break
             except InvalidUploads as error:
                 invalid |= error.why
@@ -262,28 +262,28 @@ class SecureRounds:
                 synchronous if entries.bits == 32 else "bits = 32 in [privacy]",
             )
 
-    def _explained(self, problem: str) -> str:
+    def _append_refusals(self, problem: str) -> str:
         """Append the clients' most recent refusals to an error message."""
         last = "; ".join(self._reasons[-_REASONS:])
         return f"{problem}; the last refusals: {last}" if last else problem
 
-    async def _run(self, steps: Steps[T], round: int) -> T:
+    async def _run_protocol(self, steps: Steps[T], round: int) -> T:
         """Run all phases of a protocol's generator, and return its result."""
         replies: Replies | None = None
         try:
             while True:
                 phase = steps.send(replies)  # type: ignore[arg-type]
-                await self._introduce(round)
-                replies = await self._carry_out(phase, round)
+                await self._distribute_key_cards(round)
+                replies = await self._run_phase(phase, round)
                 self.on_phase(phase, replies)
         except StopIteration as end:
             result: T = end.value
             return result
         except NotRecoverable as error:
             self.backlog.uncertain = True
-            raise NotRecoverable(self._explained(error.problem), error.hint) from error
+            raise NotRecoverable(self._append_refusals(error.problem), error.hint) from error
 
-    async def _carry_out(self, phase: Phase, round: int) -> Replies:
+    async def _run_phase(self, phase: Phase, round: int) -> Replies:
         """Send the requests of a phase, and return the replies that arrive in time."""
         server, waiting = self._server, dict(phase.requests)
         pending, replies = set[int](), dict[int, Mapping[str, Message]]()

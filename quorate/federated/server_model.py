@@ -30,7 +30,7 @@ from quorate.federated.client_selection import ClientStatistics
 from quorate.federated.lazy_updates import UpdateSum
 from quorate.federated.pooled_measures import SUMS, find_pooled_measure
 from quorate.federated.private_mean import private_mean
-from quorate.federated.private_updates import equal_weights, hides_losses, privacy_of
+from quorate.federated.private_updates import equal_weights, hides_losses, find_privacy
 from quorate.federated.protected_updates import (
     LOSS_TOO_LARGE,
     MEASURE_TOO_LARGE,
@@ -39,7 +39,7 @@ from quorate.federated.protected_updates import (
     Revealed,
 )
 from quorate.federated.protection import choose_protection
-from quorate.federated.update_pieces import PIECE, ReplyInFile, is_large_update, measure_square, read_pieces, sum_pieces
+from quorate.federated.update_pieces import PIECE, ReplyInFile, is_large_update, squared_norm, read_pieces, sum_pieces
 from quorate.training.outer_optimizers import OuterOptimizer, outer_step
 from quorate.training.outer_optimizers.sgd import Sgd
 from quorate.training.training import Training
@@ -162,23 +162,23 @@ class ServerModel:
             at = StepContext(round, 0, self._size, self._training.rand.fold("downlink"))
             state = self._downlink_state[name] if name in self._downlink_state else self._downlink.init(tensor)
             is_unchanged = tensor is self.parameters and isinstance(self._downlink.codec, Identity)
-            sent = self._lend() if ends_first and is_unchanged and is_large_update(tensor) else tensor.clone()
+            sent = self._lend_parameters() if ends_first and is_unchanged and is_large_update(tensor) else tensor.clone()
             messages[name], self._downlink_state[name] = self._downlink.encode(sent, state, at)
         return messages
 
-    def _lend(self) -> Tensor:
+    def _lend_parameters(self) -> Tensor:
         """Return the parameters without a copy; `_loan` tracks whether the result, or any view of it, is still in
         use.
         """
         if self.parameters.device.type != "cpu":
             return self.parameters.clone()
         if self._loan() is not None:
-            self._own_parameters()
+            self._ensure_own_parameters()
         array = self.parameters.view(torch.uint8).numpy()
         self._loan = weakref.ref(array)  # the storage of the result holds the array
         return torch.from_numpy(array).view(self.parameters.dtype)
 
-    def _own_parameters(self) -> None:
+    def _ensure_own_parameters(self) -> None:
         """Copy the parameters if they are shared with other readers, so that they can be modified in place."""
         if self.parameters is self._initial or self._loan() is not None:
             self.parameters, self._loan = self.parameters.clone(), lambda: None
@@ -208,17 +208,17 @@ class ServerModel:
             if self._private is not None or not is_large_update(
                 like
             ):  # clipping depends on the last bits of the length
-                square = measure_square([update])
+                square = squared_norm([update])
             elif self._reads_pieces([reply], like):
-                square = measure_square(read_pieces(cast(ReplyInFile, reply), name, like))
+                square = squared_norm(read_pieces(cast(ReplyInFile, reply), name, like))
             else:
-                square = measure_square(update.split(PIECE))
+                square = squared_norm(update.split(PIECE))
             if square is None:
                 return f"its `{name}` holds NaN or infinity"
             if name == _UPDATE:
                 norm = square**0.5
             decoded[name] = update
-        self._validated[reply.client, reply.round] = _Validated(reply, self._cached(reply, decoded), norm)
+        self._validated[reply.client, reply.round] = _Validated(reply, self._admit_to_cache(reply, decoded), norm)
         return None
 
     def _validate_protected(self, reply: Reply) -> str | None:
@@ -238,7 +238,7 @@ class ServerModel:
         is_plain = is_large_update(like) and isinstance(self._uplink.codec, Identity)
         return is_plain and all(isinstance(reply, ReplyInFile) for reply in replies)
 
-    def _cached(self, reply: Reply, decoded: dict[str, Tensor]) -> dict[str, Tensor]:
+    def _admit_to_cache(self, reply: Reply, decoded: dict[str, Tensor]) -> dict[str, Tensor]:
         """Reserve cache space for a reply's decoded updates and return them; {} if they should not be cached."""
         codec = self._uplink.codec
         if isinstance(codec, Identity):
@@ -261,7 +261,7 @@ class ServerModel:
         counts = equal_weights(self._uplink, self._algorithm.weights([reply.numbers for reply in replies]))
         return [count * discount for count, discount in zip(counts, discounts or [1] * len(counts), strict=True)]
 
-    def measured(self, replies: Sequence[Reply], revealed: Revealed | None) -> float:
+    def early_stopping_metric(self, replies: Sequence[Reply], revealed: Revealed | None) -> float:
         """Return the clients' mean or pooled metric of the model that they received; nan if they report none.
 
         Args:
@@ -303,7 +303,7 @@ class ServerModel:
         weights = [count / total if total else 1 / len(counts) for count in counts]
         norms = [found.norm for reply in replies if (found := self._validated.get((reply.client, reply.round)))]
         share = total / undiscounted if undiscounted else 1.0
-        self._own_parameters()
+        self._ensure_own_parameters()
         if revealed is None and self._steps_in_pieces(replies):
             stepped = {"step_norm": self._step_in_pieces(replies, weights, share if damped else 1.0)}
         else:
@@ -315,7 +315,7 @@ class ServerModel:
             self.learn("samples", reply.client, reply.numbers["samples"])
         loss = sum(weight * each["loss"] for weight, each in zip(weights, numbers, strict=True))
         loss = loss if revealed is None else revealed.loss
-        loss = math.nan if hides_losses(privacy_of(self._uplink)) else loss
+        loss = math.nan if hides_losses(find_privacy(self._uplink)) else loss
         left_out = 0 if revealed is None else sum(reply.client in revealed.invalid for reply in replies)
         metrics = {"clients": float(len(replies) - left_out), **stepped}
         for name in (LOSS_TOO_LARGE, MEASURE_TOO_LARGE):
@@ -349,7 +349,7 @@ class ServerModel:
             aggregates = dict(revealed.updates)
             if private is not None:
                 used = share * sum(count > 0 for count in revealed.counts)  # updates, less their discounts
-                aggregates = {name: private.shared_out(mean, used) for name, mean in aggregates.items()}
+                aggregates = {name: private.rescale_mean(mean, used) for name, mean in aggregates.items()}
         if self._uplink.on_update is not None and _UPDATE in aggregates:
             at = StepContext(self._round, 0, self._size, self._training.rand)
             self._uplink.on_update(aggregates[_UPDATE], at)
@@ -419,7 +419,7 @@ class ServerModel:
         if uplink.needs_individual_updates:
             updates = []
             for reply in replies:
-                decoded = self._decoded(name, reply)
+                decoded = self._pop_cached_update(name, reply)
                 updates.append(
                     uplink.decode(reply.message(name), like, self._context(name, reply)) if decoded is None else decoded
                 )
@@ -433,7 +433,7 @@ class ServerModel:
         total = empty_sum(like) if isinstance(uplink.codec, Identity) else torch.zeros_like(like)
         lazy_sum = UpdateSum()
         for reply, weight in zip(replies, weights, strict=True):
-            decoded = self._decoded(name, reply)
+            decoded = self._pop_cached_update(name, reply)
             if decoded is not None:
                 total.add_(decoded, alpha=weight)
                 continue
@@ -443,7 +443,7 @@ class ServerModel:
         lazy_sum.add_to(total)
         return total
 
-    def _decoded(self, name: str, reply: Reply) -> Tensor | None:
+    def _pop_cached_update(self, name: str, reply: Reply) -> Tensor | None:
         """Remove and return a reply's decoded update from the cache; None if it is not cached."""
         validated = self._validated.get((reply.client, reply.round))
         return validated.decoded.pop(name, None) if validated is not None and validated.reply is reply else None

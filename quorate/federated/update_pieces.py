@@ -51,7 +51,7 @@ def sum_pieces(replies: Sequence[ReplyInFile], weights: Sequence[float], name: s
         yield piece
 
 
-def measure_square(pieces: Iterable[Tensor]) -> float | None:
+def squared_norm(pieces: Iterable[Tensor]) -> float | None:
     """Return the squared L2 norm of a vector given in chunks, which may overflow; None if an element is not finite."""
     total = 0.0
     for piece in pieces:

@@ -105,10 +105,10 @@ class UploadAuditor:
         if all(map(torch.equal, sent, right)):
             return None
         if not openings.tolerance:
-            error = _measure_length(sent[0].double() - right[0].double()) / max(1.0, _measure_length(right[0]))
+            error = _l2_norm(sent[0].double() - right[0].double()) / max(1.0, _l2_norm(right[0]))
             return f"it is not the recomputed upload bit by bit; its update has a relative error of {error:.2g}"
         broadcast = clients.decode_broadcast(request).values()
-        size = math.hypot(*map(_measure_length, broadcast))
+        size = math.hypot(*map(_l2_norm, broadcast))
         rounding = torch.finfo(clients.training.initial().dtype).eps * size * max(1.0, recomputed.numbers["steps"])
         terms, weight = int(request.numbers[TERMS]), recomputed.numbers[WEIGHT]
         return _compare_words(sent, right, protected, terms, weight, openings.tolerance, rounding)
@@ -171,7 +171,7 @@ def _compare_words(
     entries, losses = protected.encodings(terms)
     # Two numbers that are arbitrarily close may be rounded to neighbouring integers.
     excess = ((sent[0].double() - right[0].double()).abs() - 1).clamp(min=0)
-    distance, length = _measure_length(entries.decode(excess)), _measure_length(entries.decode(right[0]))
+    distance, length = _l2_norm(entries.decode(excess)), _l2_norm(entries.decode(right[0]))
     if distance > tolerance * length + rounding * weight:
         return f"its update has a relative error of {distance / length if length else math.inf:.2g}"
     (sent_numbers, sent_digits), (numbers, digits) = (protected.split_others(each[1]) for each in (sent, right))
@@ -180,12 +180,12 @@ def _compare_words(
         return "its loss, or its measure of the model, is not the recomputed one"
     precision = MultiplePrecision(terms)
     buffers = precision.decode(digits)
-    distance = _measure_length(precision.decode(sent_digits) - buffers)
+    distance = _l2_norm(precision.decode(sent_digits) - buffers)
     can_overflow = bool((sent_digits.double().abs() > losses.levels).any())  # digits that cancel, but not in a sum
-    if can_overflow or distance > tolerance * _measure_length(buffers) + rounding * weight:
+    if can_overflow or distance > tolerance * _l2_norm(buffers) + rounding * weight:
         return "its running statistics are not the recomputed ones"
     return None
 
 
-def _measure_length(tensor: Tensor) -> float:
+def _l2_norm(tensor: Tensor) -> float:
     return float(tensor.double().norm())

@@ -130,7 +130,7 @@ async def fed_buff(
                 metrics = {"clients": 0.0}  # the sum is lost: the model stays as it was
             else:
                 loss, metrics = model.update(replies, discounts, damped=True, revealed=revealed)
-            metrics |= {"staleness": sum(staleness) / len(staleness), **clients.audited()}
+            metrics |= {"staleness": sum(staleness) / len(staleness), **clients.take_audit_metrics()}
             state = {**model.state(), "under_way": _busy_to_tensor(buffered.busy, server.size)}
             server.commit(version + 1, loss, state, replies, metrics, model.weights(replies, discounts))
             del replies, revealed, state  # before the next ones need memory
@@ -162,7 +162,7 @@ class _Buffer:
         """Continue after a crash of the server: clients that trained receive the latest model."""
         server, version = self._server, request.round
         accepted = server.accepted()
-        interrupted = self._clients.interrupted(version, accepted)
+        interrupted = self._clients.interrupted_replies(version, accepted)
         self._replies, self._complete = list(accepted if interrupted is None else interrupted), interrupted is not None
         self.busy |= dict.fromkeys(server.asked(version), version)
         for reply in self._replies:
@@ -170,7 +170,7 @@ class _Buffer:
                 del self.busy[reply.client]
         self._clients.charge(sorted(self.busy), version, resumed=True)
         if self.busy and not self._clients.has_restored_requests:
-            server.ask(sorted(self.busy), self._clients.protected(request))
+            server.ask(sorted(self.busy), self._clients.add_protection_data(request))
         self._received = set(server.asked(version))
         self.busy |= dict.fromkeys(self._received & self.busy.keys(), version)
 
@@ -210,7 +210,7 @@ class _Buffer:
         try:
             self._clients.require_unit(self._received)
         except UnitTooSmall as error:
-            self._clients.begin_anew(version, error, [reply for reply in self._replies if reply.round < version])
+            self._clients.restart_round(version, error, [reply for reply in self._replies if reply.round < version])
             self._replies, self._received = [], set()
             return True
         return False

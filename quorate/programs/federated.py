@@ -162,9 +162,9 @@ async def federated(
                     break
                 except NotRecoverable as error:
                     server.release(sorted(round.pending), number)
-                    clients.begin_anew(number, error, round.late)
+                    clients.restart_round(number, error, round.late)
                     round = Round(server, clients, policy, round.request)
-            clients.missed_deadline(sorted(round.pending))
+            clients.record_missed_deadline(sorted(round.pending))
             if late == "drop":
                 server.release(sorted(round.pending), number)
             replies = sorted(round.replies + round.late, key=lambda reply: (reply.client, reply.round))
@@ -174,11 +174,11 @@ async def federated(
             if revealed is None and clients.is_secure:
                 metrics = {"clients": 0.0}  # the round is lost: the model stays as it was
             else:
-                measure = model.measured(replies, revealed)
-                best.measured(number, measure, model.parameters)
+                measure = model.early_stopping_metric(replies, revealed)
+                best.record_metric(number, measure, model.parameters)
                 loss, metrics = model.update(replies, discounts if delayed else None, revealed=revealed)
                 metrics |= {} if math.isnan(measure) else {METRIC.format(best.settings.metric): measure}
-            metrics |= {"late": float(delayed), **clients.audited()}
+            metrics |= {"late": float(delayed), **clients.take_audit_metrics()}
             state = {**model.state(), _BEST: best.state()}
             server.commit(number + 1, loss, state, replies, metrics, model.weights(replies, discounts))
             del replies, revealed, state  # before the next ones need memory
@@ -242,7 +242,7 @@ class Round:
     def resume(self) -> None:
         """Restore the requests and replies of a round that a crash of the server has interrupted."""
         selected, accepted = self.server.asked(self.number), self.server.accepted()
-        interrupted = self.clients.interrupted(self.number, accepted)
+        interrupted = self.clients.interrupted_replies(self.number, accepted)
         if interrupted is not None:
             selected, accepted, self.complete = [reply.client for reply in interrupted], interrupted, True
         self.attempts, self.selected = dict.fromkeys(selected, 1), bool(selected)
@@ -262,7 +262,7 @@ class Round:
         """
         await self._collect()
         while self.clients.checks_proofs:
-            self.clients.missed_deadline(sorted(self.pending))
+            self.clients.record_missed_deadline(sorted(self.pending))
             self.server.release(sorted(self.pending), self.number)  # the key holder may be among the stragglers
             self.pending.clear()
             rejected = await self.clients.check_proofs(self.replies)

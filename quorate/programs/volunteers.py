@@ -27,7 +27,7 @@ from quorate.federated.audits import require_sent_forgeries
 from quorate.federated.batch_shares import BatchShares
 from quorate.federated.client import gradient_client
 from quorate.federated.gradient_audits import GradientAudits
-from quorate.federated.participants import Participants, clients_of_same
+from quorate.federated.participants import Participants, clients_of_same_participant
 from quorate.federated.sample_gradient import FIRST, SAMPLES
 from quorate.federated.server_model import ServerModel
 from quorate.federated.server_optimizer import ServerOptimizer
@@ -300,7 +300,7 @@ class _GradientCollector:
             assert self._broadcast is not None
             numbers = {_STEP: float(step), FIRST: float(self._first), SAMPLES: float(samples)}
             self._server.ask([client], replace(self._broadcast, numbers=numbers))
-            self._shares.sent(client, samples, now)
+            self._shares.record_request(client, samples, now)
             self._received.add(client)
             self._first += samples
 
@@ -324,7 +324,7 @@ class _GradientCollector:
             until = min(until, server.now() + _POLL)
         reply = await server.reply(until)
         if isinstance(reply, ClientFailure):
-            self._shares.replied(reply.client, server.now(), failed=True)
+            self._shares.record_reply(reply.client, server.now(), failed=True)
             self._pause(reply.client, reply.why)
         elif reply is not None:
             self._accept_or_reject(reply, step)
@@ -341,7 +341,7 @@ class _GradientCollector:
         """Accept a reply unless it is stale, invalid, forged, from an excluded client, or its request was lost."""
         server, request = self._server, self._server.request(reply)
         samples = None if request is None else int(request.numbers[SAMPLES])
-        self._shares.replied(reply.client, server.now())
+        self._shares.record_reply(reply.client, server.now())
         if request is None:
             server.refuse(reply, "its request was lost when the server was restarted")
             return
@@ -398,7 +398,7 @@ class _GradientCollector:
 
     def _exclude(self, reply: Reply, forgery: str) -> None:
         """Reject a forged reply, and exclude its client along with all other clients of the same volunteer."""
-        self._excluded |= clients_of_same(self._server, reply.client)
+        self._excluded |= clients_of_same_participant(self._server, reply.client)
         self._server.refuse(reply, forgery, malicious=True, final=True)
 
     def _no_clients_left(self, step: int) -> NoClientsLeft:

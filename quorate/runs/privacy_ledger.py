@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 
 from quorate.core.prng import Rand
 from quorate.exchange.exchange import Exchange
-from quorate.federated.private_updates import hides_losses, privacy_of
+from quorate.federated.private_updates import hides_losses, find_privacy
 from quorate.privacy import Privacy
 from quorate.privacy.differential.budget import Budget
 from quorate.privacy.differential.ledger import Charge, Ledger
@@ -39,7 +39,7 @@ class _ReportingBudget(Budget):
 
 def with_simulated_noise(exchange: Exchange, rand: Rand) -> Exchange:
     """Return the exchange with privacy noise that is derived from the seed: reproducible, and so not private."""
-    privacy = privacy_of(exchange)
+    privacy = find_privacy(exchange)
     if privacy is None:
         return exchange
     key = rand.fold("privacy").seed.to_bytes(32, "big")
@@ -62,7 +62,7 @@ def with_budget(exchange: Exchange, recipe: Recipe, where: Path, shared: Path | 
     Raises:
         DataError: if the ledger is damaged, or another run uses it.
     """
-    privacy = privacy_of(exchange)
+    privacy = find_privacy(exchange)
     if privacy is None or not _is_noisy(privacy):
         yield exchange
         return
@@ -95,7 +95,7 @@ def open_ledger_copy(recipe: Recipe) -> Iterator[Ledger]:
 @contextmanager
 def with_trial_budget(exchange: Exchange, recipe: Recipe) -> Iterator[tuple[Exchange, Budget]]:
     """Yield an exchange with a budget that a forecast may charge, and this budget."""
-    privacy, clients = privacy_of(exchange), [str(client) for client in range(recipe.workers)]
+    privacy, clients = find_privacy(exchange), [str(client) for client in range(recipe.workers)]
     assert privacy is not None
     with open_ledger_copy(recipe) as ledger:
         budget = _make_budget(recipe, ledger, "forecast", clients, repeatable=True)
@@ -113,7 +113,7 @@ def with_own_budget(
         home: the client's folder.
         charged: callback that receives each charge that the ledger has accepted.
     """
-    privacy = privacy_of(exchange)
+    privacy = find_privacy(exchange)
     if privacy is None or not (hides_losses(privacy) or privacy.settings.example_noise_multiplier):
         yield exchange
         return
@@ -145,7 +145,7 @@ def epsilons(exchange: Exchange) -> Mapping[str, float]:
     """Return the metrics `epsilon` and `example_epsilon`, each the maximum over all clients so far, if noise is
     used.
     """
-    privacy = privacy_of(exchange)
+    privacy = find_privacy(exchange)
     if privacy is None or privacy.budget is None:
         return {}
     found = {}
@@ -166,7 +166,7 @@ def record_end(exchange: Exchange, where: Path, rounds: int) -> None:
     Raises:
         BudgetSpent: if no round was completed, so that there is no trained model.
     """
-    privacy = privacy_of(exchange)
+    privacy = find_privacy(exchange)
     spent = None if privacy is None or privacy.budget is None else privacy.budget.refused
     if spent is not None and not rounds:
         raise spent

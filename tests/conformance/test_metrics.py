@@ -295,7 +295,7 @@ def test_a_model_that_shifts_its_labels_is_measured_by_tokens(samples):
 def test_a_client_is_measured_by_its_own_tokens():
     made = training(Task(Scores, masked, sentences(0), sentences(0), {"accuracy": accuracy}), size=1)
     evaluator = ClientEvaluator(made, held_out=0.9)
-    own = evaluator.own(0, torch.arange(300))
+    own = evaluator.find_test_data(0, torch.arange(300))
     x, y = collate([SENTENCES[each] for each in own.positions], 0)
     expected = sklearn.accuracy_score(y[y > 0], x.argmax(2)[y > 0])
     assert evaluator.values(made.initial(), [own]) == [pytest.approx(expected, abs=1e-12)]
@@ -305,7 +305,7 @@ def test_an_ignored_label_is_no_class_of_a_client():
     data = FOUR, CLASSES.masked_fill(CLASSES == 0, -100)
     made = training(Task(Scores, functional.cross_entropy, data, data, {"accuracy": accuracy}), size=1)
     evaluator = ClientEvaluator(made)
-    owns = [evaluator.own(0, shard) for shard in (torch.arange(N), (CLASSES == 0).nonzero()[:, 0])]
+    owns = [evaluator.find_test_data(0, shard) for shard in (torch.arange(N), (CLASSES == 0).nonzero()[:, 0])]
     expected = sklearn.accuracy_score(CLASSES[CLASSES > 0], FOUR.argmax(1)[CLASSES > 0])
     assert evaluator.values(made.initial(), owns) == [pytest.approx(expected), None]
 

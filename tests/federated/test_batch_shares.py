@@ -31,14 +31,14 @@ class Steps:
         self.shares.begin(self.free())
         while sum(found) < self.batch:
             for client, samples in self.shares.divide(self.free(), sum(found), self.now).items():
-                self.shares.sent(client, samples, self.now)
+                self.shares.record_request(client, samples, self.now)
                 self.due[client] = self.now + self.overhead + samples * self.seconds[client], samples
             first = min(self.due, key=lambda each: self.due[each])
             if self.due[first][0] > (overdue := self.shares.next_due(self.now)):
                 self.now = overdue
                 continue
             self.now, samples = self.due.pop(first)
-            self.shares.replied(first, self.now)
+            self.shares.record_reply(first, self.now)
             found.append(samples)
         return self.now - began, found
 
@@ -56,9 +56,9 @@ def test_the_requests_of_a_newcomer_grow_by_degrees():
     now, counts = 0.0, []
     for _ in range(4):
         (samples,) = shares.divide([0], 0, now).values()
-        shares.sent(0, samples, now)
+        shares.record_request(0, samples, now)
         now += 0.01 * samples
-        shares.replied(0, now)
+        shares.record_reply(0, now)
         counts.append(samples)
     assert counts[0] == 16
     assert all(later <= 4 * earlier for earlier, later in itertools.pairwise(counts))

@@ -12,7 +12,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.core.settings import EarlyStoppingSettings
 from quorate.federated import client_measures
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.federated.client_measures import BestModel
 from quorate.federated.evaluation import split_validation
 from quorate.runs import run_folder
@@ -77,9 +77,9 @@ def test_clients_select_on_samples_that_they_neither_train_nor_test_on(tmp_path)
     assert (facts["result"]["selected_on"], facts.get("selection_warning")) == ("validation", None)
     recipe = run_folder.read_run_recipe(tmp_path / "run0")
     training = recipe.training(4, None)
-    clients, right, sizes = client_of(recipe.program, training, recipe.exchange, 4), [], []
+    clients, right, sizes = make_client(recipe.program, training, recipe.exchange, 4), [], []
     for number, shard in enumerate(training.shards):
-        trained, tested = clients.local(number, 0, shard, {}).shard, clients.evaluator.own(number, shard).positions
+        trained, tested = clients.local(number, 0, shard, {}).shard, clients.evaluator.find_test_data(number, shard).positions
         validated = clients.find_selection_data(number, shard).positions
         assert sorted(torch.cat([trained, validated, tested]).tolist()) == sorted(shard.tolist())
         assert len(validated) == 72
@@ -112,12 +112,12 @@ def test_clients_without_test_data_don_t_count():
 def test_the_best_model_survives_a_checkpoint():
     settings = EarlyStoppingSettings(metric="loss", patience=2)
     best = BestModel(settings)
-    assert not best.measured(0, 1.0, torch.tensor([1.0]))
-    assert not best.measured(1, 0.5, torch.tensor([2.0]))
-    assert not best.measured(2, 0.7, torch.tensor([3.0]))
+    assert not best.record_metric(0, 1.0, torch.tensor([1.0]))
+    assert not best.record_metric(1, 0.5, torch.tensor([2.0]))
+    assert not best.record_metric(2, 0.7, torch.tensor([3.0]))
     again = BestModel(settings)
     again.load(best.state())
-    assert again.measured(3, 0.6, torch.tensor([4.0]))
+    assert again.record_metric(3, 0.6, torch.tensor([4.0]))
     assert (again.parameters.tolist(), again.round, again.value) == ([2.0], 1, 0.5)
 
 

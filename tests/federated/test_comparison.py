@@ -17,7 +17,7 @@ from quorate.federated.comparison import (
     Comparison,
     comparison_metrics,
     participation_counts,
-    sampled,
+    sample_clients,
     summary,
     summary_lines,
 )
@@ -30,8 +30,8 @@ def write_rounds(where, rounds, size=4, without=()):
     record = RoundLog(where)
     for number in range(1, rounds + 1):
         for client in set(range(size)) - set(without):
-            record.accepted(client)
-        record.done(number, float(number))
+            record.record_accepted(client)
+        record.finish_round(number, float(number))
 
 
 def nothing(client):
@@ -45,11 +45,11 @@ def test_accepted_replies_are_counted(tmp_path):
 
 
 def test_a_sample_is_the_same_every_time_and_all_if_there_are_few():
-    assert sampled(5, 20, Rand(0)) == [0, 1, 2, 3, 4]
-    chosen = sampled(1000, 20, Rand(0))
-    assert chosen == sampled(1000, 20, Rand(0)) == sorted(set(chosen))
+    assert sample_clients(5, 20, Rand(0)) == [0, 1, 2, 3, 4]
+    chosen = sample_clients(1000, 20, Rand(0))
+    assert chosen == sample_clients(1000, 20, Rand(0)) == sorted(set(chosen))
     assert len(chosen) == 20
-    assert chosen != sampled(1000, 20, Rand(1))
+    assert chosen != sample_clients(1000, 20, Rand(1))
 
 
 def test_all_three_are_measured_on_the_same_clients(tmp_path):
@@ -78,7 +78,7 @@ def test_no_client_trains_on_held_out_samples(tmp_path):
 
     write_rounds(tmp_path, 2)
     Comparison(home, made.shards, ComparisonSettings(), train).run(made.initial(), nothing, tmp_path)
-    held = {int(i) for client, shard in enumerate(made.shards) for i in home.evaluator.own(client, shard).positions}
+    held = {int(i) for client, shard in enumerate(made.shards) for i in home.evaluator.find_test_data(client, shard).positions}
     assert len(held) == 12
     assert not seen & held
     assert len(seen) == 48
@@ -88,11 +88,11 @@ def test_personal_models_are_evaluated_with_the_clients_memory(tmp_path):
     made = training()
     comparison = Comparison(clients(made, LocalOnly()), made.shards, ComparisonSettings(clients=2))
     memories = {i: {"algorithm": {"parameters": randn(made.layout.numel, seed=i)}} for i in range(4)}
-    values = comparison.federated(made.initial(), memories.__getitem__)
+    values = comparison.evaluate_federated(made.initial(), memories.__getitem__)
     home = clients(made).evaluator
     assert len(values) == 2
     for client, value in values.items():
-        own = home.own(client, made.shards[client])
+        own = home.find_test_data(client, made.shards[client])
         assert home.values(memories[client]["algorithm"]["parameters"], [own]) == [value]
 
 
@@ -215,5 +215,5 @@ def test_clients_reply_with_the_measures_of_a_simulation():
     (kept, answer), (_, trained) = home.run_batch(cohort, home.train)
     assert kept is memory
     assert (answer.kind, answer.messages, answer.client) == ("evaluate", {}, 2)
-    assert answer.numbers["value"] == comparison.federated(parameters, nothing)[2]
+    assert answer.numbers["value"] == comparison.evaluate_federated(parameters, nothing)[2]
     assert trained.messages

@@ -7,7 +7,7 @@ from rich.console import Console
 from quorate.core.cluster import Cluster, Exceptional
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
-from quorate.federated.cost_model import _transfers, rounds_table
+from quorate.federated.cost_model import _transfer_times, rounds_table
 from quorate.programs.fed_buff import fed_buff
 from quorate.programs.federated import federated
 from tests.commands import call
@@ -42,7 +42,7 @@ def test_the_number_of_clients_at_a_time_is_the_programs():
 
 def test_the_servers_links_are_shared():
     links = {"uplink": [1e3, 1e9, 1e6], "downlink": [1e9, 1e9, 1e6], "latency": [0.1, 0.2, 0.3]}
-    assert _transfers(links, 2, 1e6, 1e6, 4) == [1e6 / 0.25e6 + 1e3 + 0.8, 2 * 4 + 1.0]
+    assert _transfer_times(links, 2, 1e6, 1e6, 4) == [1e6 / 0.25e6 + 1e3 + 0.8, 2 * 4 + 1.0]
 
 
 def test_the_slowest_client_is_shown():

@@ -41,7 +41,7 @@ def test_a_client_whose_data_are_the_test_data_has_their_accuracy():
     task = blobs()
     made = training(1, replace(task, train=task.test))
     measuring, parameters = ClientEvaluator(made), randn(made.layout.numel)
-    own = measuring.own(0, torch.arange(60))
+    own = measuring.find_test_data(0, torch.arange(60))
     assert own.how == "labels"
     (value,) = measuring.values(parameters, [own])
     assert value == pytest.approx(made.evaluate(parameters)["accuracy"], abs=1e-12)
@@ -55,7 +55,7 @@ def test_class_accuracies_are_weighted_by_the_shares_of_labels(seed, n):
     measuring, task = ClientEvaluator(made), made.task
     right = (made.outputs(parameters, task.test.x).argmax(1) == task.test.y).double()
     slow = sum(float(right[task.test.y == label].mean()) for label in task.train.y[shard]) / n
-    assert measuring.values(parameters, [measuring.own(0, shard)]) == [pytest.approx(slow, abs=1e-12)]
+    assert measuring.values(parameters, [measuring.find_test_data(0, shard)]) == [pytest.approx(slow, abs=1e-12)]
 
 
 def test_a_class_without_test_samples_has_no_weight():
@@ -66,9 +66,9 @@ def test_a_class_without_test_samples_has_no_weight():
     parameters = randn(made.layout.numel)
     shard = torch.arange(60)
     binary = shard[made.task.train.y != 2]
-    first, second = measuring.values(parameters, [measuring.own(0, shard), measuring.own(0, binary)])
+    first, second = measuring.values(parameters, [measuring.find_test_data(0, shard), measuring.find_test_data(0, binary)])
     assert first == pytest.approx(second)
-    assert measuring.values(parameters, [measuring.own(0, shard[made.task.train.y == 2])]) == [None]
+    assert measuring.values(parameters, [measuring.find_test_data(0, shard[made.task.train.y == 2])]) == [None]
 
 
 @pytest.mark.parametrize("held_out", [0.0, 0.3])
@@ -79,7 +79,7 @@ def test_samples_that_are_read_one_by_one_give_the_same_values(held_out, metrics
     found = []
     for made in (training(3, task), training(3, lazy)):
         measuring = ClientEvaluator(made, held_out)
-        owns = [measuring.own(client, shard) for client, shard in enumerate(made.shards)]
+        owns = [measuring.find_test_data(client, shard) for client, shard in enumerate(made.shards)]
         found.append(measuring.values(randn(made.layout.numel), owns))
     assert found[1] == pytest.approx(found[0], abs=1e-6)
 
@@ -91,7 +91,7 @@ def pairs(data):
 def test_natural_clients_are_tested_on_samples_of_their_keys():
     made = keyed()
     measuring, parameters = ClientEvaluator(made), randn(made.layout.numel)
-    owns = [measuring.own(client, shard) for client, shard in enumerate(made.shards)]
+    owns = [measuring.find_test_data(client, shard) for client, shard in enumerate(made.shards)]
     task, outputs = made.task, made.outputs(parameters, made.task.test.x)
     slow = []
     for shard in made.shards:
@@ -103,21 +103,21 @@ def test_natural_clients_are_tested_on_samples_of_their_keys():
 
 def test_keys_of_several_clients_give_no_test_samples():
     made = keyed(iid)
-    assert {ClientEvaluator(made).own(client, shard).how for client, shard in enumerate(made.shards)} == {"labels"}
+    assert {ClientEvaluator(made).find_test_data(client, shard).how for client, shard in enumerate(made.shards)} == {"labels"}
 
 
 def test_a_key_without_test_samples_is_not_measured():
     task = blobs(key=torch.arange(60) // 10, test_key=torch.zeros(60, dtype=torch.int64))
     made = Training(task, natural, 6, Rand(0))
     measuring = ClientEvaluator(made)
-    values = measuring.values(made.initial(), [measuring.own(i, shard) for i, shard in enumerate(made.shards)])
+    values = measuring.values(made.initial(), [measuring.find_test_data(i, shard) for i, shard in enumerate(made.shards)])
     assert sum(value is not None for value in values) == 1
 
 
 def test_held_out_samples_have_priority():
     made = keyed()
     measuring, parameters = ClientEvaluator(made, 0.3), randn(made.layout.numel)
-    owns = [measuring.own(client, shard) for client, shard in enumerate(made.shards)]
+    owns = [measuring.find_test_data(client, shard) for client, shard in enumerate(made.shards)]
     slow = []
     for client, shard in enumerate(made.shards):
         _, held = split(shard, 0.3, client, made.rand)
@@ -131,7 +131,7 @@ def test_without_classes_the_loss_on_all_test_data_is_the_measure():
     made = training(2, replace(task, train=numbers[0], test=numbers[1], loss=squared, metrics={}))
     measuring = ClientEvaluator(made)
     assert (measuring.name, measuring.rises, measuring.labels(made.shards[0])) == ("loss", False, None)
-    own = measuring.own(0, made.shards[0])
+    own = measuring.find_test_data(0, made.shards[0])
     assert own.how == "all"
     assert measuring.values(made.initial(), [own]) == [made.evaluate(made.initial())["test_loss"]]
 
@@ -157,7 +157,7 @@ def test_the_loss_of_a_model_with_several_outputs_gets_them_all():
     numbers = Data(task.train.x[:, :4], randn(60)), Data(task.test.x[:, :4], randn(60, seed=1))
     made = training(2, replace(task, model=TwoOutputs, train=numbers[0], test=numbers[1], loss=likelihood, metrics={}))
     measuring = ClientEvaluator(made, 0.2)
-    owns = [measuring.own(0, made.shards[0]), ClientEvaluator(made).own(1, made.shards[1])]
+    owns = [measuring.find_test_data(0, made.shards[0]), ClientEvaluator(made).find_test_data(1, made.shards[1])]
     held, whole = measuring.values(made.initial(), owns)
     assert whole == made.evaluate(made.initial())["test_loss"] != held
 
@@ -193,5 +193,5 @@ def test_training_data_may_be_read_one_by_one_while_the_test_data_are_in_memory(
     for train in (task.train, Samples(list(zip(task.train.x, task.train.y, strict=True)))):
         made = training(1, replace(task, train=train))
         measuring = ClientEvaluator(made, held_out)
-        found += measuring.values(made.initial(), [measuring.own(0, torch.arange(60))])
+        found += measuring.values(made.initial(), [measuring.find_test_data(0, torch.arange(60))])
     assert found[1] == pytest.approx(found[0])

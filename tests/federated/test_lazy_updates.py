@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.messages import size_in_bytes
-from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, UpdateSum, materialized
+from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, UpdateSum, materialize_tensor
 from tests.tiny import randn
 
 
@@ -35,7 +35,7 @@ def rows(n: int = 3, d: int = 5) -> Rows:
 
 def test_shape_and_size_cost_nothing():
     made = rows()
-    tensor = LazyUpdate.of(made, 1)
+    tensor = LazyUpdate.from_batch(made, 1)
     assert (tensor.shape, tensor.dtype, tensor.dim(), tensor.numel()) == (made.start.shape, torch.float32, 1, 5)
     assert size_in_bytes((tensor,)) == 20
     assert made.reads == 0
@@ -62,22 +62,22 @@ def test_shape_and_size_cost_nothing():
 def test_any_function_reads_the_values(function, is_update):
     made = rows()
     plain = -made.changes[2] if is_update else made.parameters(2)
-    torch.testing.assert_close(function(LazyUpdate.of(made, 2, is_update=is_update)), function(plain))
+    torch.testing.assert_close(function(LazyUpdate.from_batch(made, 2, is_update=is_update)), function(plain))
 
 
 def test_the_start_minus_the_parameters_stays_lazy():
     made = rows()
-    change = made.start - LazyUpdate.of(made, 0)
+    change = made.start - LazyUpdate.from_batch(made, 0)
     assert isinstance(change, LazyUpdate)
     torch.testing.assert_close(torch.dot(change, change), made.changes[0].square().sum())
     assert made.reads == 0
-    torch.testing.assert_close(materialized(change), -made.changes[0])
-    torch.testing.assert_close(randn(5) - LazyUpdate.of(made, 0), randn(5) - made.start - made.changes[0])
+    torch.testing.assert_close(materialize_tensor(change), -made.changes[0])
+    torch.testing.assert_close(randn(5) - LazyUpdate.from_batch(made, 0), randn(5) - made.start - made.changes[0])
 
 
 def test_a_tensor_can_be_written():
     made = rows()
-    tensor = LazyUpdate.of(made, 0)
+    tensor = LazyUpdate.from_batch(made, 0)
     wanted = made.parameters(0) * 3
     tensor.mul_(3)
     torch.testing.assert_close(tensor + 0, wanted)
@@ -93,7 +93,7 @@ def test_an_update_sum_is_the_weighted_sum(chosen):
         each.start = each.start.double()
     lazy_sum, total, wanted = UpdateSum(), torch.ones(5).double(), torch.ones(5).double()
     for batch, client, weight in chosen:
-        assert lazy_sum.add_if_lazy(batches[batch].start - LazyUpdate.of(batches[batch], client), weight)
+        assert lazy_sum.add_if_lazy(batches[batch].start - LazyUpdate.from_batch(batches[batch], client), weight)
         wanted -= weight * batches[batch].changes[client]
     lazy_sum.add_to(total)
     torch.testing.assert_close(total, wanted)
@@ -102,12 +102,12 @@ def test_an_update_sum_is_the_weighted_sum(chosen):
 
 def test_an_update_sum_takes_lazy_updates_only():
     assert not UpdateSum().add_if_lazy(torch.ones(5), 1.0)
-    assert not UpdateSum().add_if_lazy(LazyUpdate.of(rows(), 0), 1.0)
+    assert not UpdateSum().add_if_lazy(LazyUpdate.from_batch(rows(), 0), 1.0)
 
 
 def test_unchanged_parameters_equal_the_start():
     start = randn(5)
-    unchanged = LazyUpdate.of(UnchangedParameters(start), 0)
-    torch.testing.assert_close(materialized(start - unchanged), torch.zeros(5))
+    unchanged = LazyUpdate.from_batch(UnchangedParameters(start), 0)
+    torch.testing.assert_close(materialize_tensor(start - unchanged), torch.zeros(5))
     unchanged.add_(1)
     torch.testing.assert_close(start, randn(5))

@@ -11,7 +11,7 @@ from torch.nn import functional
 
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
-from quorate.federated.local import Local, LocalSettings, LocalWork, ShuffledEpochs, limited, plain_lr, train
+from quorate.federated.local import Local, LocalSettings, LocalWork, ShuffledEpochs, limit_steps, plain_lr, train
 from quorate.training.gradient import Batch, TaskError
 from quorate.training.optimizer import Optimizer
 from tests.federated.homes import training
@@ -98,9 +98,9 @@ def test_sizes_are_those_of_the_batches(n, batch, epochs, most, smallest):
 
 
 def test_limited_work_stops_early_and_never_later():
-    assert len(limited(work(), 2).sizes) == 2
-    assert len(limited(limited(work(), 2), 5).sizes) == 2
-    cut = train(MADE.gradient, MADE.layout, limited(work(), 1)).parameters
+    assert len(limit_steps(work(), 2).sizes) == 2
+    assert len(limit_steps(limit_steps(work(), 2), 5).sizes) == 2
+    cut = train(MADE.gradient, MADE.layout, limit_steps(work(), 1)).parameters
     torch.testing.assert_close(cut, by_hand(replace(work(), orders=[work().orders[0][:4]])))
 
 

@@ -10,7 +10,7 @@ import torch
 
 from quorate.core.errors import RecipeError
 from quorate.core.jsonl import read_lines
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.federated.pooled_measures import list_pooled_measures
 from quorate.runs import run_folder
 from quorate.runs.run import simulate
@@ -80,7 +80,7 @@ def test_a_federation_selects_by_the_pooled_auc_to_which_a_site_with_one_class_c
     recipe = make_recipe(tmp_path, early_stopping={"metric": "auc", "validation": 0.4}, privacy=privacy)
     result = simulate(recipe, 4, tmp_path / "run", tmp_path, more={run_folder.WITHOUT_REPORT: "a test"})
     training = recipe.training(4, tmp_path)
-    clients, train = client_of(recipe.program, training, recipe.exchange, 4), training.task.train
+    clients, train = make_client(recipe.program, training, recipe.exchange, 4), training.task.train
     rows = torch.cat([clients.find_selection_data(*each).positions for each in enumerate(training.shards)])
     stored = torch.cat([each.view(-1) for each in reversed(load_parameters(tmp_path / "run").values())])
     recorded = [line["clients_auc"] for line in read_lines(tmp_path / "run" / "metrics.jsonl") if "clients_auc" in line]

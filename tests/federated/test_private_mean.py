@@ -24,7 +24,7 @@ def test_a_client_with_a_lower_limit_leaves_before_it_is_passed(tmp_path):
         accounts = Accounts(Privacy(settings, budget=budget), uniform, 100, 10, 1)
         rounds = 0
         while accounts.affords(1, 3.0, 1, 2):
-            accounts.selected(rounds, 0, 1, 2)
+            accounts.charge_selection(rounds, 0, 1, 2)
             rounds += 1
         release = Release(2.0, "fixed", 1, 2)
         assert epsilon({release: rounds}, settings.delta) <= 3.0 < epsilon({release: rounds + 1}, settings.delta)
@@ -45,7 +45,7 @@ def test_a_client_s_own_limit_holds_with_correlated_noise(tmp_path, limit):
     with real_accounts(tmp_path, noise="tree", noise_multiplier=10.0) as (accounts, ledger):
         rounds = 0
         while accounts.affords(0, limit, 2, 2):
-            accounts.used(rounds, [0, 1])
+            accounts.charge_sum(rounds, [0, 1])
             rounds += 1
         assert epsilon(ledger.spent("0"), 1e-5) <= limit
         assert (rounds > 0) == (limit > 0.5)
@@ -54,17 +54,17 @@ def test_a_client_s_own_limit_holds_with_correlated_noise(tmp_path, limit):
 def test_correlated_noise_is_not_released_with_a_second_sum(tmp_path):
     with real_accounts(tmp_path, noise="tree") as (accounts, _):
         for round in (0, 1, 1):  # a server may stop between the charge and the sum
-            accounts.used(round, [0, 1])
+            accounts.charge_sum(round, [0, 1])
         with pytest.raises(RunError, match="has completed round 1 before"):
-            accounts.used(0, [0])
+            accounts.charge_sum(0, [0])
 
 
 def test_a_second_sum_of_restored_replies_is_charged(tmp_path):
     with real_accounts(tmp_path) as (accounts, ledger):
         for round in (0, 1):
-            accounts.selected(round, 0, 2, 2)
-            accounts.used(round, [0, 1])
-        accounts.used(0, [0, 1])
+            accounts.charge_selection(round, 0, 2, 2)
+            accounts.charge_sum(round, [0, 1])
+        accounts.charge_sum(0, [0, 1])
         assert ledger.spent("0") == {Release(1.0): pytest.approx(3)}
 
 

@@ -125,10 +125,10 @@ def test_a_loss_is_no_accuracy(tmp_path):
 
 def test_clients_whose_replies_were_never_used_are_left_out(tmp_path):
     record = RoundLog(tmp_path)
-    record.asked([0, 1, 2], 10)
-    record.accepted(0)
-    record.accepted(2)
-    record.done(1, 1.0)
+    record.record_request([0, 1, 2], 10)
+    record.record_accepted(0)
+    record.record_accepted(2)
+    record.finish_round(1, 1.0)
     server, made = Scripted(measured), training()
     found = run(compare(server, clients(made), made.initial(), ComparisonSettings(), tmp_path))
     assert server.asked_for == [("evaluate", [0, 2, 3]), ("alone", [0, 2, 3])]

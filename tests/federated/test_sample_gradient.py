@@ -12,7 +12,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Request
 from quorate.federated.client import ClientTask, gradient_client
-from quorate.federated.sample_gradient import shuffled
+from quorate.federated.sample_gradient import shuffled_range
 from quorate.training.gradient import Batch
 from quorate.training.optimizer import Optimizer
 from tests.tiny import classes, training
@@ -31,7 +31,7 @@ def task(first: float, samples: float, client: int = 0) -> ClientTask:
 def test_successive_requests_hold_each_sample_once_in_an_epoch(counts, n):
     samples, first, found = torch.arange(100, 100 + n), 0, []
     for count in counts:
-        found += shuffled(samples, first, count, Rand(1)).tolist()
+        found += shuffled_range(samples, first, count, Rand(1)).tolist()
         first += count
     assert len(found) == sum(counts)
     for epoch in range(sum(counts) // n):
@@ -40,7 +40,7 @@ def test_successive_requests_hold_each_sample_once_in_an_epoch(counts, n):
 
 @pytest.mark.parametrize("samples", [1, 4, 11, 32])
 def test_a_reply_is_the_mean_gradient_over_the_samples_of_its_request_whatever_the_client(samples):
-    indices = shuffled(torch.arange(40), 30, samples, MADE.rand)
+    indices = shuffled_range(torch.arange(40), 30, samples, MADE.rand)
     loss, gradient = MADE.gradient(MADE.initial(), Batch(indices, samples, ("any",), MADE.rand))
     for client in (0, 3):
         memory, reply = CLIENTS(task(30, samples, client))

@@ -14,7 +14,7 @@ from quorate.core.log import Problem
 from quorate.core.prng import Rand, StepContext
 from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.federated import InMemoryReply
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.federated.openings import Openings, get_simulated_key
 from quorate.federated.protected_updates import NAME, OPENING
 from quorate.federated.round_log import RoundLog, excluded_clients, read_rounds
@@ -66,7 +66,7 @@ def simulate(folder, recipe):
     folder.mkdir(exist_ok=True)
     training = recipe.poisoned(Training(recipe.task(None), recipe.partition, SIZE, Rand(0)))
     exchange = recipe.attacked(recipe.exchange, SIZE)
-    clients = client_of(recipe.program, training, exchange, SIZE)
+    clients = make_client(recipe.program, training, exchange, SIZE)
     simulator = FederationSimulator(clients, training.shards, rounds=RoundLog(folder))
     parameters = simulator.run(build_program(recipe, SIZE, training, exchange, {}))
     return parameters, [(each["client"], each["round"]) for each in excluded_clients(folder)]

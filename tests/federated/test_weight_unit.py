@@ -14,7 +14,7 @@ from quorate.core.jsonl import read_lines
 from quorate.engines.grpc.server import FederationServer
 from quorate.federated import InMemoryReply, Request
 from quorate.federated.algorithms.fed_avg import FedAvg
-from quorate.federated.client import ClientTask, client_of
+from quorate.federated.client import ClientTask, make_client
 from quorate.federated.protected_updates import UNIT, ProtectedUpdates
 from quorate.federated.weight_unit import WeightUnit
 from quorate.privacy.secure_aggregation import Refused
@@ -40,7 +40,7 @@ class Sites:
 
 def clients():
     chosen = recipe(program={"cohort": 3}, privacy=HOLDERS)
-    return client_of(chosen.program, load_federated_training(chosen, None), chosen.exchange, 3)
+    return make_client(chosen.program, load_federated_training(chosen, None), chosen.exchange, 3)
 
 
 def test_the_unit_is_fixed_for_a_round_and_does_not_shrink_after_a_crash():

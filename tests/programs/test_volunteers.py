@@ -21,10 +21,10 @@ from quorate.exchange.codecs.qsgd import Qsgd
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.federated import NoClientsLeft
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.federated.participants import PARTICIPANT
 from quorate.federated.round_log import RoundLog, excluded_clients, read_rounds
-from quorate.federated.sample_gradient import shuffled
+from quorate.federated.sample_gradient import shuffled_range
 from quorate.programs import make_plan
 from quorate.programs.volunteers import volunteers
 from quorate.runs.recipe.recipe import load
@@ -49,7 +49,7 @@ def simulate(folder=None, made=MADE, exchange=None, cluster=HOMES, recorder=None
     trace = trace or Trace(made.size + 1)
     recorder = recorder or Checkpoints(folder, trace)
     simulator = FederationSimulator(
-        client_of(program, made, exchange, made.size),
+        make_client(program, made, exchange, made.size),
         made.shards,
         cluster,
         rand=made.rand,
@@ -65,7 +65,7 @@ def simulate(folder=None, made=MADE, exchange=None, cluster=HOMES, recorder=None
 def test_a_step_is_the_optimizers_with_the_mean_gradient_over_the_next_samples_of_the_data(tmp_path):
     made, sgd = training(classes(n=120), 1), Optimizer("sgd", {"lr": 0.1, "momentum": 0.9})
     parameters, ((_, _, loss, metrics),) = simulate(tmp_path, made, steps=1, batch=16, optimizer=sgd)
-    indices = shuffled(torch.arange(120), 0, 16, MADE.rand)
+    indices = shuffled_range(torch.arange(120), 0, 16, MADE.rand)
     expected, gradient = MADE.gradient(MADE.initial(), Batch(indices, 16, ("any",), MADE.rand))
     stepped, _ = sgd.update(MADE.layout)(MADE.initial().clone(), gradient, {})
     torch.testing.assert_close(parameters, stepped)

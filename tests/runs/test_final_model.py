@@ -96,7 +96,7 @@ def test_personal_models_serve_their_clients_as_it_was_measured(run):
     from quorate.federated.evaluation import ClientEvaluator
 
     if known["federated"][3] is not None:
-        own = ClientEvaluator(training).own(3, training.shards[3])
+        own = ClientEvaluator(training).find_test_data(3, training.shards[3])
         flat = torch.cat([each.detach().reshape(-1) for each in final.module.parameters()])
         assert ClientEvaluator(training).values(flat, [own]) == [pytest.approx(known["federated"][3])]
 

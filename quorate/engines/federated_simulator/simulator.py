@@ -179,7 +179,7 @@ class FederationSimulator:
         free = [client for client in clients if client not in self._requests.busy]
         for client in free:
             self._requests.send(client, request)
-        self._rounds.asked(free, request.bytes, request.kind)
+        self._rounds.record_request(free, request.bytes, request.kind)
 
     async def reply(self, until: float = inf) -> Reply | ClientFailure | None:
         requests = self._requests
@@ -196,11 +196,11 @@ class FederationSimulator:
             if isinstance(pending.result, QuorateError) and pending.phase != Phase.LOST:
                 hint = f"; {pending.result.hint}" if pending.result.hint else ""
                 why = f"it failed: {pending.result.problem}{hint}"
-            self._rounds.failed(client, why)
+            self._rounds.record_failure(client, why)
             return ClientFailure(client, round, why, sent_nothing=pending.phase != Phase.LOST)
         memory, reply = pending.result
         self._replies[client, round, reply.kind] = memory, pending.request
-        self._rounds.replied(reply.bytes)
+        self._rounds.record_reply_bytes(reply.bytes)
         return reply
 
     def _build_client_task(self, pending: InFlightRequest) -> ClientTask:
@@ -225,22 +225,22 @@ class FederationSimulator:
 
     def accept(self, reply: Reply) -> None:
         self._memories[reply.client], _ = self._replies.pop((reply.client, reply.round, reply.kind))
-        self._rounds.accepted(reply.client)
+        self._rounds.record_accepted(reply.client)
         self._on_accept(reply)
 
     def refuse(self, reply: Reply, why: str, malicious: bool = False, final: bool = False) -> None:
         self._replies.pop((reply.client, reply.round, reply.kind), None)
-        self._rounds.refused(reply.client, why, malicious, final)
+        self._rounds.record_refused(reply.client, why, malicious, final)
         if final:
             self._excluded.add(reply.client)
 
     def leave_out(self, reply: Reply, why: str) -> None:
-        self._rounds.left_out(reply.client, why)
+        self._rounds.record_left_out(reply.client, why)
         self._on_leave_out(reply)
 
     def acknowledge(self, reply: Reply) -> None:
         del self._replies[reply.client, reply.round, reply.kind]
-        self._rounds.acknowledged(reply)
+        self._rounds.record_acknowledged(reply)
 
     def note(self, name: str, text: str) -> None:
         """Store a text under a name; with secure aggregation, it is saved in the next checkpoint."""
@@ -252,7 +252,7 @@ class FederationSimulator:
 
     def forget(self, round: int) -> None:
         """Restart the round by clearing only the log of accepted clients; a client may be selected again anyway."""
-        self._rounds.begun_anew()
+        self._rounds.record_restart()
 
     def request(self, reply: Reply) -> Request | None:
         return self._replies[reply.client, reply.round, reply.kind][1]
@@ -266,7 +266,7 @@ class FederationSimulator:
         late = [client for client in stragglers if busy[client].request.kind not in SECURE_KINDS]
         for client in stragglers:
             self._requests.cancel(client)
-        self._rounds.late(late)
+        self._rounds.record_stragglers(late)
 
     def asked(self, round: int) -> Sequence[int]:
         """Return no clients: checkpoints are taken at commits and already contain the in-flight requests."""
@@ -331,7 +331,7 @@ class FederationSimulator:
     ) -> None:
         self._round = round
         self._trace.end(self.size, self.now())
-        self._rounds.done(round, self.now(), state, used, weights)
+        self._rounds.finish_round(round, self.now(), state, used, weights)
         own: Tree = {}
         if self.should_checkpoint(round):
             memories = {str(client): memory for client, memory in self._memories.items()}

@@ -118,7 +118,7 @@ class FlowerServer(StoredRounds):
     def ask(self, clients: Sequence[int], request: Request) -> None:
         header, content = self._serialize_request(request)
         new = self._store.add_requests(clients, request.round, request.kind, header.id)
-        self._round_log.asked(new, request.bytes, request.kind)
+        self._round_log.record_request(new, request.bytes, request.kind)
         self._requests |= dict.fromkeys(new, request)
         now = self.now()
         for client in new:
@@ -158,25 +158,25 @@ class FlowerServer(StoredRounds):
         self.nodes.requests.pop(reply.client, None)
         if isinstance(reply, ClientFailure):
             self._store.close_requests([reply.client], reply.round, None, "gone")
-            self._round_log.failed(reply.client, reply.why, reply.malicious)
+            self._round_log.record_failure(reply.client, reply.why, reply.malicious)
         else:
             now = self.now()
             self._trace.record_send(reply.client, self.size, reply.bytes, now, now)
-            self._round_log.replied(reply.bytes)
+            self._round_log.record_reply_bytes(reply.bytes)
         return reply
 
     def accept(self, reply: Reply) -> None:
         stored = cast(StoredReply, reply)
         self._store.accept(stored)
         self._last_accepted[reply.client] = stored.id
-        self._round_log.accepted(reply.client)
+        self._round_log.record_accepted(reply.client)
 
     def refuse(self, reply: Reply, why: str, malicious: bool = False, final: bool = False) -> None:
         if final:
             self._store.exclude(reply.client, why)
             self._excluded.add(reply.client)
         self._store.refuse(reply.client, reply.round, reply.kind)
-        self._round_log.refused(reply.client, why, malicious, final)
+        self._round_log.record_refused(reply.client, why, malicious, final)
         cast(StoredReply, reply).path.unlink(missing_ok=True)
 
     def acknowledge(self, reply: Reply) -> None:
@@ -186,7 +186,7 @@ class FlowerServer(StoredRounds):
     def forget(self, round: int) -> None:
         self._last_broadcast = None
         self._store.forget(round)
-        self._round_log.begun_anew()
+        self._round_log.record_restart()
 
     def request(self, reply: Reply) -> Request | None:
         request = self._requests.get(reply.client)
@@ -197,7 +197,7 @@ class FlowerServer(StoredRounds):
         self._store.close_requests(clients, round, None, "over")
         open_kinds = {client: request.header.what for client, request in self.nodes.requests.items()}
         cancelled = [client for client in clients if self.nodes.cancel(client, round)]
-        self._round_log.late([client for client in cancelled if open_kinds[client] not in SECURE_KINDS])
+        self._round_log.record_stragglers([client for client in cancelled if open_kinds[client] not in SECURE_KINDS])
 
     def end_round(self, used: Sequence[Reply]) -> Mapping[str, Any]:
         self._last_broadcast = None

@@ -41,7 +41,7 @@ from quorate.engines.trace import Trace
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.participants import CONNECTIONS, PARTICIPANT
 from quorate.federated.round_log import RoundLog
-from quorate.federated.statistics import is_of_study, is_query
+from quorate.federated.statistics import is_study_request, is_query
 from quorate.network.background import start_task
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.serialization import Blob
@@ -171,7 +171,7 @@ class FederationServer(StoredRounds):
         for client, id in store.last_accepted().items():
             clients[client].last_accepted = id
         for each in store.open_requests():
-            if each.kind in SECURE_KINDS or is_of_study(each.kind):  # the program repeats it
+            if each.kind in SECURE_KINDS or is_study_request(each.kind):  # the program repeats it
                 store.close_requests([each.client], each.round, each.kind, "over")
                 continue
             clients[each.client].request = PendingRequest(each.id, each.round, each.kind, self._started, None)
@@ -235,7 +235,7 @@ class FederationServer(StoredRounds):
         broadcast = self._build_broadcast(request)
         available = self.on_loop(lambda: self.sessions.available(clients, broadcast))
         new = self._store.add_requests(available, request.round, request.kind, broadcast.header.id)
-        self._round_log.asked(new, request.bytes, request.kind)
+        self._round_log.record_request(new, request.bytes, request.kind)
         now = self.now()
         for client in new:
             self._trace.record_send(self.size, client, request.bytes, now, now)
@@ -258,11 +258,11 @@ class FederationServer(StoredRounds):
         reply: StoredReply | ClientFailure | None = await Await(lambda: self._next_reply(until))
         if isinstance(reply, ClientFailure):
             self._store.close_requests([reply.client], reply.round, None, "gone")
-            self._round_log.failed(reply.client, reply.why, reply.malicious)
+            self._round_log.record_failure(reply.client, reply.why, reply.malicious)
         elif reply is not None:
             now = self.now()
             self._trace.record_send(reply.client, self.size, reply.bytes, now, now)
-            self._round_log.replied(reply.bytes)
+            self._round_log.record_reply_bytes(reply.bytes)
         return reply
 
     async def _next_reply(self, until: float) -> StoredReply | ClientFailure | None:
@@ -274,7 +274,7 @@ class FederationServer(StoredRounds):
         stored = cast(StoredReply, reply)
         self._store.accept(stored)
         self._contributions.accept(stored)
-        self._round_log.accepted(reply.client)
+        self._round_log.record_accepted(reply.client)
         self.on_loop(lambda: self.sessions.notify_accepted(stored))
 
     def refuse(self, reply: Reply, why: str, malicious: bool = False, final: bool = False) -> None:
@@ -284,7 +284,7 @@ class FederationServer(StoredRounds):
             self.places.note_exclusion(stored.registration, why)
         self._store.refuse(stored.registration, reply.round, reply.kind)
         self._contributions.refuse(reply)
-        self._round_log.refused(reply.client, why, malicious, final)
+        self._round_log.record_refused(reply.client, why, malicious, final)
         self.on_loop(lambda: self.sessions.notify_refused(stored, why, malicious, final))
         stored.path.unlink(missing_ok=True)
         if final and (participant := self.participant(stored.registration)) is not None:
@@ -300,13 +300,13 @@ class FederationServer(StoredRounds):
             if session.excluded is None and self.participant(session.registration) == participant:
                 self._store.exclude(session.registration, why)
                 self.places.note_exclusion(session.registration, why)
-                self._round_log.refused(session.number, why, malicious=True, final=True)
+                self._round_log.record_refused(session.number, why, malicious=True, final=True)
                 self.on_loop(partial(self.sessions.exclude, session, why))
 
     def acknowledge(self, reply: Reply) -> None:
         stored = cast(StoredReply, reply)
         self._store.close_requests([reply.client], reply.round, reply.kind, "over")
-        self._round_log.acknowledged(reply)
+        self._round_log.record_acknowledged(reply)
         if is_query(reply.kind):
             self._store.mark_last(stored)
         self.on_loop(lambda: self.sessions.notify_accepted(stored))
@@ -316,7 +316,7 @@ class FederationServer(StoredRounds):
         self._last_broadcast = None
         self._store.forget(round)
         self._contributions.forget(round)
-        self._round_log.begun_anew()
+        self._round_log.record_restart()
 
     def request(self, reply: Reply) -> Request | None:
         return self.on_loop(lambda: self.sessions.request(reply.client, reply.round))
@@ -324,7 +324,7 @@ class FederationServer(StoredRounds):
     def release(self, clients: Sequence[int], round: int) -> None:
         self._last_broadcast = None
         self._store.close_requests(clients, round, None, "over")
-        self._round_log.late(self.on_loop(lambda: [client for client in clients if self._release_client(client, round)]))
+        self._round_log.record_stragglers(self.on_loop(lambda: [client for client in clients if self._release_client(client, round)]))
 
     def _release_client(self, client: int, round: int) -> bool:
         """Drop a client's open request of a round; return whether it counts as late (secure aggregation's don't)."""
@@ -345,7 +345,7 @@ class FederationServer(StoredRounds):
     def end_round(self, used: Sequence[Reply]) -> Mapping[str, Any]:
         self._last_broadcast = None
         for client, why in self.on_loop(self.sessions.take_violations):
-            self._round_log.refused(client, why, malicious=True)
+            self._round_log.record_refused(client, why, malicious=True)
         violations = {str(each): count for each, count in self.on_loop(self.places.violations).items()}
         return {"offences": violations, "samples": self._contributions.commit(used)}
 

@@ -57,10 +57,10 @@ class StoredRounds:
 
     def restore(self, state: Tree, open_clients: Collection[int] = ()) -> tuple[int, Tree]:
         self._done, state, _ = self._recorder.restore(0, state, {})
-        self._round_log.asked([client for client in self._store.requested_clients(self._done) if client not in open_clients], 0)
-        self._round_log.resumed(self._store.excluded_clients())
+        self._round_log.record_request([client for client in self._store.requested_clients(self._done) if client not in open_clients], 0)
+        self._round_log.record_missing_exclusions(self._store.excluded_clients())
         for reply in self._store.accepted():
-            self._round_log.accepted(reply.client)
+            self._round_log.record_accepted(reply.client)
         if (prepared := self._store.load_prepared_commit()) is not None:
             self._round_log.load_events(prepared.records["events"])
             state = prepared.state
@@ -68,7 +68,7 @@ class StoredRounds:
         return self._done, state
 
     def leave_out(self, reply: Reply, why: str) -> None:
-        self._round_log.left_out(reply.client, why)
+        self._round_log.record_left_out(reply.client, why)
 
     def end_round(self, used: Sequence[Reply]) -> Mapping[str, Any]:
         """Release the round's temporary state, and return extra facts to store with its commit."""
@@ -102,6 +102,6 @@ class StoredRounds:
         clock, round, state, records = self.now(), result.round, result.state, result.records
         self._trace.end(self.size, clock)
         self._recorder.commit(0, round, clock, records["loss"], state, {}, records["metrics"])
-        self._round_log.done(round, clock, state, result.used, records["weights"])
+        self._round_log.finish_round(round, clock, state, result.used, records["weights"])
         self._store.commit(round, state, result.used, {"clock": clock, **more, **self._facts()})
         self._done = round

@@ -87,7 +87,7 @@ class CompiledModel:
         if chunk.factors is not None:
             updates = LowRankUpdates(self.model, works[0].start, len(works), UpdateRule.from_works(works, self.l2))
             updates.tensors = chunk.factors
-            parameters = [LazyUpdate.of(updates, client) for client in range(len(works))]
+            parameters = [LazyUpdate.from_batch(updates, client) for client in range(len(works))]
         for own, losses in zip(parameters, chunk.losses, strict=True):
             yield _client_result(own, losses)
 

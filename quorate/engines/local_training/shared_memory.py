@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from quorate.engines.processes.memory_files import create_file
 from quorate.engines.processes.shared_memory import receive_with_file
-from quorate.federated.lazy_updates import materialized
+from quorate.federated.lazy_updates import materialize_tensor
 
 _HEADER = struct.Struct("<QQ")  # bytes of the pickle, bytes of the tensors
 _LARGE = 1 << 20  # bytes
@@ -44,7 +44,7 @@ class _Pickler(pickle.Pickler):
         if not isinstance(value, Tensor):
             return None
         if id(value) not in self.places:
-            tensor = materialized(value).detach().contiguous()
+            tensor = materialize_tensor(value).detach().contiguous()
             trained = value.requires_grad if isinstance(value, nn.Parameter) else None
             self.places[id(value)] = self.end, tensor.dtype, tuple(tensor.shape), trained
             self.tensors.append(tensor)

@@ -23,7 +23,7 @@ from quorate.engines.local_training.layers import as_mlp, parameter_slices
 from quorate.engines.local_training.losses import BatchedLoss
 from quorate.engines.local_training.one_by_one import OneByOne
 from quorate.engines.local_training.steps import UpdateRule, group_key, why_not_plain
-from quorate.federated.lazy_updates import LazyUpdate, materialized
+from quorate.federated.lazy_updates import LazyUpdate, materialize_tensor
 from quorate.federated.local import LocalWork, Trained, find_gpu
 from quorate.training.gradient import Gradient
 
@@ -63,7 +63,7 @@ class CohortTrainer:
     def __call__(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError]:
         """Train clients, and return the result of each, in order."""
         works = [
-            replace(work, start=materialized(work.start)) if isinstance(work.start, LazyUpdate) else work
+            replace(work, start=materialize_tensor(work.start)) if isinstance(work.start, LazyUpdate) else work
             for work in works
         ]
         results: list[Trained | QuorateError | None] = [None] * len(works)

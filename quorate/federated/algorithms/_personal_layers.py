@@ -51,12 +51,12 @@ class PersonalLayers(Averaging):
         names = [name.removeprefix("model.") for name, _, _ in layout.places]
         wanted = self.personal_layers or (names[-1].rpartition(".")[0] or names[-1],)
         for prefix in wanted:
-            if not any(_within(name, prefix) for name in names):
+            if not any(_has_prefix(name, prefix) for name in names):
                 prefixes = {name.rsplit(".", cut)[0] for name in names for cut in range(name.count(".") + 1)}
                 raise RecipeError(f"`personal_layers`: the model has no `{prefix}`", suggestion(prefix, prefixes))
         shared, personal = list[slice](), list[slice]()
         for name, (_, shape, offset) in zip(names, layout.places, strict=True):
-            mine = personal if any(_within(name, prefix) for prefix in wanted) else shared
+            mine = personal if any(_has_prefix(name, prefix) for prefix in wanted) else shared
             if mine and mine[-1].stop == offset:
                 mine[-1] = slice(mine[-1].start, offset + shape.numel())
             else:
@@ -69,10 +69,10 @@ class PersonalLayers(Averaging):
         return tuple(shared), tuple(personal)
 
     def broadcast(self, parameters: Tensor, state: Tree, layout: Layout) -> Mapping[str, Tensor]:
-        return {"shared": taken(parameters, self.places(layout)[0])}
+        return {"shared": gather_slices(parameters, self.places(layout)[0])}
 
     def says(self, parameters: Tensor, layout: Layout) -> Mapping[str, Tensor]:
-        return {"update": taken(parameters, self.places(layout)[0])}
+        return {"update": gather_slices(parameters, self.places(layout)[0])}
 
     def buffers(self, like: Tensor, layout: Layout) -> int:
         first = layout.numel - layout.buffers
@@ -80,33 +80,33 @@ class PersonalLayers(Averaging):
 
     def server(self, parameters: Tensor, state: Tree, combined: Combined, layout: Layout) -> tuple[Tensor, Tree]:
         """Step by the mean update; the server's personal layers keep their initial values."""
-        return put(torch.zeros_like(parameters), self.places(layout)[0], combined.updates["update"]), state
+        return scatter_slices(torch.zeros_like(parameters), self.places(layout)[0], combined.updates["update"]), state
 
     def personal(self, parameters: Tensor, memory: Tree, layout: Layout) -> Tensor:
         """Return the server's shared layers with the client's personal ones."""
         if not memory:
             return parameters
-        return put(parameters.clone(), self.places(layout)[1], leaf(memory, "layers"))
+        return scatter_slices(parameters.clone(), self.places(layout)[1], leaf(memory, "layers"))
 
     def start(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Tensor:
         """Return the parameters (d,) with which a client starts a round."""
         return self.personal(
-            put(local.initial.clone(), self.places(local.layout)[0], given["shared"]), memory, local.layout
+            scatter_slices(local.initial.clone(), self.places(local.layout)[0], given["shared"]), memory, local.layout
         )
 
 
-def taken(parameters: Tensor, places: Places) -> Tensor:
+def gather_slices(parameters: Tensor, places: Places) -> Tensor:
     """Concatenate the given slices of a flat vector (d,) into a new tensor."""
     return torch.cat([parameters[place] for place in places])
 
 
-def put(parameters: Tensor, places: Places, values: Tensor) -> Tensor:
+def scatter_slices(parameters: Tensor, places: Places, values: Tensor) -> Tensor:
     """Write `values` into the given slices of a flat vector (d,) in place, and return the vector."""
     for place, part in zip(places, values.split([place.stop - place.start for place in places]), strict=True):
         parameters[place] = part
     return parameters
 
 
-def _within(name: str, prefix: str) -> bool:
+def _has_prefix(name: str, prefix: str) -> bool:
     """Return whether a dotted parameter name equals `prefix` or lies below it."""
     return name == prefix or name.startswith(f"{prefix}.")

@@ -56,11 +56,11 @@ class FedNova(Averaging):
         """Train, and divide the update by ||a_i||_1."""
         start = given["parameters"]
         trained = yield local.work(start, proximal=self.mu)
-        counted = self.counted(local, trained.steps)
+        counted = self.effective_steps(local, trained.steps)
         update = (start - trained.parameters) / counted if counted else torch.zeros_like(start)
         return Outcome(memory, {"update": update}, {"counted_steps": counted})
 
-    def counted(self, local: Local, steps: int) -> float:
+    def effective_steps(self, local: Local, steps: int) -> float:
         """Return ||a_i||_1: how far `steps` steps with a constant gradient of 1 move, in units of the learning rate."""
         settings = local.settings.optimizer.settings
         momentum, nesterov = float(settings.get("momentum", 0)), bool(settings.get("nesterov", False))

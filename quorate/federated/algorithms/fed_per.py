@@ -13,7 +13,7 @@ from torch import Tensor
 
 from quorate.core.trees import Tree
 from quorate.federated.algorithms import Outcome, Work
-from quorate.federated.algorithms._personal_layers import PersonalLayers, taken
+from quorate.federated.algorithms._personal_layers import PersonalLayers, gather_slices
 from quorate.federated.local import Local
 
 
@@ -26,8 +26,8 @@ class FedPer(PersonalLayers):
         shared, own = self.places(local.layout)
         trained = yield local.work(self.start(memory, given, local))
         return Outcome(
-            {"layers": taken(trained.parameters, own)},
-            {"update": given["shared"] - taken(trained.parameters, shared)},
+            {"layers": gather_slices(trained.parameters, own)},
+            {"update": given["shared"] - gather_slices(trained.parameters, shared)},
             {},
         )
 

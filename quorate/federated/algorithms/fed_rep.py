@@ -14,7 +14,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.trees import Tree
 from quorate.federated.algorithms import Outcome, Work
-from quorate.federated.algorithms._personal_layers import PersonalLayers, taken
+from quorate.federated.algorithms._personal_layers import PersonalLayers, gather_slices
 from quorate.federated.local import Local
 
 
@@ -45,8 +45,8 @@ class FedRep(PersonalLayers):
         head = yield local.work(start, epochs=self.head_epochs, purpose="head", trainable=own, share=share)
         trained = yield local.work(head.parameters, trainable=shared, share=1 - share)
         return Outcome(
-            {"layers": taken(trained.parameters, own)},
-            {"update": given["shared"] - taken(trained.parameters, shared)},
+            {"layers": gather_slices(trained.parameters, own)},
+            {"update": given["shared"] - gather_slices(trained.parameters, shared)},
             {},
         )
 

@@ -17,7 +17,7 @@ class Spans:
 
     def __init__(self, spans: Sequence[tuple[float, float]], period: float = inf) -> None:
         merged: list[tuple[float, float]] = []
-        for start, end in sorted(spans if period == inf else _folded(spans, period)):
+        for start, end in sorted(spans if period == inf else _wrap_into_period(spans, period)):
             if merged and start <= merged[-1][1]:
                 merged[-1] = merged[-1][0], max(end, merged[-1][1])
             elif start < end:
@@ -28,16 +28,16 @@ class Spans:
         self._always = merged == [(0, period)]
 
     def present(self, time: float) -> bool:
-        return bool(self._starts) and (self._always or time < self._end(self._last_begun(time)))
+        return bool(self._starts) and (self._always or time < self._end(self._last_started_index(time)))
 
     def next_change(self, time: float) -> float:
         if not self._starts or self._always:
             return inf
-        place = self._last_begun(time)
+        place = self._last_started_index(time)
         end = self._end(place)
         return end if time < end else self._start(place + 1)
 
-    def _last_begun(self, time: float) -> int:
+    def _last_started_index(self, time: float) -> int:
         """Return the index of the last interval that has started by `time`, counting across periods; -1 if none has."""
         n = len(self._starts)
         if self._period == inf:
@@ -51,13 +51,13 @@ class Spans:
 
     def _start(self, place: int) -> float:
         """Return the start time of the interval with index `place`, counting across periods."""
-        return self._at(self._starts, place, inf)
+        return self._boundary_time(self._starts, place, inf)
 
     def _end(self, place: int) -> float:
         """Return the end time of the interval with index `place`, counting across periods."""
-        return self._at(self._ends, place, -inf)
+        return self._boundary_time(self._ends, place, -inf)
 
-    def _at(self, times: list[float], place: int, beyond: float) -> float:
+    def _boundary_time(self, times: list[float], place: int, beyond: float) -> float:
         """Return entry `place` of the periodically repeated `times`; without a period, `beyond` if it is out of
         range.
         """
@@ -67,7 +67,7 @@ class Spans:
         return times[index] + turn * self._period
 
 
-def _folded(spans: Sequence[tuple[float, float]], period: float) -> Iterator[tuple[float, float]]:
+def _wrap_into_period(spans: Sequence[tuple[float, float]], period: float) -> Iterator[tuple[float, float]]:
     """Wrap periodically repeated intervals into [0, period), splitting those that cross its end."""
     for start, end in spans:
         first = start - floor(start / period) * period

@@ -25,12 +25,12 @@ class Switching:
         self._changes = [0.0]
 
     def present(self, time: float) -> bool:
-        return self._first == (self._so_far(time) % 2 == 0)
+        return self._first == (self._count_changes(time) % 2 == 0)
 
     def next_change(self, time: float) -> float:
-        return self._changes[self._so_far(time) + 1]
+        return self._changes[self._count_changes(time) + 1]
 
-    def _so_far(self, time: float) -> int:
+    def _count_changes(self, time: float) -> int:
         """Return the number of state changes up to `time`, first sampling them and the next change if necessary."""
         while self._changes[-1] <= time:
             there = self._first == (len(self._changes) % 2 == 1)

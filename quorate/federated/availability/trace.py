@@ -35,16 +35,16 @@ def trace(client: int, rand: Rand, *, file: Path, folder: Path, repeat: Seconds 
     """
     if repeat is not None and repeat <= 0:
         raise RecipeError(f"`repeat` is seconds, above 0; got {repeat:g}", 'repeat = "24 h"')
-    return Spans(_read(folder / file).get(client, ()), math.inf if repeat is None else repeat)
+    return Spans(_read_trace(folder / file).get(client, ()), math.inf if repeat is None else repeat)
 
 
 @lru_cache(maxsize=4)
-def _read(path: Path) -> dict[int, list[tuple[float, float]]]:
+def _read_trace(path: Path) -> dict[int, list[tuple[float, float]]]:
     """Read a trace file, and return the intervals (from, until) of every client."""
     found: dict[int, list[tuple[float, float]]] = {}
-    for number, cells in _rows(path):
+    for number, cells in _read_rows(path):
         try:
-            client, start, end = _values(cells)
+            client, start, end = _parse_row(cells)
         except (ValueError, LookupError, TypeError) as error:
             raise DataError(
                 f"`{path}`, line {number}, is not `client,from,until` with numbers and from < until:"
@@ -57,7 +57,7 @@ def _read(path: Path) -> dict[int, list[tuple[float, float]]]:
     return found
 
 
-def _rows(path: Path) -> Iterator[tuple[int, list[str]]]:
+def _read_rows(path: Path) -> Iterator[tuple[int, list[str]]]:
     """Yield the line number and cells of each row of a CSV or JSON lines file."""
     first = next((text for _, text in read_lines(path) if text.strip()), "")
     if not first.lstrip().startswith("{"):
@@ -72,7 +72,7 @@ def _rows(path: Path) -> Iterator[tuple[int, list[str]]]:
                 yield number, [text]
 
 
-def _values(cells: Sequence[str]) -> tuple[int, float, float]:
+def _parse_row(cells: Sequence[str]) -> tuple[int, float, float]:
     """Parse a row's cells as (client, from, until), raising `ValueError` if they are invalid."""
     client, start, end = int(plain_number(cells[0])), float(cells[1]), float(cells[2])
     if client < 0 or len(cells) != len(_KEYS) or not -math.inf < start < end:

@@ -30,7 +30,7 @@ def draw(candidates: Sequence[int], weights: Sequence[float], count: int, rand: 
     return [candidates[place] for place in order]
 
 
-def samples(candidates: Sequence[int], known: ClientStatistics) -> list[float]:
+def estimate_sample_counts(candidates: Sequence[int], known: ClientStatistics) -> list[float]:
     """Return each candidate's number of samples, using the mean of the known counts where it is unknown."""
     reported = [known.samples[each] for each in candidates if each in known.samples]
     mean = sum(reported) / len(reported) if reported else 1.0

@@ -13,7 +13,7 @@ from math import inf
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.federated.client_selection import ClientStatistics
-from quorate.federated.client_selection._draw import draw, samples
+from quorate.federated.client_selection._draw import draw, estimate_sample_counts
 
 
 def power_of_choice(
@@ -31,5 +31,5 @@ def power_of_choice(
     """
     if d < 1:
         raise RecipeError(f"`d` is a number of clients, at least 1; got {d}", "d = 30")
-    drawn = draw(candidates, samples(candidates, known), max(d, count), rand)
+    drawn = draw(candidates, estimate_sample_counts(candidates, known), max(d, count), rand)
     return sorted(sorted(drawn, key=lambda client: -known.losses.get(client, inf))[:count])

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 
 from quorate.core.prng import Rand
 from quorate.federated.client_selection import ClientStatistics
-from quorate.federated.client_selection._draw import draw, samples
+from quorate.federated.client_selection._draw import draw, estimate_sample_counts
 
 
 def weighted(candidates: Sequence[int], count: int, rand: Rand, known: ClientStatistics) -> list[int]:
     """Select candidates with probability proportional to their sample counts; an unknown count is taken as the mean."""
-    return sorted(draw(candidates, samples(candidates, known), count, rand))
+    return sorted(draw(candidates, estimate_sample_counts(candidates, known), count, rand))

@@ -10,7 +10,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.algorithms.fed_prox import FedProx
 from quorate.federated.algorithms.fed_sgd import FedSgd
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.private_updates import find_privacy
 from quorate.federated.round_settings import RoundSettings
 from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 from quorate.training.optimizer import Optimizer
@@ -84,7 +84,7 @@ def _check_optimizer(optimizer: Optimizer) -> None:
 
 def find_proofs(exchange: Exchange | None) -> EncryptedProofs | None:
     """Return the settings of a recipe's encrypted proofs; None if it has none."""
-    privacy = privacy_of(exchange)
+    privacy = find_privacy(exchange)
     return privacy.protocol if privacy is not None and isinstance(privacy.protocol, EncryptedProofs) else None
 
 

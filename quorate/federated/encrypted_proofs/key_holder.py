@@ -89,24 +89,24 @@ def answer_queries(queries: Message, limit: int, own: Participant) -> tuple[Mapp
     Raises:
         Refused: If the keys are lost, or a query is malformed.
     """
-    secret, counts, verdicts = _read_secret(own), _read(own, _COUNTS), list[int]()
+    secret, counts, verdicts = _read_secret(own), _read_vault_json(own, _COUNTS), list[int]()
     if len({len(each) for each in queries}) != 1:
         raise Refused("the server sends different numbers of receipts and queries")
     for signed, *query in zip(*queries, strict=True):
         try:
-            receipt = _read_signed(signed, own)
+            receipt = _verify_receipt(signed, own)
         except Refused:
             verdicts.append(Verdict.NOT_SIGNED)
             continue
-        client, known = str(receipt.client), _read(own, f"verdicts of round {receipt.round}")
+        client, known = str(receipt.client), _read_vault_json(own, f"verdicts of round {receipt.round}")
         if receipt.name not in known and counts.get(client, 0) < limit:
             try:
                 known[receipt.name] = cryptography.answer_query(tuple(query), secret)
             except DataError as error:
                 raise Refused(f"the server sends a malformed query: {error.problem}") from None
             counts[client] = counts.get(client, 0) + 1
-            _write(own, _COUNTS, counts)
-            _write(own, f"verdicts of round {receipt.round}", known)
+            _write_vault_json(own, _COUNTS, counts)
+            _write_vault_json(own, f"verdicts of round {receipt.round}", known)
         verdicts.append(known.get(receipt.name, Verdict.TOO_MANY))
     return {"verdicts": Ragged((torch.tensor([int(each) for each in verdicts]),))}, sum(counts.values())
 
@@ -122,7 +122,7 @@ def open_sum(uploads: Message, own: Participant) -> Mapping[str, Message]:
             is forged or part of another sum.
     """
     secret, (signed, seconds) = _read_secret(own), uploads
-    receipts = [_read_signed(each, own) for each in signed]
+    receipts = [_verify_receipt(each, own) for each in signed]
     if len({each.client for each in receipts}) < max(own.minimum, len(receipts)):
         raise Refused(f"a sum needs one upload of each of at least {own.minimum} clients (`min_clients`)")
     if len({(each.round, each.model) for each in receipts}) > 1:
@@ -130,7 +130,7 @@ def open_sum(uploads: Message, own: Participant) -> Mapping[str, Message]:
     if [each.seconds for each in receipts] != [compute_digest(each) for each in seconds]:
         raise Refused("the ciphertexts of the sum are not those that the clients have signed")
     round, names = receipts[0].round, sorted(each.name for each in receipts)
-    verdicts, summed = _read(own, f"verdicts of round {round}"), _read(own, f"sums of round {round}")
+    verdicts, summed = _read_vault_json(own, f"verdicts of round {round}"), _read_vault_json(own, f"sums of round {round}")
     if not all(verdicts.get(name, True) for name in names):
         raise Refused("the sum holds an upload that has failed its check")
     label, last = hashlib.sha256(" ".join(names).encode()).digest(), own.vault.read(_OPENING) or b""
@@ -142,11 +142,11 @@ def open_sum(uploads: Message, own: Participant) -> Mapping[str, Message]:
         except DataError as error:
             raise Refused(f"the server sends a malformed sum: {error.problem}") from None
         own.vault.write(_OPENING, last)
-    _write(own, f"sums of round {round}", summed | dict.fromkeys(names, True))
+    _write_vault_json(own, f"sums of round {round}", summed | dict.fromkeys(names, True))
     return {"opening": (to_tensor(last[len(label) :], torch.int64).view(seconds.shape[1:]),)}
 
 
-def _read_signed(signed: Tensor, own: Participant) -> Receipt:
+def _verify_receipt(signed: Tensor, own: Participant) -> Receipt:
     """Return a receipt that a member has signed in this run; raise `Refused` for any other."""
     try:
         receipt = read_receipt(signed)
@@ -171,9 +171,9 @@ def _read_secret(own: Participant) -> bytes:
     return secret
 
 
-def _read(own: Participant, name: str) -> dict[str, Any]:
+def _read_vault_json(own: Participant, name: str) -> dict[str, Any]:
     return dict(json.loads(own.vault.read(name) or b"{}"))
 
 
-def _write(own: Participant, name: str, content: Mapping[str, Any]) -> None:
+def _write_vault_json(own: Participant, name: str, content: Mapping[str, Any]) -> None:
     own.vault.write(name, json.dumps(content).encode())

@@ -121,13 +121,13 @@ class ProvenRounds(SecureRounds):
 
     async def prepare(self, round: int, clients: Sequence[int]) -> Sequence[int]:
         """Fetch the public keys from the key holder, unless the server already has them."""
-        await self._introduce(round)
+        await self._distribute_key_cards(round)
         if self._keys_message is None:
             if self._server.noted(_KEYS) is None:
                 keys = (await self._ask_key_holder("keys", {}, round))[KEYS]
-                self._server.note(_KEYS, json.dumps([_encode(each) for each in keys]))
+                self._server.note(_KEYS, json.dumps([_to_base64(each) for each in keys]))
             public, card = json.loads(self._server.noted(_KEYS) or "")
-            self._keys_message = _decode(public).view(PUBLIC_KEYS), to_tensor(b64decode(card))
+            self._keys_message = _from_base64(public).view(PUBLIC_KEYS), to_tensor(b64decode(card))
         return clients
 
     def request(self, request: Request, clients: Collection[int] = ()) -> Request:
@@ -174,7 +174,7 @@ class ProvenRounds(SecureRounds):
         except (DataError, RecipeError) as error:
             return error.problem
         if reply.client not in commitments:
-            self._server.note(f"rows of client {reply.client}", _encode(rows))
+            self._server.note(f"rows of client {reply.client}", _to_base64(rows))
             commitments[reply.client] = Commitment(reply.round, receipt.rows, receipt.table.hex())
             self._server.note(_COMMITMENTS, json.dumps(commitments))
         return None
@@ -284,7 +284,7 @@ class ProvenRounds(SecureRounds):
         verdicts, queries = dict[str, int](), dict[str, Message]()
         for reply, receipt in uploads:
             signed, update, witness, _ = reply.message(NAME)
-            rows = _decode(self._server.noted(f"rows of client {reply.client}") or "").view(-1, *CIPHERTEXT)
+            rows = _from_base64(self._server.noted(f"rows of client {reply.client}") or "").view(-1, *CIPHERTEXT)
             statement = self._make_statement(receipt)
             try:
                 query = make_query(statement, rows, Proof(update, witness), self._keys_message[0])
@@ -312,8 +312,8 @@ class ProvenRounds(SecureRounds):
         until = self._server.now() + self._patience
         self._reasons.clear()
         for _ in range(_ATTEMPTS):
-            await self._introduce(round)
-            replies = await self._carry_out(Phase(kind, {self._holder: request}, patient=True), round)
+            await self._distribute_key_cards(round)
+            replies = await self._run_phase(Phase(kind, {self._holder: request}, patient=True), round)
             if self._holder in replies:
                 return replies[self._holder]
             if self._server.now() >= until:
@@ -339,10 +339,10 @@ def _compare_rows(commitment: Commitment | None, receipt: Receipt, rows: Tensor)
     return None
 
 
-def _encode(tensor: Tensor) -> str:
+def _to_base64(tensor: Tensor) -> str:
     return b64encode(to_bytes(tensor)).decode()
 
 
-def _decode(text: str) -> Tensor:
+def _from_base64(text: str) -> Tensor:
     """Decode base64 text into an int64 tensor (n,)."""
     return to_tensor(b64decode(text), torch.int64)

@@ -30,7 +30,7 @@ from quorate.federated.encrypted_proofs.statements import (
     plan_training,
     require_size,
 )
-from quorate.federated.lazy_updates import materialized
+from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.local import Local, train
 from quorate.federated.protected_updates import NAME, UNIT, WEIGHT, ProtectedUpdates
 from quorate.privacy.encrypted_proofs.ckks import CIPHERTEXT, PUBLIC_KEYS, count_blocks
@@ -93,25 +93,25 @@ class ProvenUpdates(ProtectedUpdates):
     def request_like(self, kind: str) -> Mapping[str, Message]:
         if kind == VERDICTS:
             queries = (
-                _meta(MOST_QUERIES, *each.shape, dtype=each.dtype) for each in make_empty_query(self.network.size)
+                _meta_tensor(MOST_QUERIES, *each.shape, dtype=each.dtype) for each in make_empty_query(self.network.size)
             )
-            return {"queries": Ragged((_meta(MOST_QUERIES, RECEIPT_BYTES, dtype=torch.uint8), *queries))}
+            return {"queries": Ragged((_meta_tensor(MOST_QUERIES, RECEIPT_BYTES, dtype=torch.uint8), *queries))}
         if kind == "sum":
-            seconds = _meta(self.clients, self.update_ciphertexts, *CIPHERTEXT[1:])
-            return {"uploads": Ragged((_meta(self.clients, RECEIPT_BYTES, dtype=torch.uint8), seconds))}
+            seconds = _meta_tensor(self.clients, self.update_ciphertexts, *CIPHERTEXT[1:])
+            return {"uploads": Ragged((_meta_tensor(self.clients, RECEIPT_BYTES, dtype=torch.uint8), seconds))}
         return super().request_like(kind) if kind == MEMBERS else {}
 
     def reply_like(self, kind: str) -> Mapping[str, Message]:
         if kind == "train":
             counts = self.update_ciphertexts, MOST_CIPHERTEXTS, MOST_CIPHERTEXTS
-            ciphertexts = (_meta(count, *CIPHERTEXT) for count in counts)
-            return {NAME: Ragged((_meta(RECEIPT_BYTES, dtype=torch.uint8), *ciphertexts))}
+            ciphertexts = (_meta_tensor(count, *CIPHERTEXT) for count in counts)
+            return {NAME: Ragged((_meta_tensor(RECEIPT_BYTES, dtype=torch.uint8), *ciphertexts))}
         if kind == "keys":
-            return {KEYS: (_meta(*PUBLIC_KEYS), _meta(KEY_BYTES + SIGNATURE_BYTES, dtype=torch.uint8))}
+            return {KEYS: (_meta_tensor(*PUBLIC_KEYS), _meta_tensor(KEY_BYTES + SIGNATURE_BYTES, dtype=torch.uint8))}
         if kind == VERDICTS:
-            return {"verdicts": Ragged((_meta(MOST_QUERIES),))}
+            return {"verdicts": Ragged((_meta_tensor(MOST_QUERIES),))}
         if kind == "sum":
-            return {"opening": (_meta(self.update_ciphertexts, *CIPHERTEXT[1:]),)}
+            return {"opening": (_meta_tensor(self.update_ciphertexts, *CIPHERTEXT[1:]),)}
         return super().reply_like(kind) if kind == MEMBERS else {}
 
     def make_upload(
@@ -139,16 +139,16 @@ class ProvenUpdates(ProtectedUpdates):
         statement = self.make_statement(local, parameters, weight)
         require_size(statement)
         table = self.network.encode_rows(data.x[local.shard], data.y[local.shard])
-        _commit(table, own)
+        _commit_to_rows(table, own)
         witness, adversary = compute_witness(statement, table), self.uplink.adversary
         if adversary is not None and own.number in adversary.byzantine(local.round, local.clients):
-            if component_name(adversary.attack) == "crash" and materialized(update).isnan().all():
+            if component_name(adversary.attack) == "crash" and materialize_tensor(update).isnan().all():
                 raise RunError("this client sends nothing, as the attack `crash` demands", "leave out [attack]")
             work = plan_training(self.algorithm, local, parameters)
             honest = parameters - train(self.training.gradient, local.layout, work).parameters
-            if not torch.allclose(materialized(update), honest, rtol=0, atol=_ROUNDING):
-                witness = replace(witness, update=-materialized(update).double())
-        elif not witness.is_near_kink and not (witness.update + materialized(update)).abs().max() <= _DEVIATION:
+            if not torch.allclose(materialize_tensor(update), honest, rtol=0, atol=_ROUNDING):
+                witness = replace(witness, update=-materialize_tensor(update).double())
+        elif not witness.is_near_kink and not (witness.update + materialize_tensor(update)).abs().max() <= _DEVIATION:
             raise RunError(
                 f"the update that encrypted proofs compute differs from PyTorch's by more than {_DEVIATION:g}: model or"
                 " loss do more than the proof describes, or the training is unstable",
@@ -209,7 +209,7 @@ def digest_upload(update: Tensor, witness: Tensor, rows: Tensor) -> tuple[bytes,
     return compute_digest(rows), compute_digest(update, witness), compute_digest(update[:, 1])
 
 
-def _commit(table: Tensor, own: Participant) -> None:
+def _commit_to_rows(table: Tensor, own: Participant) -> None:
     """Store the digest of a client's rows on first use; raise `Refused` if they change, which would look like
     forgery.
     """
@@ -223,5 +223,5 @@ def _commit(table: Tensor, own: Participant) -> None:
         )
 
 
-def _meta(*shape: int, dtype: torch.dtype = torch.int64) -> Tensor:
+def _meta_tensor(*shape: int, dtype: torch.dtype = torch.int64) -> Tensor:
     return torch.empty(shape, dtype=dtype, device="meta")

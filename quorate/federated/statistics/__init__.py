@@ -19,6 +19,6 @@ def is_query(kind: str) -> bool:
     return kind.startswith(QUERY)
 
 
-def is_of_study(kind: str) -> bool:
+def is_study_request(kind: str) -> bool:
     """Return whether a kind of request asks for a statistic, or for the masks of a statistic's sum."""
     return kind.startswith((QUERY, MASKS))

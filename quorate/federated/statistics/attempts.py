@@ -13,7 +13,7 @@ from torch import Tensor
 from quorate.core.messages import Message
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.member_cards import MemberCards
-from quorate.federated.statistics import MASKS, is_of_study, is_query
+from quorate.federated.statistics import MASKS, is_study_request, is_query
 from quorate.federated.statistics.messages import CLEAR, MASKED, MAY_LEAVE, OWN, REASONS, SITES, WITHHELD, Format, Sums
 from quorate.privacy.secure_aggregation import (
     KINDS,
@@ -95,16 +95,16 @@ class Attempts:
         self._round, protocol, size = self.skip(1), self._sums.protocol, self._sums.size
         has_sum = len(sites) >= self._sums.least and format.summed_count > 0
         if has_sum and protocol is not None:
-            await self._follow(self._cards.introduce(), sites)
-            able, _ = await self._follow(protocol.prepare(self._round, sites, size), sites)
-            _require_none({site: Missing("error", "its shares are invalid") for site in sites if site not in able})
+            await self._run_protocol(self._cards.introduce(), sites)
+            able, _ = await self._run_protocol(protocol.prepare(self._round, sites, size), sites)
+            _require_none_missing({site: Missing("error", "its shares are invalid") for site in sites if site not in able})
         numbers = {SITES: float(len(sites) if has_sum else 0), MAY_LEAVE: float(may_leave)}
         replies, missing = await self._exchange(
             format.kind, dict.fromkeys(sites, arguments), numbers, format.describe_reply(has_sum)
         )
         own = {site: reply.get(OWN, (torch.empty(0, dtype=torch.float64),))[0] for site, reply in replies.items()}
         infinite = [site for site, each in own.items() if each.isinf().any()]
-        _require_none(missing | dict.fromkeys(infinite, Missing("error", "its own numbers are infinite")))
+        _require_none_missing(missing | dict.fromkeys(infinite, Missing("error", "its own numbers are infinite")))
         on_complete()
         if not has_sum:
             return torch.full((format.summed_count,), math.nan, dtype=torch.float64), own
@@ -119,9 +119,9 @@ class Attempts:
         if protocol is None:
             return (torch.stack([replies[site][CLEAR][0] for site in sites]).sum(dim=0),)
         uploads = [Upload(site, self._round, 1, partial(replies[site].__getitem__, MASKED)) for site in sites]
-        return await self._follow(protocol.recover(uploads, words, self._sums.size), sites)
+        return await self._run_protocol(protocol.recover(uploads, words, self._sums.size), sites)
 
-    async def _follow(self, steps: Steps[T], sites: Sequence[int]) -> T:
+    async def _run_protocol(self, steps: Steps[T], sites: Sequence[int]) -> T:
         """Run all phases of a protocol's generator and return its result; raise `Incomplete` if a site is missing."""
         replies: Replies | None = None
         try:
@@ -129,7 +129,7 @@ class Attempts:
                 phase = steps.send(replies)  # type: ignore[arg-type]
                 like = self._sums.describe_reply(phase.kind)
                 replies, missing = await self._exchange(f"{MASKS}{phase.kind}", phase.requests, {}, like)
-                _require_none({} if phase.kind == MEMBERS else missing)  # cards also go to clients that are no sites
+                _require_none_missing({} if phase.kind == MEMBERS else missing)  # cards also go to clients that are no sites
         except StopIteration as end:
             result: T = end.value
             return result
@@ -155,14 +155,14 @@ class Attempts:
         pending, until = set(requests), server.now() + self._patience
         replies, missing = dict[int, Mapping[str, Message]](), dict[int, Missing]()
         while pending and (reply := await server.reply(until)) is not None:
-            if reply.client not in pending or reply.round != round or _kind_of(reply) not in (None, kind):
+            if reply.client not in pending or reply.round != round or _reply_kind(reply) not in (None, kind):
                 self._discard(reply)
                 continue
             pending.remove(reply.client)
             if isinstance(reply, ClientFailure):
-                missing[reply.client] = _explain(reply, kind)
+                missing[reply.client] = _classify_failure(reply, kind)
                 continue
-            found = _read(reply, like)
+            found = _read_reply(reply, like)
             server.acknowledge(reply)
             if isinstance(found, Missing):
                 missing[reply.client] = found
@@ -175,24 +175,24 @@ class Attempts:
         """Acknowledge a late protocol or study reply, and reject any other late reply."""
         if isinstance(reply, ClientFailure):
             return
-        if reply.kind in KINDS or is_of_study(reply.kind):
+        if reply.kind in KINDS or is_study_request(reply.kind):
             self._server.acknowledge(reply)
         else:
             self._server.refuse(reply, "it arrived after the training")
 
 
-def _kind_of(reply: Reply | ClientFailure) -> str | None:
+def _reply_kind(reply: Reply | ClientFailure) -> str | None:
     return None if isinstance(reply, ClientFailure) else reply.kind
 
 
-def _explain(failure: ClientFailure, kind: str) -> Missing:
+def _classify_failure(failure: ClientFailure, kind: str) -> Missing:
     """Convert a client's failure at a request of this kind into the reason why the site is missing."""
     if failure.sent_nothing and not is_query(kind):
         return Missing("refusal", failure.why)
     return Missing("error" if failure.sent_nothing or failure.malicious else "absent", failure.why)
 
 
-def _read(reply: Reply, like: Mapping[str, Message]) -> Mapping[str, Message] | Missing:
+def _read_reply(reply: Reply, like: Mapping[str, Message]) -> Mapping[str, Message] | Missing:
     """Return copies of a reply's tensors, whose shapes the engine has checked; or why it lacks them."""
     if WITHHELD in reply.numbers:
         reasons = {float(code): text for code, text in REASONS.items()}
@@ -203,6 +203,6 @@ def _read(reply: Reply, like: Mapping[str, Message]) -> Mapping[str, Message] | 
         return Missing("error", "its reply is incomplete")
 
 
-def _require_none(missing: Mapping[int, Missing]) -> None:
+def _require_none_missing(missing: Mapping[int, Missing]) -> None:
     if missing:
         raise Incomplete(missing)

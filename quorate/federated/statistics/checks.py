@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quorate.core.errors import RecipeError
 from quorate.exchange.exchange import Exchange
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.private_updates import find_privacy
 from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 
 
@@ -17,7 +17,7 @@ def check_statistics(exchange: Exchange | None, cohort: int) -> None:
     Raises:
         RecipeError: With what to write.
     """
-    privacy = privacy_of(exchange)
+    privacy = find_privacy(exchange)
     if privacy is None:
         return
     settings = privacy.settings

@@ -18,7 +18,7 @@ from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.exchange.exchange import Exchange
 from quorate.federated import member_cards
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.private_updates import find_privacy
 from quorate.federated.statistics import QUERY
 from quorate.privacy.fixed_point import WideFixedPoint
 from quorate.privacy.secure_aggregation import MEMBERS, SecureAggregation, Words
@@ -77,9 +77,9 @@ class Sums:
     has_noise: bool = False
 
     @staticmethod
-    def of(exchange: Exchange | None, size: int) -> Sums:
+    def from_exchange(exchange: Exchange | None, size: int) -> Sums:
         """Create the `Sums` that follow from a recipe's [privacy] settings."""
-        privacy = privacy_of(exchange)
+        privacy = find_privacy(exchange)
         if privacy is None:
             return Sums(size)
         settings = privacy.settings
@@ -130,7 +130,7 @@ class Format:
     @property
     def summed_count(self) -> int:
         """The number of entries that are added up."""
-        return _count(self.statistic.summed_shapes)
+        return _count_elements(self.statistic.summed_shapes)
 
     @property
     def words(self) -> Words:
@@ -141,11 +141,11 @@ class Format:
 
     def describe_request(self) -> Mapping[str, Message]:
         """Return the shapes of a query."""
-        return _describe(ARGUMENTS, self.statistic.argument_shapes)
+        return _message_template(ARGUMENTS, self.statistic.argument_shapes)
 
     def describe_reply(self, has_sum: bool = True) -> Mapping[str, Message]:
         """Return the shapes of an answer."""
-        own, protocol = _describe(OWN, self.statistic.own_shapes), self.sums.protocol
+        own, protocol = _message_template(OWN, self.statistic.own_shapes), self.sums.protocol
         if not (has_sum and self.summed_count):
             return own
         if protocol is None:
@@ -158,7 +158,7 @@ class Format:
         Raises:
             RunError: If the arguments have other shapes than the statistic's, or are not finite.
         """
-        flat = self._join(arguments, self.statistic.argument_shapes, "arguments")
+        flat = self._flatten_arrays(arguments, self.statistic.argument_shapes, "arguments")
         self._require_finite(flat)
         return {ARGUMENTS: (flat,)} if len(flat) else {}
 
@@ -169,14 +169,14 @@ class Format:
             RunError: If they have other shapes than the statistic's, or are not finite.
         """
         flat = tensors[ARGUMENTS][0] if ARGUMENTS in tensors else torch.empty(0, dtype=torch.float64)
-        if flat.shape != (_count(self.statistic.argument_shapes),) or flat.dtype != torch.float64:
+        if flat.shape != (_count_elements(self.statistic.argument_shapes),) or flat.dtype != torch.float64:
             raise RunError(f"the server's arguments for `{self.statistic.name}` have the wrong shape")
         self._require_finite(flat)
         return split_arrays(flat, self.statistic.argument_shapes)
 
     def pack_own(self, own: Arrays) -> dict[str, Message]:
         """Pack a site's own, unsummed values into a tensor; infinite values become NaN."""
-        flat = self._join(own, self.statistic.own_shapes, "own numbers")
+        flat = self._flatten_arrays(own, self.statistic.own_shapes, "own numbers")
         return {OWN: (flat.where(flat.isfinite(), math.nan),)} if len(flat) else {}
 
     def encode(self, summed: Arrays) -> Words:
@@ -185,7 +185,7 @@ class Format:
         Raises:
             RunError: If an entry is too large, or not finite.
         """
-        digits = self._encoding.encode(self._join(summed, self.statistic.summed_shapes, "sums"))
+        digits = self._encoding.encode(self._flatten_arrays(summed, self.statistic.summed_shapes, "sums"))
         return (torch.cat([digits.view(-1), torch.ones(1, dtype=torch.int32)]),)
 
     def decode(self, total: Words, sites: int) -> Tensor | None:
@@ -193,7 +193,7 @@ class Format:
         (words,) = total
         return self._encoding.decode(words[:-1].view(self._encoding.words, -1)) if words[-1] == sites else None
 
-    def _join(self, arrays: Arrays, shapes: Shapes, what: str) -> Tensor:
+    def _flatten_arrays(self, arrays: Arrays, shapes: Shapes, what: str) -> Tensor:
         """Check the arrays' shapes, and concatenate them into one float64 tensor in the order of their names."""
         given = {name: np.shape(each) for name, each in arrays.items()}
         if given != {name: tuple(shape) for name, shape in shapes.items()}:
@@ -221,10 +221,10 @@ def hash_query(kind: str, tensors: Mapping[str, Message]) -> str:
     return digest.hexdigest()
 
 
-def _count(shapes: Shapes) -> int:
+def _count_elements(shapes: Shapes) -> int:
     return sum(math.prod(shape) for shape in shapes.values())
 
 
-def _describe(name: str, shapes: Shapes) -> dict[str, Message]:
+def _message_template(name: str, shapes: Shapes) -> dict[str, Message]:
     """Return a meta tensor, under `name`, with as many elements as all `shapes`; {} if there are none."""
-    return {name: (torch.empty(_count(shapes), dtype=torch.float64, device="meta"),)} if _count(shapes) else {}
+    return {name: (torch.empty(_count_elements(shapes), dtype=torch.float64, device="meta"),)} if _count_elements(shapes) else {}

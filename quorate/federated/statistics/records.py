@@ -70,7 +70,7 @@ def find_test_rows(training: Training, client: int, shard: Tensor, tested: Clien
         return training.task.train, tested.positions.sort().values
     if tested.how == "keys":
         return training.task.test, tested.positions
-    part = _find_part(training, client, shard)
+    part = _find_shard_index(training, client, shard)
     test, records = training.task.test, training.task.records
     if records is not None and records.schema.has_groups and len(records.test) == len(test):
         person = torch.from_numpy(np.unique(records.test.person, return_inverse=True)[1])
@@ -131,7 +131,7 @@ def build_site(
     )
 
 
-def _find_part(training: Training, client: int, shard: Tensor) -> int:
+def _find_shard_index(training: Training, client: int, shard: Tensor) -> int:
     """Return the index of a client's shard, which differs from its number if a real client has chosen a part."""
     shards = training.shards
     if client < len(shards) and shards[client] is shard:
@@ -165,14 +165,14 @@ def _count_left_out(training: Training, records: TaskRecords, client: int, shard
     In a simulation, the rows of an owner count for the client that has the owner's first sample, and those without a
     known owner for the first client.
     """
-    keys, is_first = training.task.train.key, _find_part(training, client, shard) == 0
+    keys, is_first = training.task.train.key, _find_shard_index(training, client, shard) == 0
 
     def is_own(key: int) -> bool:
         """Return whether the left-out rows of the owner `key` count for this client."""
         samples = torch.empty(0) if keys is None else (keys == key).nonzero()
         return bool((shard == samples[0]).any()) if len(samples) else is_first
 
-    def count(by_key: Mapping[int, int]) -> int:
+    def count_own_rows(by_key: Mapping[int, int]) -> int:
         return sum(rows for key, rows in by_key.items() if is_own(key))
 
-    return count(records.without_target), count(records.not_selected)
+    return count_own_rows(records.without_target), count_own_rows(records.not_selected)

@@ -72,7 +72,7 @@ class StatisticsRounds:
         optional: bool = False,
         first_round: int = 0,
     ) -> None:
-        self._server, self._sums = server, Sums.of(exchange, server.size)
+        self._server, self._sums = server, Sums.from_exchange(exchange, server.size)
         self._formats = {each.name: Format(each, self._sums) for each in statistics}
         self._patience, self._gathering, self._optional = patience, gathering, optional
         self._least = 0 if optional else server.size if least is None else least
@@ -148,13 +148,13 @@ class StatisticsRounds:
             if self._failure is not None:  # nobody waits for the same site twice
                 raise self._failure
             if not self._has_begun:
-                await self._gather()
+                await self._gather_sites()
             save_answers(self._server, digest, *await self._ask(format, arguments))
         answers = load_answers(self._server, digest, format)
         assert answers is not None
         return answers
 
-    async def _gather(self) -> None:
+    async def _gather_sites(self) -> None:
         """Wait for enough sites to connect, and choose the clients that receive the first query."""
         server = self._server
         if self._sums.has_noise:
@@ -162,7 +162,7 @@ class StatisticsRounds:
         until, ready = server.now() + self._patience, None
         while True:
             present = await self._attempts.find_present()
-            able = [client for client in present if _knows_queries(server.facts(client))]
+            able = [client for client in present if _supports_queries(server.facts(client))]
             if len(able) >= self._least:
                 ready = server.now() + self._gathering if ready is None else ready
                 if server.now() >= ready or not set(range(server.size)).difference(present, server.gone()):
@@ -192,7 +192,7 @@ class StatisticsRounds:
             try:
                 if absent:
                     raise Incomplete(dict.fromkeys(absent, Missing("absent", "not connected")))
-                return await self._attempts.run(format, arguments, self.sites, may_leave, self._fix_sites)
+                return await self._attempts.run(format, arguments, self.sites, may_leave, self._freeze_sites)
             except Incomplete as error:
                 missing = error.missing
             if self._optional and not self._is_fixed:
@@ -204,7 +204,7 @@ class StatisticsRounds:
             errors, refusals = errors + ("error" in causes), refusals + ("refusal" in causes)
             if "withheld" in causes or errors >= _MOST_ERRORS or refusals >= _MOST_REFUSALS:
                 raise StatisticsUnavailable(
-                    f"not all sites of the study have answered a query for `{format.statistic.name}`: {_list(missing)}",
+                    f"not all sites of the study have answered a query for `{format.statistic.name}`: {_format_missing(missing)}",
                     "the sites' logs have the details; `quorate resume` continues the run",
                 )
             if "refusal" in causes:  # a server that is restored from a backup repeats numbers that sites have used
@@ -213,7 +213,7 @@ class StatisticsRounds:
                 break
         self._failure = NoClientsLeft(
             f"the study has waited {self._patience:g} seconds for its sites, all of which must be in each sum:"
-            f" {_list(missing)}",
+            f" {_format_missing(missing)}",
             "start them again, or raise `patience`; `quorate resume` continues the run",
         )
         raise self._failure
@@ -226,7 +226,7 @@ class StatisticsRounds:
                 return absent
             await self._server.arrivals(until)
 
-    def _fix_sites(self) -> None:
+    def _freeze_sites(self) -> None:
         """Freeze the set of sites before the first sum is revealed, since sums over different sets would expose a
         site.
         """
@@ -247,11 +247,11 @@ class StatisticsRounds:
             self.notes.append(f"the statistics leave out client{'s' * (len(clients) > 1)} {named}{more}: {why}")
 
 
-def _knows_queries(facts: Mapping[str, float]) -> bool:
+def _supports_queries(facts: Mapping[str, float]) -> bool:
     """Return whether a client with these facts supports queries; a simulated one reports neither fact, and does."""
     return STATISTICS in facts or CONNECTIONS not in facts
 
 
-def _list(missing: Mapping[int, Missing]) -> str:
+def _format_missing(missing: Mapping[int, Missing]) -> str:
     """Format the first few missing sites and their reasons for an error message."""
     return "; ".join(f"client {site}: {each.why}" for site, each in sorted(missing.items())[:_NAMED])

@@ -37,13 +37,13 @@ class SiteStatistics:
             RunError: If the recipe has no such requests.
         """
         if is_query(kind):
-            return self._find(kind).describe_request()
+            return self._find_format(kind).describe_request()
         return self.sums.describe_request(kind.removeprefix(MASKS))
 
     def describe_reply(self, kind: str) -> Mapping[str, Message]:
         """Return the largest tensors that a reply to a request of a study may have."""
         if is_query(kind):
-            return self._find(kind).describe_reply()
+            return self._find_format(kind).describe_reply()
         return self.sums.describe_reply(kind.removeprefix(MASKS))
 
     def answer(
@@ -57,7 +57,7 @@ class SiteStatistics:
         Raises:
             QuorateError: If the query is invalid, the answer can't be encoded, or there are no masks for it.
         """
-        format, protocol = self._find(request.kind), self.sums.protocol
+        format, protocol = self._find_format(request.kind), self.sums.protocol
         if self.sums.has_noise:
             return withhold(site.number, request, Reason.NOISE)
         with np.errstate(all="ignore"):  # the server chooses the arguments; the result is checked
@@ -83,7 +83,7 @@ class SiteStatistics:
         found = exchange_cards(tensors, view) if phase == MEMBERS else protocol.reply(phase, tensors, (), view)
         return InMemoryReply(view.number, request.round, found, {}, request.kind)
 
-    def _find(self, kind: str) -> Format:
+    def _find_format(self, kind: str) -> Format:
         """Return the message format of a kind of query; raise `RunError` if the recipe has no such statistic."""
         if kind not in self._formats:
             raise RunError(

@@ -20,8 +20,8 @@ ANSWERS = "answers "
 
 def save_answers(server: Server, digest: str, total: Tensor, own: Mapping[int, Tensor]) -> None:
     """Store the sum (k,) and each site's own numbers (m,) under the hash of their query."""
-    by_site = {str(site): _encode(numbers) for site, numbers in sorted(own.items())}
-    server.note(ANSWERS + digest, json.dumps({"total": _encode(total), "by_site": by_site}))
+    by_site = {str(site): _to_base64(numbers) for site, numbers in sorted(own.items())}
+    server.note(ANSWERS + digest, json.dumps({"total": _to_base64(total), "by_site": by_site}))
 
 
 def load_answers(server: Server, digest: str, format: Format) -> Answers | None:
@@ -30,13 +30,13 @@ def load_answers(server: Server, digest: str, format: Format) -> Answers | None:
     if text is None:
         return None
     noted, statistic = json.loads(text), format.statistic
-    by_site = {int(site): split_arrays(_decode(each), statistic.own_shapes) for site, each in noted["by_site"].items()}
-    return Answers(split_arrays(_decode(noted["total"]), statistic.summed_shapes), by_site)
+    by_site = {int(site): split_arrays(_from_base64(each), statistic.own_shapes) for site, each in noted["by_site"].items()}
+    return Answers(split_arrays(_from_base64(noted["total"]), statistic.summed_shapes), by_site)
 
 
-def _encode(numbers: Tensor) -> str:
+def _to_base64(numbers: Tensor) -> str:
     return b64encode(numbers.numpy().astype("<f8").tobytes()).decode()
 
 
-def _decode(text: str) -> Tensor:
+def _from_base64(text: str) -> Tensor:
     return torch.from_numpy(np.frombuffer(b64decode(text), dtype="<f8").astype(np.float64))

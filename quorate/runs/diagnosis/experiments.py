@@ -284,7 +284,7 @@ def _without_encryption(recipe: Recipe) -> Recipe:
 def _simulate_federation(recipe: Recipe, size: int, training: Training) -> Tensor:
     """Simulate a federation, whose noise is charged to a temporary ledger, and return its parameters (d,)."""
     from quorate.engines.local_training.trainer import CohortTrainer
-    from quorate.federated.client import client_of
+    from quorate.federated.client import make_client
     from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
     from quorate.runs.privacy_ledger import with_trial_budget
 
@@ -295,7 +295,7 @@ def _simulate_federation(recipe: Recipe, size: int, training: Training) -> Tenso
         if recipe.privacy.noise_multiplier or recipe.privacy.example_noise_multiplier:
             exchange = stack.enter_context(with_trial_budget(exchange, recipe))[0]
         trainer = stack.enter_context(closing(CohortTrainer(training.gradient, recipe.is_exact(size))))
-        clients = client_of(recipe.program, training, exchange, size)
+        clients = make_client(recipe.program, training, exchange, size)
         simulator = build_federation_simulator(recipe, clients, recorder=IntervalRecorder(recipe.record), train=trainer)
         parameters: Tensor = simulator.run(build_program(recipe, size, training, exchange))
         return parameters

@@ -21,7 +21,7 @@ from quorate.engines.grpc.auditor_client import AuditorClient, AuditorRuntime
 from quorate.engines.grpc.auditor_protocol import AuditorHello
 from quorate.engines.grpc.protocol import PROTOCOL, Hello, trim_facts
 from quorate.federated import Reply, Request
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.federated.upload_auditor import UploadAuditor
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.agreement import base_model_fingerprints, configuration_hashes, fingerprints, buffer_protection_facts
@@ -167,7 +167,7 @@ def _load_runtime(recipe: Recipe, key: Unsealer, clients: Sequence[AuditedClient
         if (client.data, parts) not in trainings:
             trainings[client.data, parts] = _load_training(recipe, client.data, parts)
         training = trainings[client.data, parts]
-        function = client_of(recipe.program, training, recipe.exchange, recipe.workers)
+        function = make_client(recipe.program, training, recipe.exchange, recipe.workers)
         function = address_openings(function, recipe, client.number)
         auditors[client.number] = UploadAuditor(function, training.shards[part], bytes.fromhex(client.key), key)
 

@@ -23,7 +23,7 @@ from quorate.engines.grpc.client import FederationClient
 from quorate.engines.grpc.client_runtime import ClientRuntime
 from quorate.engines.grpc.protocol import ReplyHeader
 from quorate.federated import InMemoryReply, Request
-from quorate.federated.client import ClientTask, client_of
+from quorate.federated.client import ClientTask, make_client
 from quorate.federated.participants import IDENTITY, identity_fact
 from quorate.federated.round_settings import least_samples
 from quorate.federated.statistics import STATISTICS, is_query
@@ -268,7 +268,7 @@ async def run_with_task(
     secrets = load_client_secrets(recipe, home, identity)
     exchange = recipe.attacked(recipe.exchange, recipe.workers)
     participants = None if secrets is None else secrets.participant
-    clients = client_of(recipe.program, training, exchange, recipe.workers, participants, recipe.study)
+    clients = make_client(recipe.program, training, exchange, recipe.workers, participants, recipe.study)
     clients = gate.admit(recipe, address_openings(clients, recipe, identity.number), identity.number, shard)
 
     folders = list[Path]()

@@ -9,7 +9,7 @@ from quorate.core.prng import Rand
 from quorate.core.registry import settings
 from quorate.federated.algorithms import Algorithm
 from quorate.federated.cost_model import transfer_seconds
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.private_updates import find_privacy
 from quorate.federated.round_settings import DAY, FED_AVG
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
@@ -41,7 +41,7 @@ def describe_late_clients(recipe: Recipe, training: Training) -> str:
         return ""
     longest, one = units.seconds(max(seconds)), len(late) == 1
     whom = f"client {late[0]} needs {longest}" if one else f"{len(late)} of {size} clients need up to {longest}"
-    privacy = privacy_of(recipe.exchange)
+    privacy = find_privacy(recipe.exchange)
     per_round = privacy is not None and privacy.protocol is not None and privacy.protocol.per_round
     return (
         f"{whom} for a round, but `deadline` is {units.seconds(deadline)}: {'its' if one else 'their'} updates"

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from quorate.core import units
 from quorate.core.errors import DataError, RecipeError
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.round_settings import least_samples
 from quorate.runs.recipe.recipe import Recipe
@@ -98,7 +98,7 @@ def _make_extreme_statements(recipe: Recipe, training: Training) -> list[Stateme
 
     if not _has_shards(recipe, training):
         return []
-    clients = client_of(recipe.program, training, recipe.exchange, recipe.workers)
+    clients = make_client(recipe.program, training, recipe.exchange, recipe.workers)
     least = max(1, least_samples(recipe.program.keywords.get("require")))
     counts = [rows for each in enumerate(training.shards) if (rows := clients.samples(*each)) >= least]
     if not counts:

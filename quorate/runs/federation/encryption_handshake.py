@@ -14,7 +14,7 @@ from quorate.core.log import Problem
 from quorate.engines.grpc.client_runtime import ClientRuntime
 from quorate.engines.grpc.protocol import HAS_SEAL
 from quorate.federated.client import Client
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.private_updates import find_privacy
 from quorate.runs.federation.encryption_library import describe_fallback, find_protocol
 from quorate.runs.federation.handshake import request_limits
 from quorate.runs.recipe.recipe import Recipe
@@ -37,7 +37,7 @@ def add_library(runtime: ClientRuntime, recipe: Recipe, clients: Client, log: Ca
     Raises:
         RunError: if no library is installed that the recipe allows.
     """
-    protocol, privacy = find_protocol(recipe), privacy_of(clients.uplink)
+    protocol, privacy = find_protocol(recipe), find_privacy(clients.uplink)
     if protocol is None or privacy is None:
         return runtime
     protocol.require_installed()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, cast
 from quorate.core.extras import install_command
 from quorate.core.log import Problem
 from quorate.core.registry import component_name
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.private_updates import find_privacy
 from quorate.runs.recipe.recipe import Recipe
 
 if TYPE_CHECKING:
@@ -50,6 +50,6 @@ def describe_fallback(recipe: Recipe) -> list[str]:
 
 def find_protocol(recipe: Recipe) -> Homomorphic | None:
     """Return a recipe's protocol of secure aggregation if it is `homomorphic`."""
-    privacy = privacy_of(recipe.exchange)
+    privacy = find_privacy(recipe.exchange)
     protocol = None if privacy is None else privacy.protocol
     return cast("Homomorphic", protocol) if component_name(protocol) == "homomorphic" else None

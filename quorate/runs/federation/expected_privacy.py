@@ -11,7 +11,7 @@ import numpy as np
 from quorate.federated.client_selection.uniform import uniform
 from quorate.federated.evaluation import split_samples
 from quorate.federated.private_mean import SAMPLINGS, selection_name
-from quorate.federated.private_updates import steps_of
+from quorate.federated.private_updates import batch_size_and_steps
 from quorate.privacy.differential.accounting import Release, epsilon, largest_epsilon, possible_repetitions, total
 from quorate.privacy.differential.ledger import Unit
 from quorate.privacy.differential.tree_noise import sensitivity
@@ -73,7 +73,7 @@ def describe_example_epsilon(recipe: Recipe, training: Training) -> str:
     )
     held_out, shards = program.get("held_out", 0.0), {len(shard): shard for shard in training.shards if len(shard)}
     for samples in {len(split_samples(training.task, each, held_out, 0, training.rand)[0]) for each in shards.values()}:
-        size, steps = steps_of(samples, program.get("batch", 10), program.get("epochs", 1))
+        size, steps = batch_size_and_steps(samples, program.get("batch", 10), program.get("epochs", 1))
         release = Release(settings.example_noise_multiplier, "poisson", size, samples)
         found |= {f"{name}, {samples}": total(own, {release: steps * times} | counts) for name, own in spent.items()}
     value, _ = largest_epsilon(found, settings.delta)

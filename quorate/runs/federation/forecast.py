@@ -13,12 +13,12 @@ from quorate.core.errors import QuorateError
 from quorate.engines.simulator.event_loop import collecting_less_garbage
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.federated.encrypted_proofs.checks import find_proofs
-from quorate.federated.lazy_updates import materialized
+from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.local import LocalWork, Trained
 from quorate.federated.own_work import train_by_own_code
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.private_updates import find_privacy
 from quorate.federated.rounding_monitor import ignore_rounding
 from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
 from quorate.runs.open_run import build_program
@@ -77,7 +77,7 @@ class ShortFederations:
     ) -> None:
         self._recipe, self._size, self._training = recipe, size, training
         given, exchange = exchange, exchange or build_simulated_exchange(recipe, size, training)
-        privacy = privacy_of(exchange)
+        privacy = find_privacy(exchange)
         if privacy is not None:
             quiet: dict[str, Any] = {"example_clip_norm": None}  # which would take the gradient of each example
             if given is None:
@@ -95,7 +95,7 @@ class ShortFederations:
         """Simulate the first `rounds` rounds, and return the summary of their trace."""
         recipe, training, trace = self._recipe, self._training, Trace(self._size + 1)
         length = {"rounds" if "rounds" in recipe.program.keywords else "steps": rounds}
-        clients = client_of(partial(recipe.program, **length), training, self._exchange, self._size)
+        clients = make_client(partial(recipe.program, **length), training, self._exchange, self._size)
         recorder, train = IntervalRecorder(recipe.record), None if self.trains else self._imitate_training
         simulator = build_federation_simulator(recipe, clients, recorder=recorder, trace=trace, train=train)
         with collecting_less_garbage(10_000), ignore_rounding():
@@ -106,7 +106,7 @@ class ShortFederations:
         """Return a cheap stand-in for each client's local training: its starting parameters after one gradient step."""
         results: list[Trained | QuorateError] = []
         for work in works:
-            start, steps = materialized(work.start), len(work.sizes)
+            start, steps = materialize_tensor(work.start), len(work.sizes)
             if not steps:
                 results.append(Trained(start.clone(), 0.0, 0))
                 continue

@@ -11,7 +11,7 @@ from quorate.core.messages import Message
 from quorate.core.prng import Rand
 from quorate.federated.client import Client
 from quorate.federated.pooled_measures import SUMS
-from quorate.federated.statistics import is_of_study
+from quorate.federated.statistics import is_study_request
 from quorate.privacy.secure_aggregation import KINDS
 from quorate.runs.federation.agreement import configuration_hashes as configuration_hashes
 from quorate.runs.recipe.recipe import Recipe
@@ -38,7 +38,7 @@ def require_federated(recipe: Recipe) -> None:
 def reply_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:
     """Return a function from a request's kind to templates of the largest tensors that its reply may contain."""
     of_training = _limit_training_replies(clients)
-    return lambda kind: clients.statistics.describe_reply(kind) if is_of_study(kind) else of_training(kind)
+    return lambda kind: clients.statistics.describe_reply(kind) if is_study_request(kind) else of_training(kind)
 
 
 def _limit_training_replies(clients: Client) -> Callable[[str], Mapping[str, Message]]:
@@ -58,7 +58,7 @@ def request_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:
 
     def limits(kind: str) -> Mapping[str, Message]:
         clients.require_known(kind)
-        if is_of_study(kind):
+        if is_study_request(kind):
             return clients.statistics.describe_request(kind)
         protected = clients.protected
         if protected is not None and kind in KINDS:

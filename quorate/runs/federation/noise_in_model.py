@@ -15,7 +15,7 @@ import math
 from quorate.core.errors import RecipeError
 from quorate.core.log import Problem
 from quorate.federated.local import plain_lr
-from quorate.federated.private_updates import steps_of
+from quorate.federated.private_updates import batch_size_and_steps
 from quorate.privacy.differential.accounting import Release, epsilon, noise_for
 from quorate.privacy.differential.tree_noise import nodes
 from quorate.runs.federation.expected_privacy import REASONABLE, expected_releases, updates_per_round
@@ -78,7 +78,7 @@ def _describe_example_noise(recipe: Recipe, training: Training) -> str:
     program, numel = recipe.program.keywords, training.layout.parameters.numel
     sizes = [len(shard) for shard in training.shards if len(shard)]
     samples = sum(sizes) / max(1, len(sizes))
-    batch, steps = steps_of(samples, program.get("batch", 10), program.get("epochs", 1))
+    batch, steps = batch_size_and_steps(samples, program.get("batch", 10), program.get("epochs", 1))
     summed = steps * int(program["rounds"]) * min(updates_per_round(recipe), recipe.workers)
     ratio = recipe.privacy.example_noise_multiplier * math.sqrt(numel) / (batch * math.sqrt(summed))
     text = _describe_noise_ratio(ratio, _LONG_FOR_EXAMPLES, "what is learned from the examples", numel)
@@ -120,7 +120,7 @@ def _estimate_update_norm(recipe: Recipe, training: Training) -> float:
         return math.inf
     if not _has_data(recipe, training):
         return math.inf
-    _, steps = steps_of(sum(sizes) / max(1, len(sizes)), program.get("batch", 10), program.get("epochs", 1))
+    _, steps = batch_size_and_steps(sum(sizes) / max(1, len(sizes)), program.get("batch", 10), program.get("epochs", 1))
     _, gradient = training.gradient(training.initial(), training.batch(0, 0, _SAMPLES))
     return max(lr * steps * float(gradient.norm()), 1e-30)
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from quorate.core import checkpoint
 from quorate.core.errors import RunError
 from quorate.core.trees import Tree, branch
-from quorate.federated.client import BUFFERS, Client, client_of
+from quorate.federated.client import BUFFERS, Client, make_client
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 
@@ -43,6 +43,6 @@ def load_personal_parameters(run: Path, recipe: Recipe, training: Training, para
         raise RunError(
             f"`{run}` has clients 0 to {size - 1}, and no client {client}", "leave out --client for the global model"
         )
-    clients = client_of(recipe.program, training, recipe.exchange, size)
+    clients = make_client(recipe.program, training, recipe.exchange, size)
     kept = checkpoint.latest(run / PERSONAL, 1)
     return clients.personal(parameters, {} if kept is None else kept.own.get(client, {}))

@@ -17,7 +17,7 @@ from torch import Tensor
 from quorate.core.checkpoint import Checkpoint
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
-from quorate.federated.client import Client, client_of
+from quorate.federated.client import Client, make_client
 from quorate.federated.client_measures import METRIC
 from quorate.federated.comparison import comparison_metrics
 from quorate.federated.round_log import RoundLog, excluded_clients
@@ -116,7 +116,7 @@ def open_round_records(
     assert isinstance(training, Training)
     done = 0 if resumed is None else resumed.step
     with with_budget(exchange, recipe, where, ledger) as charged:
-        clients = client_of(recipe.program, training, charged, run.size, study=recipe.study)
+        clients = make_client(recipe.program, training, charged, run.size, study=recipe.study)
         log = RoundLog(where, done, commitment_writer(where, recipe.record.commitments, clients, done))
         record = run.recorder(  # the program itself keeps the best model
             range(1),

@@ -15,7 +15,7 @@ from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Server
 from quorate.federated.client import Client
-from quorate.federated.comparison import sampled
+from quorate.federated.comparison import sample_clients
 from quorate.federated.round_log import read_rounds
 from quorate.federated.statistics.messages import Sums
 from quorate.federated.statistics.rounds import StatisticsRounds
@@ -101,7 +101,7 @@ async def conduct_study(
         elif validation is not None and recipe.comparison.local_only:
             gains = compare_with_own_models(schema, parameters, validation)
             validation = await attempt("the comparison with the sites' own models", gains) or validation
-            sample = sampled(clients.size, recipe.comparison.clients, clients.training.rand)  # others have not trained
+            sample = sample_clients(clients.size, recipe.comparison.clients, clients.training.rand)  # others have not trained
             validation = validation.model_copy(
                 update={"gains": {site: each for site, each in validation.gains.items() if site in sample}}
             )
@@ -130,7 +130,7 @@ def _lacks_own_rows(recipe: Recipe, clients: Client, where: Path) -> bool:
         return False
     if len(shards) == 1:  # a real server, whose clients divide one data set if they are processes of this machine
         return bool(run_folder.read(where).get("here")) and partition != "natural"
-    return any(clients.evaluator.own(client, shard).how != "keys" for client, shard in enumerate(shards))
+    return any(clients.evaluator.find_test_data(client, shard).how != "keys" for client, shard in enumerate(shards))
 
 
 class _IdealSimulator(FederationSimulator):
@@ -152,7 +152,7 @@ def simulate_study(
     Args:
         memory: A function that returns a client's state after training.
     """
-    if not Sums.of(clients.uplink, clients.size).has_noise:
+    if not Sums.from_exchange(clients.uplink, clients.size).has_noise:
         clients = replace(clients, uplink=Exchange(), openings=None)  # masks would not change a bit of the sums
     simulator, names = _IdealSimulator(clients, memory), name_local_sites(recipe, clients.training.task)
     return simulator.run(lambda server: conduct_study(server, recipe, clients, parameters, where, names))

@@ -29,7 +29,7 @@ from quorate.engines.grpc.server_storage import ServerStore
 from quorate.engines.trace import Trace
 from quorate.federated import InMemoryReply, Request
 from quorate.federated.audits import require_data
-from quorate.federated.client import ClientTask, client_of
+from quorate.federated.client import ClientTask, make_client
 from quorate.federated.remote_evaluation import compare
 from quorate.federated.statistics.catalog import trains_model
 from quorate.runs import run_folder
@@ -141,7 +141,7 @@ def build_flower_client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient
     home, shard = Path(str(node.get("home") or HOMES)).expanduser(), training.shards[place]
     secrets = load_client_secrets(recipe, home / f"client-{number}")
     participants = None if secrets is None else secrets.participant
-    clients = client_of(recipe.program, training, exchange, recipe.workers, participants)
+    clients = make_client(recipe.program, training, exchange, recipe.workers, participants)
 
     def handle(memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
         with with_own_budget(exchange, recipe, number, home / f"client-{number}") as charged:

@@ -231,13 +231,13 @@ def _simulate_steps(recipe: Recipe, size: int, training: Training) -> dict[str, 
 def _simulate_rounds(recipe: Recipe, size: int, training: Training, real: _RealRoles | None = None) -> dict[str, float]:
     """Simulate a federation, and return the bytes of state that a client keeps between rounds."""
     from quorate.engines.local_training.trainer import CohortTrainer
-    from quorate.federated.client import client_of
+    from quorate.federated.client import make_client
     from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
     from quorate.runs.open_run import build_program
 
     exchange = build_simulated_exchange(recipe, size, training)
     with closing(CohortTrainer(training.gradient, True, 1)) as trainer:
-        clients = client_of(recipe.program, training, exchange, size)
+        clients = make_client(recipe.program, training, exchange, size)
         clients = clients if real is None else real.watch(clients)
         simulator = build_federation_simulator(recipe, clients, recorder=IntervalRecorder(recipe.record), train=trainer)
         simulator.run(build_program(recipe, size, training, exchange))

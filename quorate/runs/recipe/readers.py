@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorate.core.settings import StudySettings
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.private_updates import find_privacy
 from quorate.federated.statistics.catalog import trains_model
 from quorate.runs.recipe.recipe import Recipe
 
@@ -34,7 +34,7 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
             "other clients": "each query, with its coefficients",
             "network": _TRAFFIC,
         }
-    privacy = privacy_of(recipe.exchange)
+    privacy = find_privacy(recipe.exchange)
     model, noise = _MODEL, recipe.privacy.noise if recipe.privacy.noise_multiplier else None
     if privacy is not None and privacy.protocol is not None:
         found = dict(privacy.protocol.visibility(clients))

@@ -139,7 +139,7 @@ def step_by_hand(trial: Trial, shared: bool) -> Step | None:
         shared: Whether both start from the same tensor, which allows updates of low rank.
     """
     from quorate.engines.local_training.trainer import CohortTrainer
-    from quorate.federated.lazy_updates import materialized
+    from quorate.federated.lazy_updates import materialize_tensor
 
     if trial.mode.has_dropout or trial.optimizer.plain is None:
         return None
@@ -153,7 +153,7 @@ def step_by_hand(trial: Trial, shared: bool) -> Step | None:
             return None
         if isinstance(results[1], Exception):
             raise results[1]
-        return Step(results[1].loss, project_flat(training.layout, materialized(results[1].parameters)))
+        return Step(results[1].loss, project_flat(training.layout, materialize_tensor(results[1].parameters)))
 
 
 def _plan_work(trial: Trial, start: Tensor) -> Any:

@@ -14,7 +14,7 @@ from quorate.core import checkpoint
 from quorate.core.errors import RecipeError
 from quorate.core.files import quote_path
 from quorate.core.torchrun import under_torchrun
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.runs.federation import description, live_table
 from quorate.runs.federation.encryption_library import identify_library, require_library
 from quorate.runs.federation.privacy_scope import check_private_training, scope_of_result
@@ -80,7 +80,7 @@ class Federated(Replicated):
         require_client_measure(recipe, training)
         if training.own_code is not None:
             exchange = recipe.attacked(recipe.exchange, recipe.workers)
-            client_of(recipe.program, training, exchange, recipe.workers).require_plain_work()
+            make_client(recipe.program, training, exchange, recipe.workers).require_plain_work()
         super().require_possible(recipe, training)
         check_private_training(recipe, training)
 
@@ -89,7 +89,7 @@ class Federated(Replicated):
         from quorate.runs.federation.study import is_evaluated
 
         assert isinstance(training, Training)
-        clients = client_of(recipe.program, training, recipe.attacked(recipe.exchange, size), size)
+        clients = make_client(recipe.program, training, recipe.attacked(recipe.exchange, size), size)
         is_evaluated(recipe, clients, is_simulated=True)  # tries the model on one sample, as a run does first
         ShortFederations(recipe, size, training, trains=True).run(1)
 

@@ -10,7 +10,7 @@ from typing import Any
 from quorate.core.log import Problem
 from quorate.core.terminal import escape_controls
 from quorate.engines.trace import Trace
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.federated.statistics.catalog import build_statistics
 from quorate.runs.federation import description
 from quorate.runs.federation.regression_results import describe_random_sites
@@ -89,7 +89,7 @@ class Regression(Federated):
         assert isinstance(training, Training)
         if training.task.train.absent:
             raise NotForecast("the number of rounds depends on the rows, which are not here")
-        trace, clients = Trace(size + 1), client_of(recipe.program, training, recipe.exchange, size)
+        trace, clients = Trace(size + 1), make_client(recipe.program, training, recipe.exchange, size)
         found = build_federation_simulator(recipe, clients, trace=trace).run(build_program(recipe, size, training, recipe.exchange))
         return forecast_from_trace(recipe, trace.summary(), (f"the fit takes {found.fit.rounds} rounds",))
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from quorate.core.errors import DataError, Forbidden, QuorateError
 from quorate.core.files import parse_toml
-from quorate.federated.client import client_of
+from quorate.federated.client import make_client
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.common_task import is_settled
 from quorate.runs.federation.handshake import load_federated_training
@@ -163,7 +163,7 @@ def check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, g
     try:
         loaded = load_federated_training(recipe, place.data)
         loaded.task.train.require_all()
-        clients = client_of(recipe.program, loaded, recipe.exchange, recipe.workers, study=recipe.study)
+        clients = make_client(recipe.program, loaded, recipe.exchange, recipe.workers, study=recipe.study)
         usage = measure_usage(gate, clients, number, loaded.shards[0])
     except QuorateError as error:  # until the sites agree, one that has a single class can't load the task alone
         if usage is None or isinstance(error, DataRefused):

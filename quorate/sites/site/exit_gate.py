@@ -186,7 +186,7 @@ class SiteGate(ExitGate):
     def _count_tested(self, clients: Client, number: int, shard: Tensor) -> int:
         """Return the number of people in the client's test data; 1 if they can't be told apart."""
         task = clients.training.task
-        return self._count_measured(clients.evaluator.own(number, shard), task.train, task.test)
+        return self._count_measured(clients.evaluator.find_test_data(number, shard), task.train, task.test)
 
     def _count_validated(self, clients: Client, number: int, shard: Tensor) -> int:
         """Return the number of people behind the early-stopping metric; 0 if there is no such metric."""

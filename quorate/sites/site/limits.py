@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from quorate.federated.private_updates import steps_of
+from quorate.federated.private_updates import batch_size_and_steps
 from quorate.privacy.differential.accounting import Release, is_within
 from quorate.privacy.differential.ledger import Charge
 from quorate.runs.federation.private_counts import count_privacy_charges as count_charges
@@ -74,7 +74,7 @@ class Forecast:
         if privacy.noise_multiplier:
             yield costs.cost_of_updates(privacy, updates, self.rounds, costs.is_synchronous(program))
         if privacy.example_noise_multiplier and self._samples:
-            batch, steps = steps_of(self._samples, program.get("batch", 10), program.get("epochs", 1))
+            batch, steps = batch_size_and_steps(self._samples, program.get("batch", 10), program.get("epochs", 1))
             release = Release(privacy.example_noise_multiplier, "poisson", batch, self._samples)
             for charge in (Charge(release, times=steps * updates, unit="example"), *count_charges(recipe, ["0"])):
                 yield costs.cost_of_charge(charge, self._per_person)

@@ -11,7 +11,7 @@ from typing import Any
 from quorate.core.errors import QuorateError
 from quorate.core.files import parse_toml
 from quorate.core.settings import PrivacySettings, validate_settings
-from quorate.federated.private_updates import steps_of
+from quorate.federated.private_updates import batch_size_and_steps
 from quorate.privacy.differential.accounting import Release
 from quorate.privacy.differential.ledger import Charge
 from quorate.sites.site import costs
@@ -75,7 +75,7 @@ def _list_costs(
     for numbers in updates:
         steps[max(1, int(numbers["samples"]))] += int(numbers["steps"])
     for samples, times in sorted(steps.items()):
-        batch, _ = steps_of(samples, program.get("batch", 10), 1)
+        batch, _ = batch_size_and_steps(samples, program.get("batch", 10), 1)
         release = Release(privacy.example_noise_multiplier, "poisson", batch, samples)
         yield costs.cost_of_charge(Charge(release, times=times, unit="example"), per_person), 0
 

@@ -46,7 +46,7 @@ class PeopleBound:
 def bound_people(clients: Client, number: int, shard: Tensor) -> PeopleBound:
     """Build a site's `PeopleBound` by matching its records to the people that the data gate has found behind them."""
     training, site = clients.training, clients.build_site(number, shard, {})
-    tested, _ = find_test_rows(training, number, shard, clients.evaluator.own(number, shard))
+    tested, _ = find_test_rows(training, number, shard, clients.evaluator.find_test_data(number, shard))
     people = list[int]()
     for data, records in ((training.task.train, site.train), (tested, site.test)):
         first = records.position[np.unique(records.person, return_index=True)[1]]

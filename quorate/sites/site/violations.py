@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import QuorateError
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.private_updates import find_privacy
 from quorate.federated.statistics.catalog import trains_model
 from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 from quorate.runs.recipe.recipe import Recipe
@@ -106,7 +106,7 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
     elif key == "quorum" and recipe.study.leave_one_site_out and recipe.workers <= rules.min_sites:
         yield f"`min_sites = {rules.min_sites}`, and with `leave_one_site_out` a round has {recipe.workers - 1} sites"
     yield from of_study(recipe, rules)
-    if (private := privacy_of(recipe.exchange)) is not None and private.protocol is not None:
+    if (private := find_privacy(recipe.exchange)) is not None and private.protocol is not None:
         yield from of_protocol(private.protocol, recipe.workers, rules)
     auditors = privacy.auditors or ()  # which of them is this site's, the gate checks when it knows the site's number
     if auditors and not any(each.key in rules.auditors for each in auditors):

@@ -28,9 +28,9 @@ from quorate.engines.simulator.event_loop import collecting_less_garbage
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Reply
 from quorate.federated.algorithms import Algorithm
-from quorate.federated.client import Client, client_of, uplink_context
-from quorate.federated.lazy_updates import materialized
-from quorate.federated.private_updates import privacy_of
+from quorate.federated.client import Client, make_client, uplink_context
+from quorate.federated.lazy_updates import materialize_tensor
+from quorate.federated.private_updates import find_privacy
 from quorate.privacy.leakage import Knowledge, View
 from quorate.runs import run_folder
 from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
@@ -84,7 +84,7 @@ class _Rounds(NullRecorder):
         """Record an update that the server can read; with secure aggregation, this is a mean."""
         if at.rand == self._stream and update.shape == self._places.shape:
             whole = torch.zeros_like(self.models[0])
-            whole[self._places] = materialized(update)
+            whole[self._places] = materialize_tensor(update)
             self.decoded[at.step, at.rank] = whole
 
     def on_accept(self, reply: Reply) -> None:
@@ -179,7 +179,7 @@ def _record_federated_views(recipe: Recipe, size: int, training: Training, progr
     cohort = chosen.get("cohort", chosen.get("buffer", 10))
     count = min(all_rounds, _rounds_within_memory(training, cohort), _rounds_within_time(training, cohort, chosen))
     length, exchange = {"rounds": count}, build_simulated_exchange(recipe, size, training)
-    clients = client_of(partial(program, **length), training, exchange, size)
+    clients = make_client(partial(program, **length), training, exchange, size)
     seen = _Rounds(training, clients.algorithm, size, progress, count)
     trainer = CohortTrainer(training.gradient, exact=recipe.needs_bits(size))
     with _temporary_ledger(exchange, recipe) as exchange:
@@ -252,7 +252,7 @@ def _update_sample_indices(seen: _Rounds, clients: Client, training: Training) -
 
 def _server_views(seen: _Rounds, exchange: Exchange) -> list[View]:
     """Return what the server reads in each round: updates, or with secure aggregation their mean."""
-    privacy = privacy_of(exchange)
+    privacy = find_privacy(exchange)
     if privacy is not None and privacy.protocol is not None:
         return [view for round, replies in seen.replies.items() for view in _mean_view(seen, round, replies)]
     found: dict[int, View] = {}

@@ -19,7 +19,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, Request
 from quorate.federated.availability.always import always
 from quorate.federated.availability.on_and_off import on_and_off
-from quorate.federated.client import ClientTask, client_of
+from quorate.federated.client import ClientTask, make_client
 from quorate.federated.round_log import RoundLog, read_rounds
 from quorate.federated.server_model import ServerModel
 from quorate.programs.fed_buff import fed_buff
@@ -88,7 +88,7 @@ def bound(program, **settings):
 
 
 def simulator(program, exchange=None, **settings):
-    clients = client_of(program, MADE, exchange or Exchange(), SIZE)
+    clients = make_client(program, MADE, exchange or Exchange(), SIZE)
     return FederationSimulator(clients, MADE.shards, settings.pop("cluster", PHONES), rand=MADE.rand, **settings)
 
 
@@ -354,7 +354,7 @@ def test_clusters_that_do_not_fit_a_federation_are_refused(cluster, problem):
 
 
 def test_local_training_costs_the_number_of_its_samples():
-    clients = client_of(with_algorithm(PROGRAMS["synchronous"]), MADE, Exchange(), SIZE)
+    clients = make_client(with_algorithm(PROGRAMS["synchronous"]), MADE, Exchange(), SIZE)
     asked = ClientTask(0, {}, Request(0, {}, {"steps": 2.0}), MADE.shards[0])
     assert clients.cost(asked) == 8
     assert clients.cost(asked._replace(request=Request(0, {}))) == len(MADE.shards[0])

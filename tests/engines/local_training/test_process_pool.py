@@ -13,7 +13,7 @@ import torch
 
 from quorate.engines.local_training.shared_memory import SharedMessage, receive, send
 from quorate.engines.local_training.trainer import CohortTrainer
-from quorate.federated.lazy_updates import materialized
+from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.local import Trained
 from tests.engines.local_training.test_trainer import planned, training
 
@@ -40,7 +40,7 @@ def same(left, right) -> bool:
     pairs = list(zip(left, right, strict=True))
     assert all(isinstance(each, Trained) for pair in pairs for each in pair)
     return all(
-        torch.equal(materialized(a.parameters), materialized(b.parameters)) and a.loss == b.loss for a, b in pairs
+        torch.equal(materialize_tensor(a.parameters), materialize_tensor(b.parameters)) and a.loss == b.loss for a, b in pairs
     )
 
 

@@ -84,7 +84,7 @@ def test_the_counted_steps_are_the_sum_of_the_gradients_factors():
         velocity = RHO * velocity + step
         w = w - LR * (step + RHO * velocity)
     (derivatives,) = torch.autograd.grad(-w / LR, slopes)
-    assert FedNova(MU).counted(local, 6) == pytest.approx(float(derivatives.sum()), rel=1e-12)
+    assert FedNova(MU).effective_steps(local, 6) == pytest.approx(float(derivatives.sum()), rel=1e-12)
 
 
 def ends(algorithm, bowls: Bowls, lr: float):

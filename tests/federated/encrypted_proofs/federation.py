@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 
 from quorate.federated import Request
-from quorate.federated.client import ClientTask, client_of
+from quorate.federated.client import ClientTask, make_client
 from quorate.federated.encrypted_proofs.uploads import COMMITTED
 from quorate.runs import run as runs
 from quorate.runs.federation.client import partitioned_training
@@ -44,7 +44,7 @@ class Clients:
     def __init__(self, **changes):
         recipe = make_recipe(**changes)
         self.training = partitioned_training(recipe, None, recipe.workers)
-        self.function = client_of(recipe.program, self.training, recipe.exchange, recipe.workers)
+        self.function = make_client(recipe.program, self.training, recipe.exchange, recipe.workers)
         self.keys = self.ask(0, "keys", {}).messages
 
     def ask(self, client, kind, tensors, round=0, numbers=None):

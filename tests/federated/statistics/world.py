@@ -60,7 +60,7 @@ class World(FederationSimulator):
         self.exchange = Exchange(privacy=Privacy(PrivacySettings(**privacy), KeyHolders() if masked else None))
         made = training(size)
         self.clients = replace(clients(made), uplink=self.exchange)
-        vars(self.clients)["statistics"] = SiteStatistics([self.statistic], Sums.of(self.exchange, size))
+        vars(self.clients)["statistics"] = SiteStatistics([self.statistic], Sums.from_exchange(self.exchange, size))
         super().__init__(self.clients, made.shards)
 
     def present(self):

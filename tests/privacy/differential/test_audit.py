@@ -48,7 +48,7 @@ def test_the_audit_catches_too_little_noise(tmp_path, monkeypatch, kind):
 def test_a_weighted_sampler_is_refused_and_the_audit_would_catch_it(tmp_path, monkeypatch):
     with pytest.raises(RecipeError, match="WeightedRandomSampler"):
         audit("weighted sampler", tmp_path)
-    monkeypatch.setattr(example_checks, "_require_each_once", lambda training, batch: None)
+    monkeypatch.setattr(example_checks, "_require_unique_examples", lambda training, batch: None)
     monkeypatch.setattr(private_updates, "_require_distinct", lambda shard: None)
     found = audit("weighted sampler", tmp_path)
     assert found.lower_bound > found.reported

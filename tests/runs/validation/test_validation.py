@@ -180,14 +180,14 @@ def test_a_real_federation_that_is_stopped_in_a_fold_has_the_models_of_its_simul
 
 @pytest.mark.integration
 def test_the_update_of_a_client_that_ignores_the_fold_is_not_used(tmp_path, data, monkeypatch):
-    reply = Client._reply
+    reply = Client._build_reply
 
     def reply_like_an_old_version(clients, task, done):
         memory, found = reply(clients, task, done)
         numbers = {name: each for name, each in found.numbers.items() if name != "fold" or task.client != 1}
         return memory, InMemoryReply(found.client, found.round, found.messages, numbers)
 
-    monkeypatch.setattr(Client, "_reply", reply_like_an_old_version)
+    monkeypatch.setattr(Client, "_build_reply", reply_like_an_old_version)
     run(make_recipe(tmp_path, program={"rounds": 1}, study={"folds": 2}), tmp_path / "run", data)
     warning = read_study(tmp_path / "run").validations[0].warnings[0]
     assert warning == "the model without fold 1 also lacks sites that took part in none of its rounds: site1"
