@@ -32,7 +32,7 @@ from quorate.network.signals import run_until_signal
 from quorate.sites.protocol import Offer
 from quorate.sites.queue.entries import OVER, Entry, Queue
 from quorate.sites.queue.offers import OpenTraining, open_training
-from quorate.sites.queue.recipes import id_of, resolved
+from quorate.sites.queue.recipes import compute_training_id, load_queued_recipe
 from quorate.sites.queue.serve import QueueServer
 from quorate.sites.site.site import HAS_SENT, Site
 
@@ -173,8 +173,8 @@ def open_carelessly(queue: Queue, entry: Entry, clients: int) -> OpenTraining:
     try:
         return open_training(queue, entry, clients)
     except (QuorateError, OSError):
-        text, id = (queue.folder / entry.recipe).read_text(), id_of(entry.name, entry.digest, clients)
-        any_recipe = resolved(queue.folder / "kept-as-it-is.toml", "any", clients)
+        text, id = (queue.folder / entry.recipe).read_text(), compute_training_id(entry.name, entry.digest, clients)
+        any_recipe = load_queued_recipe(queue.folder / "kept-as-it-is.toml", "any", clients)
         return OpenTraining(entry, any_recipe, Offer(id=id, name=entry.name, recipe=text), clients, clients)
 
 

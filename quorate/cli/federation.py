@@ -162,7 +162,7 @@ def _serve_metrics(address: str, queue: Path, hosts: Sequence[str]) -> AbstractC
     from quorate.sites import monitoring
     from quorate.sites.queue.entries import Queue
 
-    return monitoring.watched_at(address, monitoring.of_queue(Queue(queue)), _log, hosts)
+    return monitoring.serve_monitoring(address, monitoring.watch_queue(Queue(queue)), _log, hosts)
 
 
 def _serve_page(address: str, queue: Path, identity: ServerIdentity, hosts: Sequence[str]) -> AbstractContextManager[str]:
@@ -170,7 +170,7 @@ def _serve_page(address: str, queue: Path, identity: ServerIdentity, hosts: Sequ
     from quorate.sites.pages import operator_page, server
     from quorate.sites.queue.entries import Queue
 
-    return server.shown_at(address, operator_page.page(Queue(queue), identity), _log, hosts)
+    return server.serve_page(address, operator_page.page(Queue(queue), identity), _log, hosts)
 
 
 @app.command(rich_help_panel=_TRAIN)

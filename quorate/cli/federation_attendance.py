@@ -83,7 +83,7 @@ def _serve_page(
     from quorate.sites.pages import server, site_page
 
     shown = site_page.page(attendant.site, rules, ClientIdentity.load(bundle), lambda: attendant.connected)
-    return server.shown_at(address, shown, _log, hosts)
+    return server.serve_page(address, shown, _log, hosts)
 
 
 def _serve_metrics(address: str, attendant: Attendant, bundle: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:
@@ -92,8 +92,8 @@ def _serve_metrics(address: str, attendant: Attendant, bundle: Path, hosts: Sequ
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.sites import monitoring
 
-    watched = monitoring.of_site(attendant.site, ClientIdentity.load(bundle), lambda: attendant.connected)
-    return monitoring.watched_at(address, watched, _log, hosts)
+    watched = monitoring.watch_site(attendant.site, ClientIdentity.load(bundle), lambda: attendant.connected)
+    return monitoring.serve_monitoring(address, watched, _log, hosts)
 
 
 def _log(text: str) -> None:

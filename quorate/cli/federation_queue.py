@@ -60,10 +60,10 @@ def submit(
 ) -> None:
     """Add a training run to a queue, or change one that is still waiting."""
     from quorate.sites.queue.entries import Queue
-    from quorate.sites.queue.recipes import resolved
+    from quorate.sites.queue.recipes import load_queued_recipe
 
     held = Queue.open(folder)
-    resolved(recipe, recipe.stem, max(_FEWEST, len(held.sites())))
+    load_queued_recipe(recipe, recipe.stem, max(_FEWEST, len(held.sites())))
     entry = held.submit(recipe, name, priority)
     write_output(f"training `{entry.name}` waits; quorate federation queue {folder} shows it")
 

@@ -70,7 +70,7 @@ class Watched:
     problem: Callable[[], str] = lambda: ""
 
 
-class _Sum:
+class _RunningTotal:
     """A running total over the lines of a growing JSON lines file; each line is read once."""
 
     def __init__(self, path: Path, value: Callable[[dict[str, Any]], int]) -> None:
@@ -85,14 +85,14 @@ class _Sum:
         return self._total
 
 
-def _problems(folder: Path) -> _Sum:
+def _problem_counter(folder: Path) -> _RunningTotal:
     """Return a running count of the events in a folder's `events.jsonl` that needed attention."""
-    return _Sum(folder / "events.jsonl", lambda line: int(bool(line.get("problem"))))
+    return _RunningTotal(folder / "events.jsonl", lambda line: int(bool(line.get("problem"))))
 
 
-def of_queue(queue: Queue) -> Watched:
+def watch_queue(queue: Queue) -> Watched:
     """Return the monitoring metrics of a server that runs a queue."""
-    problems = _problems(queue.folder)
+    problems = _problem_counter(queue.folder)
 
     def metrics() -> Iterator[Metric]:
         entries, sites = queue.entries(), queue.sites()
@@ -110,12 +110,12 @@ def of_queue(queue: Queue) -> Watched:
     return Watched(metrics)
 
 
-def of_site(site: Site, identity: ClientIdentity, is_connected: Callable[[], bool]) -> Watched:
+def watch_site(site: Site, identity: ClientIdentity, is_connected: Callable[[], bool]) -> Watched:
     """Return the monitoring metrics and health check of a site that stays connected."""
-    problems, sent = _problems(site.home), _Sum(site.home / "sent.jsonl", lambda line: int(line.get("bytes", 0)))
+    problems, sent = _problem_counter(site.home), _RunningTotal(site.home / "sent.jsonl", lambda line: int(line.get("bytes", 0)))
 
     def metrics() -> Iterator[Metric]:
-        states, spent = Counter[str](each.state for each in site.trainings()), site.spent()
+        states, spent = Counter[str](each.state for each in site.trainings()), site.spent_epsilon()
         yield Metric(
             "connected", "Whether the last attempt to reach the server succeeded.", "", {"": float(is_connected())}
         )
@@ -181,7 +181,7 @@ class _Handler(RequestHandler):
 
 
 @contextmanager
-def watched_at(address: str, watched: Watched, log: Log, allowed_hosts: Sequence[str] = ()) -> Iterator[str]:
+def serve_monitoring(address: str, watched: Watched, log: Log, allowed_hosts: Sequence[str] = ()) -> Iterator[str]:
     """Serve `/metrics` and `/health` at `address` while the context is open, and yield the base URL.
 
     Args:

@@ -174,11 +174,11 @@ class Connection:
             except ValidationError as error:
                 raise RunError("the server's answer is invalid", "install the server's version") from error
             except grpc.aio.AioRpcError as error:
-                problems.append(_explained(error, identity))
+                problems.append(_explain_rpc_error(error, identity))
         raise RunError(f"the server can't be reached: {'; '.join(dict.fromkeys(problems))}")
 
 
-def _explained(error: Any, identity: ClientIdentity) -> str:
+def _explain_rpc_error(error: Any, identity: ClientIdentity) -> str:
     """Return a plain description of the gRPC error of a failed poll.
 
     Raises:

@@ -21,7 +21,7 @@ NAMES = ["proxy.example", "https://other.example:8443/"]
 @pytest.fixture(scope="module", params=["predictions", "completions", "monitoring"])
 def url(request):
     if request.param == "monitoring":
-        served = monitoring.watched_at("0", monitoring.Watched(lambda: iter(())), lambda text: None, NAMES)
+        served = monitoring.serve_monitoring("0", monitoring.Watched(lambda: iter(())), lambda text: None, NAMES)
     else:
         handler = http_endpoint.Handler if request.param == "predictions" else language.handler(None)
         served = http_endpoint.listening("127.0.0.1:0", http_endpoint.Endpoint(None, dict, dict), handler, NAMES)

@@ -17,7 +17,7 @@ from quorate.network.http_server import LimitedServer, serve_in_background
 from quorate.network.identity import provisioning
 from quorate.serving.endpoint import http_endpoint
 from quorate.sites import monitoring
-from quorate.sites.pages.server import Page, shown_at
+from quorate.sites.pages.server import Page, serve_page
 from quorate.volunteers import https_server
 
 
@@ -50,13 +50,13 @@ def endpoint(folder):
 
 @contextmanager
 def metrics(folder):
-    with monitoring.watched_at("0", monitoring.Watched(lambda: iter(())), lambda text: None) as url:
+    with monitoring.serve_monitoring("0", monitoring.Watched(lambda: iter(())), lambda text: None) as url:
         yield url, "/health?", 411
 
 
 @contextmanager
 def page(folder):
-    with shown_at("0", Page(lambda: ("title", Markup("text")), lambda form: ""), lambda text: None) as url:
+    with serve_page("0", Page(lambda: ("title", Markup("text")), lambda form: ""), lambda text: None) as url:
         yield url, f"/?{urlsplit(url).query}&", 413
 
 

@@ -84,7 +84,7 @@ def test_a_queue_and_a_site_show_all_that_happened(monkeypatch, capsys):
     for training in site.trainings():
         stored = json.loads(Path(f"north-home/trainings/{training.id}.json").read_text())
         assert training.model_dump(mode="json").items() >= stored.items()
-    assert site.spent().total == EXPECTED["spent"]
+    assert site.spent_epsilon().total == EXPECTED["spent"]
 
 
 def test_the_officer_gets_reports_on_a_training_and_a_year(script, monkeypatch):

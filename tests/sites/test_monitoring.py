@@ -19,7 +19,7 @@ prometheus = pytest.importorskip("prometheus_client.parser")
 
 
 def read(watched, path="/metrics"):
-    with monitoring.watched_at("0", watched, lambda text: None) as address, urlopen(address + path) as answer:
+    with monitoring.serve_monitoring("0", watched, lambda text: None) as address, urlopen(address + path) as answer:
         return answer.read().decode()
 
 
@@ -45,16 +45,16 @@ def identity(tmp_path):
 
 
 def test_a_site_says_what_was_sent_and_spent(site, identity):
-    found = values(read(monitoring.of_site(site, identity, lambda: True), "/metrics?x=1"))
+    found = values(read(monitoring.watch_site(site, identity, lambda: True), "/metrics?x=1"))
     assert found["quorate_sent_bytes",] == 750
     assert 2.5 <= found["quorate_epsilon", "all"] == found["quorate_epsilon", "365 days"] < 2.5 + 1e-9
     assert found["quorate_trainings", "ended"] == 1
 
 
 def test_a_site_without_its_server_is_not_well(site, identity):
-    assert json.loads(read(monitoring.of_site(site, identity, lambda: True), "/health")) == {"ok": True, "problem": ""}
+    assert json.loads(read(monitoring.watch_site(site, identity, lambda: True), "/health")) == {"ok": True, "problem": ""}
     with pytest.raises(HTTPError) as error:
-        read(monitoring.of_site(site, identity, lambda: False), "/health")
+        read(monitoring.watch_site(site, identity, lambda: False), "/health")
     assert error.value.code == 503
     assert json.loads(error.value.read())["problem"] == "the server can't be reached"
 
@@ -64,6 +64,6 @@ def test_a_queue_says_who_is_there_and_what_waits(tmp_path):
     (tmp_path / "first.toml").write_text("")
     queue.refresh()
     queue.save_sites([{"name": "north", "state": "connected", "expires": "2027-01-01T00:00:00+00:00"}])
-    found = values(read(monitoring.of_queue(queue)))
+    found = values(read(monitoring.watch_queue(queue)))
     assert found["quorate_trainings", "waiting"] == found["quorate_site_connected", "north"] == 1
     assert found["quorate_certificate_ends_seconds", "north"] == 1798761600

@@ -14,7 +14,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.version import VERSION
 from quorate.runs.report.markup import Styled, macros
 from quorate.runs.report.page import render_page
-from quorate.sites.officer.processing import moment
+from quorate.sites.officer.processing import parse_timestamp
 
 Cell = str | None
 """The text of a table cell, with line breaks preserved; None: missing, to be filled in by the site."""
@@ -44,12 +44,12 @@ TERMS = {
 """Technical terms, explained for people without technical knowledge."""
 
 
-def escaped(text: object) -> str:
+def escape_html(text: object) -> str:
     """Escape a text for HTML, turning its line breaks into `<br>`."""
-    return str(_lines(text))
+    return str(_to_markup(text))
 
 
-def _lines(text: object) -> Markup:
+def _to_markup(text: object) -> Markup:
     """Return a text as escaped `Markup`, with its line breaks as `<br>`."""
     return Markup("<br>").join(str(text).split("\n"))
 
@@ -64,14 +64,14 @@ def require_html(to: Path) -> None:
         raise QuorateError(f"the report is an HTML file, but `{to}` does not end in .html", f"--out {to.stem}.html")
 
 
-def plain(text: str) -> str:
+def strip_recipe_details(text: str) -> str:
     """Remove backticks, and parentheses that name recipe settings, from a message for non-technical readers."""
     return re.sub(r" \([^()]*`[^()]*\)", "", text).replace("`", "")
 
 
 def paragraph(text: str) -> str:
     """Render a text as an HTML paragraph; "" if it is empty."""
-    return str(macros().paragraph(_lines(text))) if text else ""
+    return str(macros().paragraph(_to_markup(text))) if text else ""
 
 
 def commands(lines: Sequence[str]) -> str:
@@ -81,15 +81,15 @@ def commands(lines: Sequence[str]) -> str:
 
 def warning(text: str) -> str:
     """Render a text as a highlighted HTML warning; "" if it is empty."""
-    return str(macros(_PARTS).warning(_lines(text))) if text else ""
+    return str(macros(_PARTS).warning(_to_markup(text))) if text else ""
 
 
 def section(title: str, *parts: str) -> str:
     """Render an HTML section with a title; `parts` are already HTML."""
-    return str(macros().section(_lines(title), Markup("".join(parts))))
+    return str(macros().section(_to_markup(title), Markup("".join(parts))))
 
 
-def listed(items: Sequence[str]) -> str:
+def numbered_list(items: Sequence[str]) -> str:
     """Render steps, which are already HTML, as a numbered list."""
     return str(macros(_PARTS).steps(map(Markup, items)))
 
@@ -101,7 +101,7 @@ def table(heads: Sequence[str], rows: Sequence[Sequence[Cell]], kind: str = "") 
         kind: the table's style. "facts": the first column labels the others; "small": many columns.
     """
     cells = [[_cell(text) for text in row] for row in rows]
-    return str(macros().table([_lines(head) for head in heads], cells, f"text {kind}"))
+    return str(macros().table([_to_markup(head) for head in heads], cells, f"text {kind}"))
 
 
 def _cell(text: Cell) -> str | Styled:
@@ -109,13 +109,13 @@ def _cell(text: Cell) -> str | Styled:
     if text is None:
         return Styled(MISSING, "missing")
     long = any(len(word) > _LONG for word in re.split(r"[\s-]", text))
-    return Styled(_lines(text), "long") if long else _lines(text)
+    return Styled(_to_markup(text), "long") if long else _to_markup(text)
 
 
 def bars(values: Mapping[str, float]) -> str:
     """Render named values as an HTML bar chart."""
     most = max([*values.values(), 1e-9])
-    rows = [(_lines(name), 100 * value / most, units.plain(value)) for name, value in values.items()]
+    rows = [(_to_markup(name), 100 * value / most, units.plain(value)) for name, value in values.items()]
     return str(macros(_PARTS).bars(rows))
 
 
@@ -138,19 +138,19 @@ def page(title: str, lead: str, parts: Sequence[str], annex: str = "") -> str:
     foot = f"Written by Quorate {VERSION} on {day(now.isoformat())} at {now:%H:%M}, from what this site has recorded."
     foot += " All times are in UTC (coordinated universal time). This page is not legal advice."
     lead += ". Technical terms are explained at the end."
-    values = {"heading": _lines(title), "lead": _lines(lead), "content": Markup(body + terms(body)), "foot": foot}
+    values = {"heading": _to_markup(title), "lead": _to_markup(lead), "content": Markup(body + terms(body)), "foot": foot}
     return render_page(title, "sites/officer/templates/page.html", charts=False, annex=Markup(annex), **values)
 
 
 def day(time: str) -> str:
     """Format a stored ISO timestamp as a date, such as "1 May 2026"; "" if it is empty or invalid."""
-    found = moment(time)
+    found = parse_timestamp(time)
     return "" if found is None else f"{found.day} {found:%B %Y}"
 
 
 def day_and_time(time: str) -> str:
     """Format a stored ISO timestamp as a date and time; "" if it is empty or invalid."""
-    found = moment(time)
+    found = parse_timestamp(time)
     return "" if found is None else f"{day(time)}, {found:%H:%M}"
 
 
@@ -161,7 +161,7 @@ def period(start: str, end: str) -> str:
     if day_and_time(start) == day_and_time(end):
         return day_and_time(start)
     if day(start) == day(end):
-        first, last = moment(start), moment(end)
+        first, last = parse_timestamp(start), parse_timestamp(end)
         return f"{day(start)}, {first:%H:%M} to {last:%H:%M}"
     return f"{day_and_time(start)} to {day_and_time(end)}"
 

@@ -94,7 +94,7 @@ class Processing:
         for each in self.messages:
             kinds.setdefault(str(each.get("kind", "")), []).append(each)
         return [
-            Sent(kind, len(found), bytes_of(found), found[0]["time"], found[-1]["time"])
+            Sent(kind, len(found), total_bytes(found), found[0]["time"], found[-1]["time"])
             for kind, found in kinds.items()
         ]
 
@@ -156,22 +156,22 @@ class Processing:
     def is_in(self, year: int) -> bool:
         """Return whether the training run was decided on, or was active, in the given year."""
         training = self.training
-        begin = moment(training.started or training.decided or training.offered)
+        begin = parse_timestamp(training.started or training.decided or training.offered)
         if begin is None:
             return False
-        end = moment(self.end) or (datetime.now(UTC) if self.took_part else begin)
+        end = parse_timestamp(self.end) or (datetime.now(UTC) if self.took_part else begin)
         return begin.year <= year <= end.year
 
     def is_after(self, day: date) -> bool:
         """Return whether the training run has not ended, or ended after the given day."""
-        end = moment(self.end)
+        end = parse_timestamp(self.end)
         return end is None or end.date() > day
 
 
-def processings(site: Site) -> list[Processing]:
+def list_processings(site: Site) -> list[Processing]:
     """Return the `Processing` record of each of a site's training runs, in the order in which they were offered."""
     messages = dict[str, list[Mapping[str, Any]]]()
-    for each in site.sent():
+    for each in site.sent_messages():
         messages.setdefault(str(each.get("training", "")), []).append(each)
     return [Processing(site.home, each, messages.get(each.id, [])) for each in site.trainings()]
 
@@ -184,18 +184,18 @@ def unrecorded_runs(site: Site) -> Iterator[Path]:
             yield each
 
 
-def bytes_of(messages: Sequence[Mapping[str, Any]]) -> int:
+def total_bytes(messages: Sequence[Mapping[str, Any]]) -> int:
     """Return the total size of the messages, in bytes."""
     return sum(int(each.get("bytes", 0)) for each in messages)
 
 
-def is_of(message: Mapping[str, Any], year: int) -> bool:
+def is_sent_in_year(message: Mapping[str, Any], year: int) -> bool:
     """Return whether a message was sent in a year."""
-    sent = moment(str(message.get("time", "")))
+    sent = parse_timestamp(str(message.get("time", "")))
     return sent is not None and sent.year == year
 
 
-def moment(text: str) -> datetime | None:
+def parse_timestamp(text: str) -> datetime | None:
     """Parse a stored ISO timestamp, as UTC if it has no time zone; None if it is empty or invalid."""
     try:
         found = datetime.fromisoformat(text)

@@ -16,8 +16,8 @@ from pathlib import Path
 from quorate.runs.report.page import write_text_file
 from quorate.runs.report.table_file import as_text
 from quorate.sites.officer.page import require_html
-from quorate.sites.officer.processing import Processing, is_of, processings
-from quorate.sites.officer.site_sections import subject_of
+from quorate.sites.officer.processing import Processing, is_sent_in_year, list_processings
+from quorate.sites.officer.site_sections import load_subject
 from quorate.sites.officer.training import training_page
 from quorate.sites.officer.year import year_page
 
@@ -34,10 +34,10 @@ def write(home: Path, training: str = "", year: int | None = None, to: Path | No
     Raises:
         QuorateError: if there is no such training or home, or a file can't be written.
     """
-    subject = subject_of(home)
-    found = processings(subject.site)
+    subject = load_subject(home)
+    found = list_processings(subject.site)
     if training:
-        wanted = subject.site.named(training)
+        wanted = subject.site.find_training(training)
         chosen = [each for each in found if each.training.id == wanted.id]
         to = to or Path(f"report-{re.sub(r'[^A-Za-z0-9_-]+', '-', wanted.name)[:80]}.html")
     else:
@@ -46,7 +46,7 @@ def write(home: Path, training: str = "", year: int | None = None, to: Path | No
         to = to or Path(f"report-{year}.html")
     require_html(to)
     beside = to.with_name(f"{to.stem}-messages.csv")  # not STEM.csv, which may be the site's table
-    listed = _list_of(chosen, None if training else year)
+    listed = _messages_csv(chosen, None if training else year)
     digest = hashlib.sha256(listed.encode()).hexdigest()
     reference = f"The file {beside.name} lists each message with its fingerprint. Its own fingerprint: {digest}"
     if training:
@@ -57,7 +57,7 @@ def write(home: Path, training: str = "", year: int | None = None, to: Path | No
     return write_text_file(text, to), write_text_file(listed, beside)
 
 
-def _list_of(chosen: Sequence[Processing], year: int | None) -> str:
+def _messages_csv(chosen: Sequence[Processing], year: int | None) -> str:
     """Return the messages that the chosen training runs have sent as CSV, only those of `year` if it is given."""
     text = io.StringIO()
     file = csv.writer(text, lineterminator="\n")
@@ -67,7 +67,7 @@ def _list_of(chosen: Sequence[Processing], year: int | None) -> str:
     file.writerow(["time", "training", "round", "kind", "bytes", "sha256", "numbers", *more])
     for found in chosen:
         for each in found.messages:
-            if year is None or is_of(each, year):
+            if year is None or is_sent_in_year(each, year):
                 facts = (str(each.get(key, "")) for key in ("round", "kind", "bytes", "sha256"))
                 numbers = " ".join(f"{name}={value}" for name, value in each.get("numbers", {}).items())
                 gate = [str(each.get("people") or ""), ", ".join(each.get("protection", ()))] * recorded

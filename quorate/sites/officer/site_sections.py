@@ -12,7 +12,7 @@ from quorate.core import units
 from quorate.core.errors import QuorateError
 from quorate.sites.officer import page
 from quorate.sites.officer.page import Cell
-from quorate.sites.officer.processing import Processing, bytes_of, unrecorded_runs
+from quorate.sites.officer.processing import Processing, total_bytes, unrecorded_runs
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site.account import Entry, compute_spent
 from quorate.sites.site.rules import Rules
@@ -73,9 +73,9 @@ class Subject:
     @property
     def name(self) -> str:
         """The responsible organisation, or else the site's name in the federation."""
-        return self.said("organisation") or f"the site “{self.site.setup.client or self.site.home.name}”"
+        return self.find_statement("organisation") or f"the site “{self.site.setup.client or self.site.home.name}”"
 
-    def said(self, key: str) -> Cell:
+    def find_statement(self, key: str) -> Cell:
         """Return the site's statement for a key of `Statements`; None if it has not provided one."""
         if self.rules is None:
             return None
@@ -84,13 +84,13 @@ class Subject:
     def gaps(self) -> str:
         """Return warnings about damaged records, and entries that the site still has to fill in; "" if none."""
         texts = [] if self.rules else [self.problem]
-        if self.rules and (missing := [key for key in _SAID if self.said(key) is None]):
+        if self.rules and (missing := [key for key in _SAID if self.find_statement(key) is None]):
             texts.append(
                 f"Only your organisation can fill in what is missing on this page. Write it below [report] in"
                 f" {self.site.setup.rules}, then create the page again: {', '.join(missing)}."
             )
         sent = self.site.home / "sent.jsonl"
-        if sent.exists() and (lost := len(sent.read_bytes().splitlines()) - len(self.site.sent())) > 0:
+        if sent.exists() and (lost := len(sent.read_bytes().splitlines()) - len(self.site.sent_messages())) > 0:
             texts.append(f"The list of sent messages is incomplete: {sent} has {page.number(lost, 'damaged line')}.")
         if restored := self.site.list_restorations():
             texts.append(
@@ -107,7 +107,7 @@ class Subject:
         Args:
             purpose: the purpose of the training run; "": the page covers several runs.
         """
-        rows = [(title, self.said(key)) for key, title in _SAID.items() if key != "necessity"]
+        rows = [(title, self.find_statement(key)) for key, title in _SAID.items() if key != "necessity"]
         first = [("Purpose of the training", purpose)] if purpose else []
         return page.section("Responsibility and purpose", page.table((), [*first, *rows], "facts"))
 
@@ -121,7 +121,7 @@ class Subject:
         try:
             entries, rules = self._entries, self.rules
         except QuorateError as error:
-            return page.warning(page.plain(error.problem))
+            return page.warning(page.strip_recipe_details(error.problem))
         delta = self.site.setup.delta if rules is None else rules.delta
         spent = compute_spent(entries, delta)
         limits = (None, None) if rules is None else (rules.epsilon_total, rules.epsilon_year)
@@ -131,7 +131,7 @@ class Subject:
             for name, used, limit in zip(names, (spent.total, spent.year), limits, strict=True)
         ]
         charged = {each.training for each in entries}
-        uncharged = {each.get("training") for each in self.site.sent()} - charged
+        uncharged = {each.get("training") for each in self.site.sent_messages()} - charged
         without = dict.fromkeys(each.name for each in self.site.trainings() if each.id in uncharged)
         notes = [f"This site has counted these figures itself, at a delta of {delta:g}."] if charged else []
         notes += [f"Not included, because nothing limits their epsilon: {', '.join(without)}."] if without else []
@@ -148,13 +148,13 @@ class Subject:
         delta = self.site.setup.delta if self.rules is None else self.rules.delta
         return compute_spent(entries, delta).total if entries else None
 
-    def unrecorded(self, note: str) -> str:
+    def render_unrecorded_runs(self, note: str) -> str:
         """Render `note` and the run folders that have no training record as HTML; "" if there are none."""
         folders = [str(each.absolute()) for each in unrecorded_runs(self.site)]
         return page.paragraph(note) + page.commands(folders) if folders else ""
 
 
-def subject_of(home: Path) -> Subject:
+def load_subject(home: Path) -> Subject:
     """Load a site and its rules from the site's home folder.
 
     Raises:
@@ -170,7 +170,7 @@ def subject_of(home: Path) -> Subject:
     try:
         return Subject(site, rule_files.load(Path(site.setup.rules)))
     except QuorateError as error:
-        return Subject(site, None, f"The site's rules can't be read: {page.plain(error.problem)}")
+        return Subject(site, None, f"The site's rules can't be read: {page.strip_recipe_details(error.problem)}")
 
 
 def who_refused(found: Processing) -> str:
@@ -179,19 +179,19 @@ def who_refused(found: Processing) -> str:
     return "The site's rules do not allow it" if by in ("", "rules") else f"Refused by {by}"
 
 
-def kinds(messages: Sequence[Mapping[str, Any]]) -> str:
+def render_message_summary(messages: Sequence[Mapping[str, Any]]) -> str:
     """Render an HTML table of messages by kind, with their count, size and time span."""
     if not messages:
         return page.paragraph("No message was sent.")
     found = dict[str, list[Mapping[str, Any]]]()
     for each in messages:
-        found.setdefault(kind_of(each), []).append(each)
-    rows = [_amounts(kind, each) for kind, each in found.items()]
-    rows += [_amounts(_TOTAL, messages)] if len(rows) > 1 else []
+        found.setdefault(describe_message_kind(each), []).append(each)
+    rows = [_summary_row(kind, each) for kind, each in found.items()]
+    rows += [_summary_row(_TOTAL, messages)] if len(rows) > 1 else []
     return page.table(("What", "Messages", "Size", "When"), rows)
 
 
-def kind_of(message: Mapping[str, Any]) -> str:
+def describe_message_kind(message: Mapping[str, Any]) -> str:
     """Describe a message's content as "name: explanation"."""
     kind = str(message.get("kind", ""))
     if kind == STATISTICS:
@@ -199,11 +199,11 @@ def kind_of(message: Mapping[str, Any]) -> str:
     return _KINDS.get(kind, f"Others: {kind}")
 
 
-def _amounts(what: str, messages: Sequence[Mapping[str, Any]]) -> tuple[Cell, ...]:
+def _summary_row(what: str, messages: Sequence[Mapping[str, Any]]) -> tuple[Cell, ...]:
     """Return a table row with the description, count, total size and time span of some messages."""
     times = sorted(str(each.get("time", "")) for each in messages)
     names = (name for each in messages for name, value in each.get("numbers", {}).items() if value)
     named = dict.fromkeys(filter(None, (_NUMBERS.get(name, name) for name in names)))
     beside = f"\nwith these numbers: {', '.join(named)}" if named and what != _TOTAL else ""
-    size = units.size(bytes_of(messages)) if bytes_of(messages) else "only numbers"
+    size = units.size(total_bytes(messages)) if total_bytes(messages) else "only numbers"
     return what + beside, units.count(len(messages)), size, page.period(times[0], times[-1])

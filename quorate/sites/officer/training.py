@@ -12,7 +12,7 @@ from quorate.runs.federation.expected_privacy import strength
 from quorate.sites.officer import page
 from quorate.sites.officer.page import number
 from quorate.sites.officer.processing import AUDIT, Processing
-from quorate.sites.officer.site_sections import Subject, kind_of, kinds, who_refused
+from quorate.sites.officer.site_sections import Subject, describe_message_kind, render_message_summary, who_refused
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.exit_gate import DERIVABLE, ENCRYPTED_ROWS, OWN_NOISE, SERVER_NOISE
 
@@ -33,12 +33,12 @@ def training_page(subject: Subject, found: Processing, reference: str) -> str:
     parts += [subject.gaps(), subject.responsibility(training.purpose or "none is stated")]
     if found.took_part:
         parts += [
-            _data(found),
-            _left(found, reference),
-            _readers(found),
-            _protection(subject, found),
-            _remains(found),
-            _assessment(subject),
+            _data_section(found),
+            _sent_messages_section(found, reference),
+            _readers_section(found),
+            _protection_section(subject, found),
+            _stored_data_section(found),
+            _impact_assessment_section(subject),
         ]
     lead = f"Record of processing at {subject.name}"
     return page.page(f"Training “{training.name}”", lead, parts, _annex(found))
@@ -49,7 +49,7 @@ def _outcome(found: Processing) -> str:
     training = found.training
     if not found.took_part:
         if training.state == "refused":
-            return f"This site did not take part. {who_refused(found)}: {page.plain(training.why)}."
+            return f"This site did not take part. {who_refused(found)}: {page.strip_recipe_details(training.why)}."
         waits = {
             "asked": "A person at this site has to decide.",
             "accepted": "It has been accepted.",
@@ -62,9 +62,9 @@ def _outcome(found: Processing) -> str:
     )
     ends = {
         "ended": f"It has ended{': ' if training.why else ''}{training.why}.",
-        "failed": f"This site's part failed: {page.plain(training.details or training.why)}. {sent}",
+        "failed": f"This site's part failed: {page.strip_recipe_details(training.details or training.why)}. {sent}",
         "cancelled": "Later, the server has cancelled it.",
-        "refused": f"Later, it was stopped here: {page.plain(training.why)}.",
+        "refused": f"Later, it was stopped here: {page.strip_recipe_details(training.why)}.",
     }
     return (
         f"This site took part in this training: {when}. {ends.get(training.state, 'The training has not ended yet.')}"
@@ -84,7 +84,7 @@ def _summary(found: Processing) -> str:
     )
 
 
-def _data(found: Processing) -> str:
+def _data_section(found: Processing) -> str:
     """Render the section on the rows, people, columns and files that the training run used."""
     training = found.training
     people = "not counted: the rules name no column that tells people apart (person)"
@@ -113,7 +113,7 @@ def _data(found: Processing) -> str:
     return page.section("Data that were used", page.table((), rows, "facts"), page.paragraph(note))
 
 
-def _left(found: Processing, reference: str) -> str:
+def _sent_messages_section(found: Processing, reference: str) -> str:
     """Render the section "What left this site"."""
     told = "when this site is connected, with which version; how many rows it has; why it refuses a training or fails"
     if found.training.task == "table":
@@ -122,7 +122,7 @@ def _left(found: Processing, reference: str) -> str:
             told += "; of columns with few different values, those that at least five people have"
     return page.section(
         "What left this site",
-        kinds(found.messages),
+        render_message_summary(found.messages),
         page.paragraph(reference if found.messages else ""),
         page.paragraph(f"Besides, the server is told: {told}."),
     )
@@ -133,21 +133,21 @@ def _has_features(found: Processing) -> bool:
     return not any(each.get("kind") == "counts" for each in found.messages)
 
 
-def _readers(found: Processing) -> str:
+def _readers_section(found: Processing) -> str:
     """Render the section "Who could read what"."""
-    rows = [(_PARTIES.get(who, who.capitalize()), page.plain(what)) for who, what in found.training.readers.items()]
+    rows = [(_PARTIES.get(who, who.capitalize()), page.strip_recipe_details(what)) for who, what in found.training.readers.items()]
     note = "Here, a client is a site that takes part, and a sample is a row."
     return page.section("Who could read what", page.table(("Who", "What"), rows), page.paragraph(note))
 
 
-def _protection(subject: Subject, found: Processing) -> str:
+def _protection_section(subject: Subject, found: Processing) -> str:
     """Render the section "Measures that protect people"."""
     training = found.training
     decided = training.approver or "the site's rules"
     rows = [
         ("Encrypted connections", "Yes. Nobody on the way can read or change a message (TLS with certificates)."),
-        *(_of_updates(found, subject.compute_epsilon(training.id)) if found.updates or not found.statistics else ()),
-        *_of_statistics(found),
+        *(_update_protection_rows(found, subject.compute_epsilon(training.id)) if found.updates or not found.statistics else ()),
+        *_statistics_protection_rows(found),
         ("Control by this site", f"Accepted by {decided} on {page.day_and_time(training.decided)}."),
         ("Software", f"Quorate {training.quorate}" if training.quorate else "Quorate; the version was not recorded"),
     ]
@@ -155,13 +155,13 @@ def _protection(subject: Subject, found: Processing) -> str:
         "Measures that protect people",
         page.table((), rows, "facts"),
         Markup("<h3>Promised and measured</h3>"),
-        *_measured(subject.site.setup.data, found),
+        *_audit_results(subject.site.setup.data, found),
         Markup("<h3>Limits of this site</h3>"),
         subject.limits(),
     )
 
 
-def _of_updates(found: Processing, epsilon: float | None) -> Iterator[tuple[str, str]]:
+def _update_protection_rows(found: Processing, epsilon: float | None) -> Iterator[tuple[str, str]]:
     """Yield table rows on how updates were protected, from the exit gate's records, or for version 0.3 the recipe."""
     privacy = found.privacy
     if privacy is None:
@@ -193,11 +193,11 @@ def _of_updates(found: Processing, epsilon: float | None) -> Iterator[tuple[str,
         noisy.append("The server adds noise to the sum of the updates: it has to be trusted with that.")
     if noisy and epsilon is not None:
         noisy.append(f"Epsilon is at most {epsilon:.3g}: {strength(epsilon).partition(';')[0]}.")
-        noisy.append(_name_unit(found, bool(privacy.example_noise_multiplier)))
+        noisy.append(_describe_privacy_unit(found, bool(privacy.example_noise_multiplier)))
     yield "Differential privacy", " ".join(noisy) or "No. Nothing limits what the model may reveal about a single row."
 
 
-def _of_statistics(found: Processing) -> Iterator[tuple[str, str]]:
+def _statistics_protection_rows(found: Processing) -> Iterator[tuple[str, str]]:
     """Yield table rows on how the site's statistics were protected, if it has sent any."""
     if not found.statistics:
         return
@@ -215,7 +215,7 @@ def _of_statistics(found: Processing) -> Iterator[tuple[str, str]]:
     yield "Noise on statistics", "No. They are exact, and a server that chooses its questions may learn about a row."
 
 
-def _name_unit(found: Processing, of_examples: bool) -> str:
+def _describe_privacy_unit(found: Processing, of_examples: bool) -> str:
     """Return a sentence that says whether the epsilon holds for the whole site, each person, or each row."""
     if not of_examples:
         return "It holds for this site's data as a whole, compared with leaving them out."
@@ -224,7 +224,7 @@ def _name_unit(found: Processing, of_examples: bool) -> str:
     return "It holds for each row. For a person with several rows, it is larger."
 
 
-def _measured(data: str, found: Processing) -> Iterator[str]:
+def _audit_results(data: str, found: Processing) -> Iterator[str]:
     """Yield HTML for a leakage audit's results, or else for the command that runs one on the data folder `data`."""
     if found.measured is None:
         yield page.paragraph(
@@ -264,7 +264,7 @@ def _percent(share: float, interval: Mapping[str, float] | None = None) -> str:
     return f"{text} (between {100 * interval['low']:.0f} and {100 * interval['high']:.0f} %)"
 
 
-def _remains(found: Processing) -> str:
+def _stored_data_section(found: Processing) -> str:
     """Render the section "What is still stored"."""
     here = f"its folder was not recorded: look for folders with long names in {found.home.absolute()}"
     has_trained = bool(found.updates or not found.statistics)
@@ -283,11 +283,11 @@ def _remains(found: Processing) -> str:
     return page.section("What is still stored", page.table((), rows, "facts"), page.paragraph(note))
 
 
-def _assessment(subject: Subject) -> str:
+def _impact_assessment_section(subject: Subject) -> str:
     """Render the section that says where this page has what a data protection impact assessment needs."""
     rows = [
         ("Description of the processing", "all sections above"),
-        ("Necessity and proportionality", subject.said("necessity")),
+        ("Necessity and proportionality", subject.find_statement("necessity")),
         (
             "Risks for people",
             "for you to assess. “Who could read what” and “Promised and measured” say what could become known.",
@@ -303,7 +303,7 @@ def _annex(found: Processing) -> str:
         (
             page.day_and_time(str(each.get("time", ""))),
             str(each.get("round", "")),
-            kind_of(each).partition(":")[0],
+            describe_message_kind(each).partition(":")[0],
             units.count(int(str(each.get("bytes", 0)))),
             str(each.get("sha256", "")),
         )

@@ -12,8 +12,8 @@ from quorate.core.files import file_sha256, quote_path
 from quorate.runs.report.page import write_text_file
 from quorate.sites.officer import page
 from quorate.sites.officer.page import number
-from quorate.sites.officer.processing import Processing, processings
-from quorate.sites.officer.site_sections import subject_of
+from quorate.sites.officer.processing import Processing, list_processings
+from quorate.sites.officer.site_sections import load_subject
 from quorate.sites.site.site import Site
 
 _SHOWN = 20  # rows of a file that are named
@@ -39,12 +39,12 @@ def write(home: Path, day: str, person: str = "", to: Path | None = None) -> Pat
         raise DataError(f"`{day}` is not a valid date", "--withdrawn 2026-05-01") from error
     to = to or Path(f"withdrawn-{withdrawn}.html")
     page.require_html(to)
-    subject = subject_of(home)
+    subject = load_subject(home)
     site = subject.site
-    used = [each for each in processings(site) if each.took_part]
+    used = [each for each in list_processings(site) if each.took_part]
     column = "" if subject.rules is None else subject.rules.person
-    rows = _rows_now(used, person, column) if person else {}
-    found = [(each, _contained(each, rows) if person else "yes") for each in used]
+    rows = _find_person_rows(used, person, column) if person else {}
+    found = [(each, _was_person_included(each, rows) if person else "yes") for each in used]
     affected = [each for each, contained in found if contained != "no"]
     learnt = [each for each in affected if each.has_sent_updates or not each.end]
     whose = f"the person “{person}”" if person else "a person, or of the whole site"
@@ -52,24 +52,24 @@ def write(home: Path, day: str, person: str = "", to: Path | None = None) -> Pat
     parts = [
         page.section("In short", page.paragraph(_summary(learnt, withdrawn))),
         page.section(
-            "1. Which trainings used the data", *_trainings(found, withdrawn, person), subject.unrecorded(_UNRECORDED)
+            "1. Which trainings used the data", *_trainings_section(found, withdrawn, person), subject.render_unrecorded_runs(_UNRECORDED)
         ),
-        page.section("2. Stop the use", *_stop(site, affected, rows, person)),
-        page.section("3. Delete", *_delete(site, affected)),
-        page.section("4. What remains", *_remains(learnt)),
-        page.section("5. Retrain, if the models must forget the data", *_anew(learnt)),
+        page.section("2. Stop the use", *_stop_use_section(site, affected, rows, person)),
+        page.section("3. Delete", *_deletion_section(site, affected)),
+        page.section("4. What remains", *_remaining_models_section(learnt)),
+        page.section("5. Retrain, if the models must forget the data", *_retraining_section(learnt)),
     ]
     lead = f"For the data of {whose}, at {subject.name}"
     return write_text_file(page.page(f"Consent withdrawn on {shown}", lead, parts), to)
 
 
-def _rows_now(used: Sequence[Processing], person: str, column: str) -> dict[str, list[str]]:
+def _find_person_rows(used: Sequence[Processing], person: str, column: str) -> dict[str, list[str]]:
     """Return where a person currently appears in each file that training runs have read and that still exists."""
     files = dict.fromkeys(name for each in used for name in each.training.files)
-    return {name: _places(Path(name), person, column) for name in files if Path(name).is_file()}
+    return {name: _find_person_in_file(Path(name), person, column) for name in files if Path(name).is_file()}
 
 
-def _places(path: Path, person: str, column: str) -> list[str]:
+def _find_person_in_file(path: Path, person: str, column: str) -> list[str]:
     """Return "row R, column C" for each cell of a table file that equals `person`; [] if the file can't be read."""
     from quorate.tasks.columns.files import read
 
@@ -85,7 +85,7 @@ def _places(path: Path, person: str, column: str) -> list[str]:
     ]
 
 
-def _contained(found: Processing, rows: Mapping[str, Sequence[str]]) -> str:
+def _was_person_included(found: Processing, rows: Mapping[str, Sequence[str]]) -> str:
     """Return whether a training run used a person's rows: "yes", "no" or "unknown"."""
     files = found.training.files
     unchanged = [name for name, digest in files.items() if name in rows and digest and file_sha256(Path(name)) == digest]
@@ -104,7 +104,7 @@ def _summary(learnt: Sequence[Processing], withdrawn: date) -> str:
     return f"{text}. What was learnt can't be taken out of a model. This page says what can be done, in five steps."
 
 
-def _trainings(found: Sequence[tuple[Processing, str]], withdrawn: date, person: str) -> list[str]:
+def _trainings_section(found: Sequence[tuple[Processing, str]], withdrawn: date, person: str) -> list[str]:
     """Render the HTML table that says whether and when each training run used the data."""
     said = {
         "yes": "yes",
@@ -126,36 +126,36 @@ def _trainings(found: Sequence[tuple[Processing, str]], withdrawn: date, person:
     return [page.table(("Training", "When", "Used the data", "Before or after"), rows), page.paragraph(note)]
 
 
-def _stop(site: Site, affected: Sequence[Processing], rows: Mapping[str, Sequence[str]], person: str) -> list[str]:
+def _stop_use_section(site: Site, affected: Sequence[Processing], rows: Mapping[str, Sequence[str]], person: str) -> list[str]:
     """Render the HTML steps that stop further use of the data."""
     files = dict.fromkeys(name for each in affected for name in each.training.files)
-    where = [(name, _where(rows.get(name), person)) for name in files]
+    where = [(name, _describe_rows_to_delete(rows.get(name), person)) for name in files]
     running = [each.training.name for each in affected if each.training.state in ("training", "accepted")]
     steps = [
-        page.escaped("Delete the rows from the site's files. The next training run reads the files again.")
+        page.escape_html("Delete the rows from the site's files. The next training run reads the files again.")
         + (page.table(("File", "Rows to delete"), where) if where else ""),
-        page.escaped("Delete them from copies and backups of these files, as your own rules say."),
+        page.escape_html("Delete them from copies and backups of these files, as your own rules say."),
     ]
     if running:
         steps.insert(
             1,
-            page.escaped(
+            page.escape_html(
                 f"Still going on: {', '.join(running)}. End the process quorate federation attend before you delete the"
                 " rows, and start it again afterwards."
             ),
         )
     if not person:
         steps.append(
-            page.escaped(
+            page.escape_html(
                 "If the whole site withdraws, end the process quorate federation attend for good, and let the server's"
                 " operator revoke this site:"
             )
             + page.commands([f"quorate federation revoke FEDERATION {quote_path(site.setup.client or 'NAME')}"])
         )
-    return [page.listed(steps)]
+    return [page.numbered_list(steps)]
 
 
-def _where(places: Sequence[str] | None, person: str) -> str:
+def _describe_rows_to_delete(places: Sequence[str] | None, person: str) -> str:
     """Describe which rows of a file to delete; `places` is None if the file no longer exists."""
     if not person:
         return "those of the person, or the whole file"
@@ -165,7 +165,7 @@ def _where(places: Sequence[str] | None, person: str) -> str:
     return "\n".join(places[:_SHOWN]) + more if places else f"none: “{person}” does not appear in it today"
 
 
-def _delete(site: Site, affected: Sequence[Processing]) -> list[str]:
+def _deletion_section(site: Site, affected: Sequence[Processing]) -> list[str]:
     """Render the HTML steps that say which folders to delete, at the site and at the server."""
     folders = dict.fromkeys(str(each.folder.absolute()) for each in affected if each.folder is not None)
     names = ", ".join(dict.fromkeys(f"runs/{each.training.name}" for each in affected))
@@ -175,24 +175,24 @@ def _delete(site: Site, affected: Sequence[Processing]) -> list[str]:
         else page.paragraph("No recorded folder of these training runs still exists.")
     )
     steps = [
-        page.escaped("At this site, delete these folders. They hold the trained model and the last update:") + here,
-        page.escaped(
+        page.escape_html("At this site, delete these folders. They hold the trained model and the last update:") + here,
+        page.escape_html(
             f"Keep the other files in {site.home.absolute()}: {_KEPT}. They hold no rows. They prove what happened, and"
             " without them later trainings could exceed this site's limits."
         ),
     ]
     if names:
         steps.append(
-            page.escaped(
+            page.escape_html(
                 f"Ask the operator of the server to delete, in the folder of the queue, below {names}: the folder"
                 " replies, which holds single updates, if it exists; and clients.json and study.json, which say how"
                 " well the model fits each site's data."
             )
         )
-    return [page.listed(steps)]
+    return [page.numbered_list(steps)]
 
 
-def _remains(learnt: Sequence[Processing]) -> list[str]:
+def _remaining_models_section(learnt: Sequence[Processing]) -> list[str]:
     """Render the HTML section on the models that have learnt from the data, and their privacy protection."""
     if not learnt:
         return [page.paragraph("No model has learnt from these data.")]
@@ -214,18 +214,18 @@ def _remains(learnt: Sequence[Processing]) -> list[str]:
     ]
 
 
-def _anew(learnt: Sequence[Processing]) -> list[str]:
+def _retraining_section(learnt: Sequence[Processing]) -> list[str]:
     """Render the HTML steps for retraining the affected models without the data."""
     if not learnt:
         return [page.paragraph("That is not necessary.")]
     names = dict.fromkeys(each.training.name for each in learnt)
     return [
-        page.listed(
+        page.numbered_list(
             [
-                page.escaped("First complete step 2, at each site that has data of this person."),
-                page.escaped("The operator of the server repeats the trainings. They begin without the old models:")
+                page.escape_html("First complete step 2, at each site that has data of this person."),
+                page.escape_html("The operator of the server repeats the trainings. They begin without the old models:")
                 + page.commands([f"quorate federation repeat QUEUE {quote_path(name)}" for name in names]),
-                page.escaped(
+                page.escape_html(
                     "Then the operator and all sites delete the old models: the folders of step 3, those of the old"
                     " trainings at the server, and all copies."
                 ),

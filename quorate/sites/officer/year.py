@@ -10,8 +10,8 @@ from quorate.core import units
 from quorate.core.files import quote_path
 from quorate.sites.officer import page
 from quorate.sites.officer.page import Cell, number
-from quorate.sites.officer.processing import Processing, bytes_of, is_of, moment
-from quorate.sites.officer.site_sections import Subject, kinds, who_refused
+from quorate.sites.officer.processing import Processing, total_bytes, is_sent_in_year, parse_timestamp
+from quorate.sites.officer.site_sections import Subject, render_message_summary, who_refused
 from quorate.sites.site.exit_gate import ENCRYPTED_ROWS
 
 _UNRECORDED = (
@@ -29,20 +29,20 @@ def year_page(subject: Subject, chosen: Sequence[Processing], year: int, referen
     """
     took_part = [each for each in chosen if each.took_part]
     others = [each for each in chosen if not each.took_part]
-    messages = [each for found in took_part for each in found.messages if is_of(each, year)]
+    messages = [each for found in took_part for each in found.messages if is_sent_in_year(each, year)]
     refused = sum(each.training.state == "refused" for each in others)
     summary = (
         f"In {year}, this site took part in {number(len(took_part), 'training')}, and refused {refused}. It sent"
-        f" {number(len(messages), 'message')} with {units.size(bytes_of(messages))}."
+        f" {number(len(messages), 'message')} with {units.size(total_bytes(messages))}."
     )
     parts = [
         page.section("In short", page.paragraph(summary)),
         subject.gaps(),
         subject.responsibility(),
         page.section("Trainings that used this site's data", *_register(subject, took_part)),
-        page.section("Trainings that did not use this site's data", _others(others)),
-        page.section("Epsilon by month", _by_month(subject, took_part, year), subject.limits()),
-        page.section("What left this site", kinds(messages), page.paragraph(reference if messages else "")),
+        page.section("Trainings that did not use this site's data", _unused_trainings_table(others)),
+        page.section("Epsilon by month", _epsilon_by_month(subject, took_part, year), subject.limits()),
+        page.section("What left this site", render_message_summary(messages), page.paragraph(reference if messages else "")),
     ]
     return page.page(f"Register of trainings in {year}", f"Records of processing at {subject.name}", parts)
 
@@ -50,7 +50,7 @@ def year_page(subject: Subject, chosen: Sequence[Processing], year: int, referen
 def _register(subject: Subject, took_part: Sequence[Processing]) -> list[str]:
     """Render a table of the training runs that the site took part in, and the commands that show their details."""
     if not took_part:
-        return [page.paragraph("None."), subject.unrecorded(_UNRECORDED)]
+        return [page.paragraph("None."), subject.render_unrecorded_runs(_UNRECORDED)]
     heads = ("Training", "When", "Data", "Server can read", "Sent", "Epsilon at most", "State")
     names = Counter(each.training.name for each in took_part)
     unique = [each.training.name if names[each.training.name] == 1 else each.training.id for each in took_part]
@@ -59,7 +59,7 @@ def _register(subject: Subject, took_part: Sequence[Processing]) -> list[str]:
         page.table(heads, [_row(each, subject.compute_epsilon(each.training.id)) for each in took_part], "small"),
         page.paragraph("These commands write a page with the details of each training:"),
         page.commands([f"{command} {quote_path(each)}" for each in unique]),
-        subject.unrecorded(_UNRECORDED),
+        subject.render_unrecorded_runs(_UNRECORDED),
     ]
 
 
@@ -73,38 +73,38 @@ def _row(found: Processing, epsilon: float | None) -> tuple[Cell, ...]:
         f"{units.count(training.rows)} rows{people}\n{', '.join(training.columns)}",
         ("only the sum of all sites" if found.is_masked else "what this site has learnt")
         + ("; it holds this site's rows, encrypted" if found.count_protected(ENCRYPTED_ROWS) else ""),
-        f"{number(len(found.messages), 'message')}, {units.size(bytes_of(found.messages))}",
+        f"{number(len(found.messages), 'message')}, {units.size(total_bytes(found.messages))}",
         "no limit" if epsilon is None else f"{epsilon:.3g}",
         training.state if found.end else "goes on",
     )
 
 
-def _others(others: Sequence[Processing]) -> str:
+def _unused_trainings_table(others: Sequence[Processing]) -> str:
     """Render a table of the training runs that did not use the site's data, with the reasons."""
     rows = [
         (
             each.training.name,
             page.day(each.training.decided or each.training.offered),
             each.training.purpose or "none is stated",
-            _why(each),
+            _why_not_started(each),
         )
         for each in others
     ]
     return page.table(("Training", "When", "Purpose", "Why"), rows) if rows else page.paragraph("None.")
 
 
-def _why(found: Processing) -> str:
+def _why_not_started(found: Processing) -> str:
     training = found.training
     if training.state == "refused":
-        return f"{who_refused(found)}: {page.plain(training.why)}"
+        return f"{who_refused(found)}: {page.strip_recipe_details(training.why)}"
     return "The server has cancelled it." if training.state == "cancelled" else "It has not begun yet."
 
 
-def _by_month(subject: Subject, took_part: Sequence[Processing], year: int) -> str:
+def _epsilon_by_month(subject: Subject, took_part: Sequence[Processing], year: int) -> str:
     """Render a bar chart of the largest epsilon among the training runs that began in each month."""
     months = {f"{datetime(year, month, 1):%B}": 0.0 for month in range(1, 13)}
     for each in took_part:
-        start = moment(each.training.started)
+        start = parse_timestamp(each.training.started)
         if start is not None and start.year == year:
             months[f"{start:%B}"] = max(months[f"{start:%B}"], subject.compute_epsilon(each.training.id) or 0.0)
     note = (

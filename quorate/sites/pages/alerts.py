@@ -22,12 +22,12 @@ def expiry(what: str, ends: datetime, renewal: str) -> Iterator[str]:
         yield f"{what} {'ends' if ends > now else 'has ended'} on {ends:%Y-%m-%d}. To renew it: {renewal}."
 
 
-def named(names: Sequence[str]) -> str:
+def join_names(names: Sequence[str]) -> str:
     """Join names for a sentence, as in "a, b and c"."""
     return " and ".join(each for each in (", ".join(names[:-1]), *names[-1:]) if each)
 
 
-def just_now(problems: Sequence[Mapping[str, str]], running: Mapping[str, str]) -> Iterator[str]:
+def recent_problems(problems: Sequence[Mapping[str, str]], running: Mapping[str, str]) -> Iterator[str]:
     """Yield the problems that running training runs have had in the last minutes.
 
     Args:

@@ -47,10 +47,10 @@ class Events(Followed):
     """The `events.jsonl` of a queue or a site."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(folder / "events.jsonl", _EVENTS, self._keep)
+        super().__init__(folder / "events.jsonl", _EVENTS, self._remember_problem)
         self._problems: dict[tuple[str, str], dict[str, Any]] = {}
 
-    def _keep(self, line: dict[str, Any]) -> None:
+    def _remember_problem(self, line: dict[str, Any]) -> None:
         """Keep an event that needs attention, replacing an earlier equal one and dropping the oldest beyond the
         limit.
         """

@@ -25,18 +25,18 @@ _WIDTH, _HEIGHT, _LEFT, _BELOW = 600, 190, 52, 24  # of a chart, and of the room
 _STYLE, _SCRIPT = (Markup((_FOLDER / name).read_text(encoding="utf-8")) for name in ("page.css", "page.js"))
 
 
-def source(text: str) -> str:
+def hash_source(text: str) -> str:
     """Return the "hash-source" that allows an inline script or style in W3C's Content Security Policy Level 3."""
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
 
 
 POLICY = (
-    f"default-src 'none'; script-src {source(_SCRIPT)}; style-src {source(_STYLE)}; connect-src 'self';"
+    f"default-src 'none'; script-src {hash_source(_SCRIPT)}; style-src {hash_source(_STYLE)}; connect-src 'self';"
     " form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
 )
 
 
-def rendered(template: str, **values: Any) -> Markup:
+def render_template(template: str, **values: Any) -> Markup:
     """Render a live page's template; `Markup` values are inserted as they are, and all other text is escaped."""
     environment().filters.update(when=when, short=short, duration=format_duration, chart=chart, key=key)
     return Markup(render(f"sites/pages/templates/{template}", **values))
@@ -49,7 +49,7 @@ def document(title: str, content: Markup, said: str = "") -> str:
         said: the result message of the last submitted form, or a `Problem`.
     """
     more = {"style": _STYLE, "script": _SCRIPT, "zone": time.strftime("%Z, UTC%z")}
-    return rendered("frame.html", title=title, content=content, said=said, problem=isinstance(said, Problem), **more)
+    return render_template("frame.html", title=title, content=content, said=said, problem=isinstance(said, Problem), **more)
 
 
 def alert(text: str) -> Markup:
@@ -91,18 +91,18 @@ def chart(points: Sequence[tuple[float, float]], name: str) -> Markup:
         low, high = math.floor(10 * low) / 10, math.ceil(10 * high) / 10
     span, top, height = high - low, 10, _HEIGHT - _BELOW - 20
 
-    def y(value: float) -> float:
+    def y_coordinate(value: float) -> float:
         return top + (high - value) / span * height if span else top + height / 2
 
-    def write(value: float) -> str:
+    def format_value(value: float) -> str:
         return f"{value:.1%}" if name == "accuracy" else f"{value:.3g}"
 
-    return rendered(
+    return render_template(
         "chart.html",
-        placed=[(_LEFT + at / last * (_WIDTH - _LEFT - 6), y(value)) for at, value in points],
-        marks=[(y(value), write(value)) for value in ({low, high} if span else {low})],
+        placed=[(_LEFT + at / last * (_WIDTH - _LEFT - 6), y_coordinate(value)) for at, value in points],
+        marks=[(y_coordinate(value), format_value(value)) for value in ({low, high} if span else {low})],
         name=name,
-        ends=[(points[place][0], write(values[place])) for place in (0, -1)],
+        ends=[(points[place][0], format_value(values[place])) for place in (0, -1)],
         last=last,
         width=_WIDTH,
         height=_HEIGHT,

@@ -24,9 +24,9 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.report.study.summary import describe_quality
 from quorate.sites.pages import markup
-from quorate.sites.pages.alerts import SOON, expiry, is_recent, just_now, named
+from quorate.sites.pages.alerts import SOON, expiry, is_recent, recent_problems, join_names
 from quorate.sites.pages.followed import Events
-from quorate.sites.pages.server import Page, required
+from quorate.sites.pages.server import Page, require_field
 from quorate.sites.queue.entries import OVER, Entry, Queue
 from quorate.statistics.results import read_study
 
@@ -79,11 +79,11 @@ class _View:
         ]
         alerts = [
             *filter(None, [background.failures()]),
-            *_standing(running, events),
+            *_stalled_alerts(running, events),
             *self._alerts(entries, sites, problems),
         ]
         alerts, name = list(dict.fromkeys(alerts)), self.identity.federation
-        return f"({len(alerts)}) {name}" if alerts else name, markup.rendered(
+        return f"({len(alerts)}) {name}" if alerts else name, markup.render_template(
             "operator.html",
             federation=name,
             alerts=alerts,
@@ -95,13 +95,13 @@ class _View:
             version=VERSION,
             events=events[:_EVENTS],
             problems=problems,
-            undecided=_undecided(entries, sites),
+            undecided=_trainings_awaiting_decision(entries, sites),
             folder=quote_path(self.queue.folder),
         )
 
     def act(self, form: Mapping[str, str]) -> str:
         """Handle a submitted form: start, cancel or repeat a training run, or change its priority."""
-        name, what = required(form, "training"), required(form, "do")
+        name, what = require_field(form, "training"), require_field(form, "do")
         if what == "cancel":
             return f"The training {self.queue.cancel(name).name} is cancelled."
         if what == "start":
@@ -109,7 +109,7 @@ class _View:
         if what == "repeat":
             return f"The training {name} is repeated as {self.queue.repeat(name).name}."
         if what == "priority":
-            given = required(form, "priority")
+            given = require_field(form, "priority")
             try:
                 entry = self.queue.prioritise(name, int(given))
             except ValueError as error:
@@ -146,7 +146,7 @@ class _View:
         for entry in entries:
             if entry.state == "failed" and is_recent(entry.ended):
                 yield f"The training {entry.name} has failed: {entry.why}"
-        yield from just_now(problems, {each.name: each.started for each in entries if each.state == "running"})
+        yield from recent_problems(problems, {each.name: each.started for each in entries if each.state == "running"})
         refusing: dict[tuple[str, str, str], list[str]] = {}
         for site in sites:
             for training, decision in site["trainings"].items():
@@ -154,9 +154,9 @@ class _View:
                     refusing.setdefault((training, decision["state"], decision["why"]), []).append(site["name"])
         for (training, state, why), names in refusing.items():
             what = "is refused by" if state == "refused" else "has failed at"
-            yield f"The training {training} {what} {named(names)}: {why}"
+            yield f"The training {training} {what} {join_names(names)}: {why}"
         if away := [site["name"] for site in sites if site["state"] == "away"]:
-            yield f"Not connected: {named(away)}. `quorate federation attend` has to run there."
+            yield f"Not connected: {join_names(away)}. `quorate federation attend` has to run there."
         folder = quote_path(self.identity.folder)
         for site in sites:
             if site["state"] != "revoked":
@@ -168,7 +168,7 @@ class _View:
         yield from expiry("This server's certificate", x509.expires(self.identity.cert), command)
 
 
-def _undecided(entries: Sequence[Entry], sites: Sequence[Mapping[str, Any]]) -> set[str]:
+def _trainings_awaiting_decision(entries: Sequence[Entry], sites: Sequence[Mapping[str, Any]]) -> set[str]:
     """Return the names of the training runs that are waiting for the decision of a connected site."""
     return {
         entry.name
@@ -179,7 +179,7 @@ def _undecided(entries: Sequence[Entry], sites: Sequence[Mapping[str, Any]]) -> 
     }
 
 
-def _standing(running: Sequence[tuple[Entry, Progress]], events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def _stalled_alerts(running: Sequence[tuple[Entry, Progress]], events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Yield an alert for each stalled training run, with its most recent event."""
     for entry, far in running:
         if far.still:

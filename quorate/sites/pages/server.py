@@ -62,7 +62,7 @@ class Page:
 
 
 @dataclass
-class _Shown:
+class _ServedPage:
     """A page that is being served, with its access control.
 
     Args:
@@ -86,7 +86,7 @@ class _Shown:
 
 
 class _Handler(RequestHandler):
-    shown: _Shown
+    shown: _ServedPage
     timeout, max_body, common_headers = _SECONDS, _FORM_BYTES, _HEADERS
 
     def check_sender(self) -> None:
@@ -164,7 +164,7 @@ class _Handler(RequestHandler):
 
 
 @contextmanager
-def shown_at(address: str, page: Page, log: Log, allowed_hosts: Sequence[str] = ()) -> Iterator[str]:
+def serve_page(address: str, page: Page, log: Log, allowed_hosts: Sequence[str] = ()) -> Iterator[str]:
     """Serve a live page at `address` while the context is open; log and yield its URL, which contains the token.
 
     Args:
@@ -175,7 +175,7 @@ def shown_at(address: str, page: Page, log: Log, allowed_hosts: Sequence[str] = 
         QuorateError: if the address is invalid, or can't be listened on.
     """
     host, port = parse_address(f"{_LOCAL}:{address}" if address.isdigit() else address, min_port=0)
-    shown = _Shown(page, AllowedHosts(host, parse_names(allowed_hosts)))
+    shown = _ServedPage(page, AllowedHosts(host, parse_names(allowed_hosts)))
     try:
         server = LimitedServer((host, port), _Handler.bind(shown=shown), _CONNECTIONS)
     except OSError as error:
@@ -198,7 +198,7 @@ def shown_at(address: str, page: Page, log: Log, allowed_hosts: Sequence[str] = 
         yield url
 
 
-def required(form: Mapping[str, str], name: str) -> str:
+def require_field(form: Mapping[str, str], name: str) -> str:
     """Return a field of a form.
 
     Raises:

@@ -15,9 +15,9 @@ from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.client import COUNTS
 from quorate.sites.pages import markup
-from quorate.sites.pages.alerts import expiry, is_recent, just_now
+from quorate.sites.pages.alerts import expiry, is_recent, recent_problems
 from quorate.sites.pages.followed import Events, Followed
-from quorate.sites.pages.server import Page, required
+from quorate.sites.pages.server import Page, require_field
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.rules_in_words import sentences
@@ -91,9 +91,9 @@ class _View:
 
     def __post_init__(self) -> None:
         self.events = Events(self.site.home)
-        self.sent = Followed(self.site.home / "sent.jsonl", _REPLIES, self._count)
+        self.sent = Followed(self.site.home / "sent.jsonl", _REPLIES, self._add_to_totals)
 
-    def _count(self, line: dict[str, Any]) -> None:
+    def _add_to_totals(self, line: dict[str, Any]) -> None:
         """Add a sent reply to the totals of its training run."""
         total = self.totals.setdefault(line["training"], Sent())
         total.replies, total.bytes, total.last = total.replies + 1, total.bytes + line["bytes"], line["time"]
@@ -121,7 +121,7 @@ class _View:
         charged = set() if unknown else {each.training for each in self.site.account().values()}
         asked = [each for each in trainings if each.state == "asked"][::-1]
         title = f"{identity.name} in {identity.federation}"
-        return f"({len(alerts) + len(asked)}) {title}" if alerts or asked else title, markup.rendered(
+        return f"({len(alerts) + len(asked)}) {title}" if alerts or asked else title, markup.render_template(
             "site.html",
             identity=identity,
             connected=self.connected(),
@@ -147,19 +147,19 @@ class _View:
 
     def act(self, form: Mapping[str, str]) -> str:
         """Handle a submitted form: approve or refuse a training run."""
-        what, who = required(form, "do"), form.get("who", "").strip()[:80]
+        what, who = require_field(form, "do"), form.get("who", "").strip()[:80]
         if what not in ("approve", "refuse"):
             raise RecipeError(f"this page can't do {what[:40]!r}")
         if not who:
             raise RecipeError("your name is missing; it is kept with the decision")
         refuses = what == "refuse"
         training = self.site.decide(
-            required(form, "training"), refuses, form.get("why", "").strip()[:500], f"{who} (on this site's page)"
+            require_field(form, "training"), refuses, form.get("why", "").strip()[:500], f"{who} (on this site's page)"
         )
         return f"This site {'does not take part' if refuses else 'takes part'} in the training {training.name}."
 
     def _budgets(self, rules: Rules | None) -> list[Budget]:
-        spent = self.site.spent()
+        spent = self.site.spent_epsilon()
         total, year = (None, None) if rules is None else (rules.epsilon_total, rules.epsilon_year)
         return [Budget("in the last 365 days", year, spent.year), Budget("since the beginning", total, spent.total)]
 
@@ -179,7 +179,7 @@ class _View:
         for each in trainings:
             if each.state == "failed" and is_recent(each.ended):
                 yield f"This site's part in {each.name} has failed: {each.details or each.why}"
-        yield from just_now(problems, {each.name: each.started for each in trainings if each.state == "training"})
+        yield from recent_problems(problems, {each.name: each.started for each in trainings if each.state == "training"})
         for budget in budgets:
             if budget.limit is not None and budget.spent >= _NEARLY * budget.limit:
                 left = f"{budget.left:.2g} of {budget.limit:g}"

@@ -128,7 +128,7 @@ class Board:
         before, site.decisions, site.quorate = site.decisions, report.decisions, report.quorate
         for id, decision in report.decisions.items():
             if decision != before.get(id) and id in self._offers:
-                self._decided(number, self._offers[id].name, decision)
+                self._log_decision(number, self._offers[id].name, decision)
         self.changed.set()
         site.reporting = True
         try:
@@ -143,7 +143,7 @@ class Board:
         ]
         return Notice(revision=self._revision, trainings=tuple(offers), over=dict(list(self.over.items())[-_OVER:]))
 
-    def _decided(self, number: int, training: str, decision: Decision) -> None:
+    def _log_decision(self, number: int, training: str, decision: Decision) -> None:
         name = self._name(number)
         if decision.state in ("refused", "failed"):
             what = "refuses" if decision.state == "refused" else "has failed"

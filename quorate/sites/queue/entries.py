@@ -109,7 +109,7 @@ class Queue:
 
     def entries(self) -> list[Entry]:
         """Return all training runs: running and waiting ones in queue order, then ended ones, the most recent first."""
-        with self._locked(shared=True):
+        with self._file_lock(shared=True):
             found = self._read()
         open_ones = sorted(
             (each for each in found if each.state not in OVER),
@@ -128,18 +128,18 @@ class Queue:
     def refresh(self) -> list[Entry]:
         """Scan the folder for new, changed and deleted recipes, update the queue, and return all its entries."""
 
-        def changed(found: list[Entry]) -> list[Entry]:
+        def sync_with_folder(found: list[Entry]) -> list[Entry]:
             known = {each.recipe for each in found}
             self.digests = self._read_digests(known)  # under the lock, or a recipe just submitted would seem deleted
             for each in found:
-                self._follow(each, self.digests.get(each.recipe, ""))
+                self._apply_file_change(each, self.digests.get(each.recipe, ""))
             for file, digest in self.digests.items():
                 if file not in known:
                     name = _unused_name(file.removesuffix(".toml"), {each.name for each in found})
                     found.append(Entry(name=name, recipe=file, digest=digest, submitted=now()))
             return found
 
-        self.change(changed)
+        self.change(sync_with_folder)
         return self.entries()
 
     def _read_digests(self, known: Collection[str]) -> dict[str, str]:
@@ -154,7 +154,7 @@ class Queue:
                     digests[file] = _UNREADABLE
         return digests
 
-    def _follow(self, entry: Entry, digest: str) -> None:
+    def _apply_file_change(self, entry: Entry, digest: str) -> None:
         """Update an entry that has not started after its recipe file changed; an empty `digest` means it was
         deleted.
         """
@@ -170,7 +170,7 @@ class Queue:
 
     def change(self, change: Callable[[list[Entry]], list[Entry]]) -> None:
         """Update the queue under its file lock, replacing the list of entries with the result of `change`."""
-        with self._locked():
+        with self._file_lock():
             before = self._read()
             old = [each.model_dump() for each in before]
             after = change(before)
@@ -186,14 +186,14 @@ class Queue:
         """Set fields of an entry and return True, unless it has ended or its recipe has changed since it was read."""
         facts, done = {key: _valid_text(each) if isinstance(each, str) else each for key, each in facts.items()}, False
 
-        def changed(found: list[Entry]) -> list[Entry]:
+        def update_if_current(found: list[Entry]) -> list[Entry]:
             nonlocal done
             for place, each in enumerate(found):
                 if (each.name, each.digest) == (entry.name, entry.digest) and each.state not in OVER:
                     found[place], done = each.model_copy(update=facts), True
             return found
 
-        self.change(changed)
+        self.change(update_if_current)
         return done
 
     def submit(self, recipe: Path, name: str = "", priority: int = 0) -> Entry:
@@ -230,12 +230,12 @@ class Queue:
         salt = secrets.token_hex(8)
         again = Entry(name="", recipe=entry.recipe, priority=entry.priority, digest=entry.digest, salt=salt)
 
-        def added(found: list[Entry]) -> list[Entry]:
+        def append_repetition(found: list[Entry]) -> list[Entry]:
             runs = {each.name for each in (self.folder / "runs").glob("*")}  # an older queue.json may not know all
             again.name, again.submitted = _unused_name(entry.name, runs | {each.name for each in found}), now()
             return [*found, again]
 
-        self.change(added)
+        self.change(append_repetition)
         return again
 
     def start(self, name: str) -> Entry:
@@ -313,7 +313,7 @@ class Queue:
         self.folder.mkdir(parents=True, exist_ok=True)
         with ExitStack() as held:
             try:
-                with self._locked():  # `is_served` takes the server's lock for a moment
+                with self._file_lock():  # `is_served` takes the server's lock for a moment
                     held.enter_context(locks.lock_file(self.folder / "serving", wait=False))
             except BlockingIOError as error:
                 raise RunError(f"another process serves `{self.folder}`", "end that process first") from error
@@ -322,13 +322,13 @@ class Queue:
     def is_served(self) -> bool:
         """Return whether a server currently holds the queue's server lock."""
         try:
-            with self._locked(shared=True), locks.lock_file(self.folder / "serving", shared=True, wait=False):
+            with self._file_lock(shared=True), locks.lock_file(self.folder / "serving", shared=True, wait=False):
                 return False
         except BlockingIOError:
             return True
 
     @contextmanager
-    def _locked(self, shared: bool = False) -> Iterator[None]:
+    def _file_lock(self, shared: bool = False) -> Iterator[None]:
         """Hold the lock that guards `queue.json` while the context is open."""
         with locks.lock_file(self.folder / "lock", shared=shared):
             yield

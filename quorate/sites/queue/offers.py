@@ -14,7 +14,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.protocol import LONGEST_NAME, MOST_OFFERED, Offer
 from quorate.sites.queue.board import Board
 from quorate.sites.queue.entries import OVER, Entry, Queue, now
-from quorate.sites.queue.recipes import id_of, least, least_for_round, resolved
+from quorate.sites.queue.recipes import compute_training_id, min_clients_to_start, min_clients_per_round, load_queued_recipe
 
 _SETTLING = 2.0  # seconds for which a recipe has to stay unchanged: half of a file may be valid, and lack [privacy]
 
@@ -55,12 +55,12 @@ def open_training(queue: Queue, entry: Entry, clients: int) -> OpenTraining:
         raise RecipeError(f"a training's name has at most {LONGEST_NAME} characters", "rename the file")
     if queue.has_begun(entry.name):
         recipe = run_folder.read_run_recipe(queue.run(entry.name))
-        needed = least(path, recipe) if queue.digests.get(entry.recipe) == entry.digest else least_for_round(recipe)
+        needed = min_clients_to_start(path, recipe) if queue.digests.get(entry.recipe) == entry.digest else min_clients_per_round(recipe)
     else:
-        recipe = resolved(path, entry.name, clients)
-        needed = least(path, recipe)
+        recipe = load_queued_recipe(path, entry.name, clients)
+        needed = min_clients_to_start(path, recipe)
     offer = Offer(
-        id=id_of(entry.name, entry.digest + entry.salt, recipe.workers), name=entry.name, recipe=recipe.to_toml()
+        id=compute_training_id(entry.name, entry.digest + entry.salt, recipe.workers), name=entry.name, recipe=recipe.to_toml()
     )
     return OpenTraining(entry, recipe, offer, needed, clients)
 
@@ -96,7 +96,7 @@ class Offers:
             if entry.state in OVER:
                 if known is not None:
                     self._board.over[known.offer.id] = entry.why
-            elif len(found) < MOST_OFFERED and (training := self._read(entry, known, clients)) is not None:
+            elif len(found) < MOST_OFFERED and (training := self._load_training(entry, known, clients)) is not None:
                 found[entry.name] = training
         self.open = found
         self.publish()
@@ -124,7 +124,7 @@ class Offers:
                     Problem(f"`{file}` has changed too late for this training: `{repeat}` uses it"), users[0].name
                 )
 
-    def _read(self, entry: Entry, known: OpenTraining | None, clients: int) -> OpenTraining | None:
+    def _load_training(self, entry: Entry, known: OpenTraining | None, clients: int) -> OpenTraining | None:
         """Return an entry with its parsed recipe; None if the file may still be being written, or can't be used."""
         if known is not None and (
             entry.name == self.running or (known.entry.digest, known.clients) == (entry.digest, clients)

@@ -21,7 +21,7 @@ _USUAL, _HOLDING = "key_holders", ("key_holders", "homomorphic")
 _MOST_HOLDERS = 5  # if a recipe says nothing
 
 
-def resolved(path: Path, name: str, clients: int) -> Recipe:
+def load_queued_recipe(path: Path, name: str, clients: int) -> Recipe:
     """Load a queued recipe for the federation's size; unless it sets `cohort`, a round uses all clients.
 
     Args:
@@ -44,7 +44,7 @@ def resolved(path: Path, name: str, clients: int) -> Recipe:
     whole |= {"program": program}
     recipe = recipes.resolve(whole, name, folder)
     require_federated(recipe)
-    if (held := _with_holders(recipe, least(path, recipe))) is not None:
+    if (held := _limit_key_holders(recipe, min_clients_to_start(path, recipe))) is not None:
         whole["privacy"] = {**whole["privacy"], "secure_aggregation": held}
         recipe = recipes.resolve(whole, name, folder)
     if not is_settled(recipe):
@@ -52,7 +52,7 @@ def resolved(path: Path, name: str, clients: int) -> Recipe:
     return recipe
 
 
-def _with_holders(recipe: Recipe, needed: int) -> dict[str, Any] | None:
+def _limit_key_holders(recipe: Recipe, needed: int) -> dict[str, Any] | None:
     """Return a `secure_aggregation` table limited to `needed` key holders; None if no limit is necessary.
 
     Args:
@@ -65,12 +65,12 @@ def _with_holders(recipe: Recipe, needed: int) -> dict[str, Any] | None:
     return None if needed >= min(_MOST_HOLDERS, recipe.workers) else {**table, "holders": needed}
 
 
-def least(path: Path, recipe: Recipe) -> int:
+def min_clients_to_start(path: Path, recipe: Recipe) -> int:
     """Return how many clients a training run needs: the `cohort` in its file, and at least what a round needs."""
-    return max(least_for_round(recipe), int(read_recipe(path)[1].get("program", {}).get("cohort", 0)))
+    return max(min_clients_per_round(recipe), int(read_recipe(path)[1].get("program", {}).get("cohort", 0)))
 
 
-def least_for_round(recipe: Recipe) -> int:
+def min_clients_per_round(recipe: Recipe) -> int:
     """Return how many clients a round needs."""
     privacy = recipe.privacy
     return max(int(recipe.program.keywords.get("quorum", 1)), privacy.min_clients if privacy.secure_aggregation else 1)
@@ -83,7 +83,7 @@ def with_cohort(recipe: Recipe, cohort: int) -> Recipe:
     return recipes.resolve(whole, recipe.name, recipe.folder)
 
 
-def id_of(name: str, digest: str, workers: int) -> str:
+def compute_training_id(name: str, digest: str, workers: int) -> str:
     """Return the id by which clients identify a training run; it is stable across server restarts.
 
     Args:

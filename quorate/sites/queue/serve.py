@@ -60,11 +60,11 @@ class _Outcome(NamedTuple):
     text: str
 
 
-def _failed(why: str) -> _Outcome:
+def _failure_outcome(why: str) -> _Outcome:
     return _Outcome("failed", why, Problem(f"failed: {why}"))
 
 
-def _interrupted(why: str) -> _Outcome:
+def _interruption_outcome(why: str) -> _Outcome:
     """Return the outcome that puts an interrupted training run back into the waiting state."""
     return _Outcome("waiting", why, Problem(f"interrupted: {why}"))
 
@@ -85,8 +85,8 @@ class QueueServer:
     log: Log = log_to_stderr
 
     def __post_init__(self) -> None:
-        self.board = Board(lambda: self.identity.registry, self._note)
-        self._offers = Offers(self.queue, self.board, self._note)
+        self.board = Board(lambda: self.identity.registry, self._log_event)
+        self._offers = Offers(self.queue, self.board, self._log_event)
         self._unwritten = deque[tuple[str, str]](maxlen=_UNWRITTEN)
         self._writing = threading.Lock()  # the thread of a training's program logs, too
         self._expected, self._started, self._paused_until = set[str](), 0.0, 0.0
@@ -105,10 +105,10 @@ class QueueServer:
             async with shared_port(always, self.identity, FederationSettings(), address) as port:
                 listening_log(self.identity, address, self._print)(port)
                 self._started = time.monotonic()
-                watching = background.start_task(self._watch(), "queue watcher", self._note)
+                watching = background.start_task(self._watch(), "queue watcher", self._log_event)
                 try:
                     while True:
-                        await self._run(*await self._next())
+                        await self._run(*await self._wait_for_next_training())
                 finally:
                     watching.cancel()
                     self.board.end()
@@ -124,7 +124,7 @@ class QueueServer:
 
     # The log
 
-    def _note(self, text: str, training: str = "") -> None:
+    def _log_event(self, text: str, training: str = "") -> None:
         """Log an event, and add it to the queue's events as soon as that is possible."""
         self._print(type(text)(f"{training}: {text}") if training else text)
         self._unwritten.append((text, training))
@@ -146,9 +146,9 @@ class QueueServer:
     async def _watch(self) -> None:
         """Poll the queue for changes, and store the state of the clients, until cancelled."""
         while True:
-            with background.suppress_and_report("reading the queue", self._note):
+            with background.suppress_and_report("reading the queue", self._log_event):
                 self._refresh()
-            with background.suppress_and_report("storing the state of the sites", self._note):
+            with background.suppress_and_report("storing the state of the sites", self._log_event):
                 self.board.note_departures(self._offers.running)
                 if (sites := self.board.sites()) != self.queue.sites(warn=False):
                     self.queue.save_sites(sites)
@@ -158,7 +158,7 @@ class QueueServer:
     def _refresh(self) -> None:
         self._offers.refresh(len(self.identity.registry.clients))
 
-    def _explain(self, training: OpenTraining, why: str) -> bool:
+    def _set_waiting_reason(self, training: OpenTraining, why: str) -> bool:
         """Store why a training run is waiting, and return whether the reason has changed."""
         if why == training.entry.why:
             return False
@@ -166,7 +166,7 @@ class QueueServer:
         training.entry.why = why
         return True
 
-    def _store(self, training: OpenTraining, outcome: _Outcome) -> None:
+    def _store_outcome(self, training: OpenTraining, outcome: _Outcome) -> None:
         """Store and log the outcome of a training run."""
         facts = {"state": outcome.state, "why": outcome.why, "ended" if outcome.state in OVER else "submitted": now()}
         if outcome.state == "finished":  # also if it was cancelled in the last moment
@@ -174,17 +174,17 @@ class QueueServer:
         else:
             self.queue.advance(training.entry, **facts)
         training.entry.state = outcome.state
-        self._note(outcome.text, training.entry.name)
+        self._log_event(outcome.text, training.entry.name)
 
     # Before a training
 
-    async def _next(self) -> tuple[OpenTraining, list[int]]:
+    async def _wait_for_next_training(self) -> tuple[OpenTraining, list[int]]:
         """Wait until a training run can start, mark it as running, and return it with the clients that take part."""
         while True:
             self.board.changed.clear()
             if time.monotonic() >= self._paused_until:
                 background.clear(_DISK)
-                with background.suppress_and_report("choosing the next training", self._note):
+                with background.suppress_and_report("choosing the next training", self._log_event):
                     for training in list(self._offers.open.values()):
                         tally = self._tally(training)
                         if self._can_begin(training, tally) and self._begin(training, tally):
@@ -195,7 +195,7 @@ class QueueServer:
 
     def _tally(self, training: OpenTraining) -> Tally:
         """Group the clients by their decision; just after a restart, those expected to reconnect count as undecided."""
-        tally, names = self.board.tally(training.offer.id, training.recipe.workers), self._names()
+        tally, names = self.board.tally(training.offer.id, training.recipe.workers), self._client_names()
         if time.monotonic() - self._started >= _RETURNING:
             return tally
         back = [each for each in tally.absent if names[each] in self._expected]
@@ -203,12 +203,12 @@ class QueueServer:
             tally, undecided=tally.undecided + back, absent=[each for each in tally.absent if each not in back]
         )
 
-    def _names(self) -> list[str]:
+    def _client_names(self) -> list[str]:
         return [each.name for each in self.identity.registry.clients]
 
-    def _too_few(self, training: OpenTraining, tally: Tally) -> str:
+    def _describe_too_few(self, training: OpenTraining, tally: Tally) -> str:
         """Describe how many clients take part in a training run, and why the others don't."""
-        return reasons.too_few(tally, training.needed, self._names(), self.queue.command("repeat", training.entry.name))
+        return reasons.describe_too_few(tally, training.needed, self._client_names(), self.queue.command("repeat", training.entry.name))
 
     def _is_finished(self, training: OpenTraining) -> bool:
         """Return whether a training run already has its result, so that the server only has to inform the clients."""
@@ -228,35 +228,35 @@ class QueueServer:
         if len(tally.willing) < training.needed:
             training.enough_since = None
             if tally.ended and tally.able < training.needed:
-                self._store(training, _failed(self._too_few(training, tally)))
+                self._store_outcome(training, _failure_outcome(self._describe_too_few(training, tally)))
             else:
-                self._explain(training, self._too_few(training, tally))
+                self._set_waiting_reason(training, self._describe_too_few(training, tally))
             return False
         training.enough_since = training.enough_since or moment
         if entry.without_undecided or self.queue.has_begun(entry.name):
             return not tally.undecided or moment - training.enough_since > _GATHERING
         if not tally.asking and not tally.undecided:
             return True
-        why = reasons.undecided(tally, self._names(), self.queue.command("start", entry.name))
-        self._explain(training, why)
+        why = reasons.describe_undecided(tally, self._client_names(), self.queue.command("start", entry.name))
+        self._set_waiting_reason(training, why)
         if why != training.logged and (tally.asking or moment - training.enough_since > _GATHERING):
             training.logged = why
-            self._note(f"waits: {why}", entry.name)
+            self._log_event(f"waits: {why}", entry.name)
         return False
 
     def _begin(self, training: OpenTraining, tally: Tally) -> bool:
         """Mark a training run as running; return False if it was cancelled or changed since the last poll."""
-        entry, names = training.entry, self._names()
-        without = "" if self._is_finished(training) else reasons.left_out(tally, names)
+        entry, names = training.entry, self._client_names()
+        without = "" if self._is_finished(training) else reasons.describe_left_out(tally, names)
         attempts = entry.attempts + 1
         if not self.queue.advance(entry, state="running", why="", attempts=attempts, started=entry.started or now()):
             return False
         training.entry = entry.model_copy(update={"state": "running", "why": "", "attempts": attempts})
         self._offers.running = entry.name
         self._offers.publish()
-        self._note("begins" if attempts == 1 else "continues", entry.name)
+        self._log_event("begins" if attempts == 1 else "continues", entry.name)
         if without:
-            self._note(f"without some clients: {without}", entry.name)
+            self._log_event(f"without some clients: {without}", entry.name)
         return True
 
     # During a training
@@ -274,12 +274,12 @@ class QueueServer:
                 task.cancel()
             await asyncio.gather(serving, stopping, return_exceptions=True)
         while self._offers.running:
-            with background.suppress_and_report("storing the end of a training", self._note):
-                self._store(training, outcome)
+            with background.suppress_and_report("storing the end of a training", self._log_event):
+                self._store_outcome(training, outcome)
                 self._offers.running = ""
             if self._offers.running:
                 await asyncio.sleep(_LOOK)
-        with background.suppress_and_report("reading the queue", self._note):
+        with background.suppress_and_report("reading the queue", self._log_event):
             self._refresh()
         self._offers.publish()
 
@@ -293,30 +293,30 @@ class QueueServer:
             elif "cohort" in recipe.program.keywords:
                 recipe = with_cohort(recipe, cohort)
             result = await serve_with_control_port(
-                recipe, self.identity, where, self.data, self.ports, log=lambda text: self._note(text, name)
+                recipe, self.identity, where, self.data, self.ports, log=lambda text: self._log_event(text, name)
             )
         except Stopped as error:
             return _Outcome("cancelled", error.problem, Problem(error.problem))
         except NoClientsLeft as error:
             if not recipe.plan(recipe.workers).trains:  # all sums of a study have the same sites
                 training.needed = max(training.needed, int(recipe.program.keywords.get("cohort") or 0))
-            return _interrupted(error.problem)
+            return _interruption_outcome(error.problem)
         except (Exception, SystemExit) as error:  # a recipe can name code
-            return self._judge(training, error)
+            return self._outcome_after_error(training, error)
         accuracy = result.get("accuracy")
         return _Outcome("finished", "", "finished" + ("" if accuracy is None else f": test accuracy {accuracy:.4f}"))
 
-    def _judge(self, training: OpenTraining, error: BaseException) -> _Outcome:
+    def _outcome_after_error(self, training: OpenTraining, error: BaseException) -> _Outcome:
         """Decide whether a training run that raised an error is retried or has failed, and return that outcome."""
         why = error.problem if isinstance(error, QuorateError) else background.describe(error)
         if _is_disk_full(error):
             self._paused_until = time.monotonic() + _DISK_PAUSE
-            background.report(_DISK, f"the disk is full; the queue tries again in {_DISK_PAUSE:g} seconds", self._note)
-            return _interrupted(why)
+            background.report(_DISK, f"the disk is full; the queue tries again in {_DISK_PAUSE:g} seconds", self._log_event)
+            return _interruption_outcome(why)
         training.failures += 1
         if isinstance(error, RunError | OSError | sqlite3.OperationalError) and training.failures < _ATTEMPTS:
             return _Outcome("waiting", why, Problem(f"restarts: {why}"))
-        return _failed(why)
+        return _failure_outcome(why)
 
     async def _until_stopped(self, training: OpenTraining, members: list[int], cohort: int) -> _Outcome:
         """Wait until a training run is cancelled or can't continue with the remaining clients, and return the outcome.
@@ -327,7 +327,7 @@ class QueueServer:
         """
         name, complete = training.entry.name, time.monotonic()
         while name in self._offers.open:
-            with background.suppress_and_report("following the sites of a training", self._note):
+            with background.suppress_and_report("following the sites of a training", self._log_event):
                 tally = self._tally(training)
                 present = len(tally.willing) + len(set(tally.undecided).intersection(members))
                 has_lost, is_short = bool(tally.refusing or tally.ended), present < training.needed
@@ -335,13 +335,13 @@ class QueueServer:
                 is_stuck = (has_lost and is_short) or (present < cohort and not self.queue.has_begun(name))
                 if not is_stuck or self._is_finished(training):
                     complete = time.monotonic()
-                    self._explain(training, self._too_few(training, tally) if is_short and not is_stuck else "")
+                    self._set_waiting_reason(training, self._describe_too_few(training, tally) if is_short and not is_stuck else "")
                 elif time.monotonic() - complete >= _GRACE:  # in which the other clients give their reasons
                     if has_lost and tally.able < training.needed:
-                        return _failed(self._too_few(training, tally))
+                        return _failure_outcome(self._describe_too_few(training, tally))
                     training.not_before = time.monotonic() + _RESTART
                     again = "" if is_short else "it begins again, as a client has left before the first round: "
-                    return _interrupted(again + self._too_few(training, tally))
+                    return _interruption_outcome(again + self._describe_too_few(training, tally))
             await asyncio.sleep(_LOOK)
         return _Outcome("cancelled", "", "cancelled")
 

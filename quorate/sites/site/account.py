@@ -102,8 +102,8 @@ def merge(*copies: Entries) -> dict[str, Entry]:
     found = dict[str, Entry]()
     for copy in copies:
         for key, entry in copy.items():
-            if key in found and _kind(found[key]) != _kind(entry):
-                key = f"{key}-{_kind(entry)}"
+            if key in found and _identity_hash(found[key]) != _identity_hash(entry):
+                key = f"{key}-{_identity_hash(entry)}"
             known = found.get(key, entry)
             found[key] = entry.model_copy(
                 update={name: max(getattr(known, name), getattr(entry, name)) for name in _COUNTS}
@@ -114,7 +114,7 @@ def merge(*copies: Entries) -> dict[str, Entry]:
 _COUNTS = {"times", "updates", "at_least"}
 
 
-def _kind(entry: Entry) -> str:
+def _identity_hash(entry: Entry) -> str:
     """Return a short hash of an entry's fields other than its counts."""
     return hashlib.sha256(entry.model_dump_json(exclude=_COUNTS).encode()).hexdigest()[:12]
 
@@ -191,7 +191,7 @@ class Account:
         with locks.lock_file(self._lock):
             entries = self.read()
             for entry in new:
-                key = f"{self._writer}-{_kind(entry)}"
+                key = f"{self._writer}-{_identity_hash(entry)}"
                 if (known := entries.get(key)) is not None:
                     sums = {"times": known.times + entry.times, "updates": known.updates + entry.updates}
                     entry = entry.model_copy(update=sums)

@@ -54,13 +54,13 @@ class Attempt(ExitStack):
         whole = _check_text(place, rules, training)
         has_code, must_ask = violations.runs_code(whole), rules.approve == "ask" and not training.approver
         if has_code and not must_ask:  # code may read data as soon as it is imported
-            self._gate = self.enter_context(_guard(place, rules))
+            self._gate = self.enter_context(_open_data_gate(place, rules))
         if not (has_code and must_ask):
             self._recipe = _check_recipe(place, rules, training, whole)
         if must_ask or self._recipe is None:
             training.state, training.decided_by = "asked", ""
             return None
-        self._gate = self._gate or self.enter_context(_guard(place, rules))
+        self._gate = self._gate or self.enter_context(_open_data_gate(place, rules))
         return self._recipe, self._gate
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> bool:
@@ -93,7 +93,7 @@ def _check_text(place: Place, rules: Rules, training: Training) -> dict[str, Any
         raise DataError("its copy of the recipe is missing or damaged", "ask the operator to repeat it") from error
     task, federation = (each if isinstance(each, dict) else {} for each in map(whole.get, ("task", "federation")))
     training.task, training.purpose = str(task.get("name", "")), str(federation.get("purpose", ""))
-    _refuse(list(violations.of_text(whole, rules, place.code)))
+    _raise_if_broken(list(violations.find_text_violations(whole, rules, place.code)))
     whole.pop("availability", None)  # only a server uses it, and it may name a file
     return whole
 
@@ -110,20 +110,20 @@ def _check_recipe(place: Place, rules: Rules, training: Training, whole: Mapping
         own["compare_data"] = False
     recipe = replace(recipe, federation=recipe.federation.model_copy(update=own))
     task = recipe.tables["task"]
-    training.epsilon, training.readers = violations.epsilon_of(recipe), readers(recipe, recipe.workers)
+    training.epsilon, training.readers = violations.epsilon_limit(recipe), readers(recipe, recipe.workers)
     if rules.limits_epsilon:  # then the exit gate withholds measures
         training.readers = {who: what.replace(MEASURES, "") for who, what in training.readers.items()}
-    named = violations.files_of(task), violations.columns_of(task), list_pretrained_models(task)
+    named = violations.list_task_files(task), violations.list_task_columns(task), list_pretrained_models(task)
     training.named = {key: tuple(each) for key, each in zip(("files", "columns", "models"), named, strict=True) if each}
     entries = place.open_account().read().values() if rules.epsilon_year is not None else ()
     old = compute_spent((each for each in entries if not each.is_recent), rules.delta).total
-    _refuse(list(violations.of_recipe(recipe, rules, Spent(old, old))))
+    _raise_if_broken(list(violations.find_recipe_violations(recipe, rules, Spent(old, old))))
     if not recipe.privacy.example_noise_multiplier:  # whose cost depends on the data
         _check_budget(place, rules, training, recipe, Usage(0, 0, 1))
     return recipe
 
 
-def _refuse(broken: Sequence[str]) -> None:
+def _raise_if_broken(broken: Sequence[str]) -> None:
     """Raise `RuleBroken` with the given rule violations, if there are any."""
     if broken:
         raise RuleBroken("; ".join(broken))
@@ -137,11 +137,11 @@ def _check_budget(place: Place, rules: Rules, training: Training, recipe: Recipe
     if all(each.training != training.id for each in entries):
         forecast = Forecast(recipe, training.id, entries, usage.samples, usage.samples_per_person)
         problem, training.warning = forecast.judge(rules)
-        _refuse([problem] if problem else [])
+        _raise_if_broken([problem] if problem else [])
 
 
 @contextmanager
-def _guard(place: Place, rules: Rules) -> Iterator[DataGate]:
+def _open_data_gate(place: Place, rules: Rules) -> Iterator[DataGate]:
     """Open a data gate through which tasks can read the site's data, within the site's rules."""
     own = [place.home, place.bundle, place.code, place.account_copy, place.site.setup.rules]
     private = tuple(Path(each) for each in own if each)  # which may lie in the data folder
@@ -169,7 +169,7 @@ def check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, g
         if usage is None or isinstance(error, DataRefused):
             raise
     record_data(training, rules, gate, usage)
-    _refuse(list(violations.of_data(usage.people, training.people, rules)))
+    _raise_if_broken(list(violations.find_data_violations(usage.people, training.people, rules)))
     if clients is not None and is_settled(recipe):  # before, the terms of a regression are not known
         require_allowed(clients, number, clients.training.shards[0], rules)
     if recipe.privacy.example_noise_multiplier:

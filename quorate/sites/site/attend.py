@@ -112,21 +112,21 @@ class Attendant:
                 raise RunError(
                     f"another process attends with `{self.site.home}` already", "end that process first"
                 ) from error
-            if last := self.site.last_life():
+            if last := self.site.last_heartbeat():
                 self._log(
                     Problem(f"started again: the previous process did not end properly; it was last active at {last}")
                 )
-            self.site.show_life()
-            self._note_setup()
+            self.site.write_heartbeat()
+            self._save_setup()
             self._check_home()
             try:
                 await while_renewing(self._attend(), self._identity, FederationSettings(), self._log)
             finally:
-                self.site.end_life()
+                self.site.remove_heartbeat()
 
     async def _attend(self) -> None:
         """Run the work, reporting and account-watching loops concurrently, until one of them fails."""
-        tasks = [asyncio.create_task(each) for each in (self._work(), self._report(), self._watch_account())]
+        tasks = [asyncio.create_task(each) for each in (self._work(), self._poll_server(), self._watch_account())]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -136,7 +136,7 @@ class Attendant:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _note_setup(self) -> None:
+    def _save_setup(self) -> None:
         """Save the site's identity, server addresses, and paths of data and rules in its home folder."""
         identity, data, rules = self._identity, self._place.data.absolute(), self._rules_path.absolute()
         self.site.set_up(
@@ -173,8 +173,8 @@ class Attendant:
             is_first, self._rules_time = not self._rules_time, changed
             if not is_first and before != self._rules:
                 self._log("the rules have changed; they apply from now on, also to a running training run")
-                self._note_setup()
-                self._decide_anew()
+                self._save_setup()
+                self._reset_decisions()
         except QuorateError as error:
             if not self._rules_time:
                 raise
@@ -195,7 +195,7 @@ class Attendant:
         resolve_device(rules.device, 'device = "{}"')
         return rules
 
-    def _decide_anew(self) -> None:
+    def _reset_decisions(self) -> None:
         """Put open training runs back into the state "offered", so that they are checked against the changed rules."""
         for id in self._open:
             training = self.site.load(id)
@@ -205,15 +205,15 @@ class Attendant:
 
     # The connection
 
-    async def _report(self) -> None:
+    async def _poll_server(self) -> None:
         """Repeatedly send this site's decisions to the server, and receive its training offers."""
         connection, outages = Connection(self._identity, FederationSettings()), OutageLog(self._print)
         seen, attempt, heard = -1, 0, asyncio.get_running_loop().time()
         while True:
             with suppress_and_report("writing to the site's home", self._print):
-                self.site.show_life()
+                self.site.write_heartbeat()
             self._changed.clear()
-            asking = asyncio.create_task(connection.report(self._copies.attach(self._current(seen))))
+            asking = asyncio.create_task(connection.report(self._copies.attach(self._build_report(seen))))
             changed = asyncio.create_task(self._changed.wait())
             try:
                 await asyncio.wait([asking, changed], return_when=asyncio.FIRST_COMPLETED)
@@ -241,7 +241,7 @@ class Attendant:
             heard, attempt, seen = asyncio.get_running_loop().time(), 0, notice.revision
             with suppress_and_report("storing the server's offers", self._print):
                 self._copies.receive(notice)  # before anything is decided
-                self._hear(notice)
+                self._handle_notice(notice)
 
     async def _watch_account(self) -> None:
         """Send the server a new copy of the privacy account soon after each change."""
@@ -250,7 +250,7 @@ class Attendant:
             if self._copies.has_changed():
                 self._changed.set()
 
-    def _current(self, seen: int) -> Report:
+    def _build_report(self, seen: int) -> Report:
         """Build the report of this site's decisions on the waiting and running training runs."""
         found = {id: training for id in self._open if (training := self.site.load(id)) is not None}
         decided = {
@@ -260,14 +260,14 @@ class Attendant:
         }
         return Report(seen=seen, known=tuple(found), decisions=decided, quorate=VERSION)
 
-    def _hear(self, notice: Notice) -> None:
+    def _handle_notice(self, notice: Notice) -> None:
         """Store the offers in a server's notice, and close the training runs that are no longer offered."""
         self._reasons |= notice.over
         for offer in notice.trainings:
             training = self.site.load(offer.id)
             if training is None and offer.recipe:
                 write_atomically(self.site.recipe(offer.id), offer.recipe.encode())
-                training = self._recall(Training(id=offer.id, name=offer.name, offered=now()))
+                training = self._restore_from_logs(Training(id=offer.id, name=offer.name, offered=now()))
                 self.site.save(training)
                 self._log("offered", training)
             elif training is not None and offer.id not in self._open and training.can_be_checked_again:
@@ -279,11 +279,11 @@ class Attendant:
         )
         for training in self.site.trainings():
             if training.id not in self._open:
-                self._not_offered(training, training.id in before)
+                self._close_withdrawn_offer(training, training.id in before)
 
-    def _recall(self, training: Training) -> Training:
+    def _restore_from_logs(self, training: Training) -> Training:
         """Fill in a new training record from the site's logs, in case its earlier record was lost or damaged."""
-        sent = [each for each in self.site.sent() if each.get("training") == training.id]
+        sent = [each for each in self.site.sent_messages() if each.get("training") == training.id]
         training.started = min((str(each.get("time", "")) for each in sent), default="")
         training.accounted = bool(sent) and all("protection" in each for each in sent)
         for event in (each for each in self.site.events() if each.get("training") == training.id):
@@ -294,7 +294,7 @@ class Attendant:
                 training.state, training.decided_by, training.why = "offered", "", ""  # is asked again
         return training
 
-    def _not_offered(self, training: Training, before: bool) -> None:
+    def _close_withdrawn_offer(self, training: Training, before: bool) -> None:
         """Mark a training run that is no longer offered as refused, cancelled or ended; `_train` handles a running
         one.
         """
@@ -324,17 +324,17 @@ class Attendant:
         """Loop forever: decide on offered training runs, and take part in accepted ones."""
         said = dict[str, Decision]()
         while True:
-            if (decisions := self._current(0).decisions) != said:  # also by a person
+            if (decisions := self._build_report(0).decisions) != said:  # also by a person
                 said = decisions
                 self._changed.set()
             rules = self._read_rules()
             with suppress_and_report("taking part in trainings", self._log):
-                if rules is not None and (training := self._next(rules)) is not None:
+                if rules is not None and (training := self._next_training(rules)) is not None:
                     await (self._decide if self._needs_decision(training, rules) else self._train)(training, rules)
                     continue
             await asyncio.sleep(_POLL)
 
-    def _next(self, rules: Rules) -> Training | None:
+    def _next_training(self, rules: Rules) -> Training | None:
         """Return a running training run that waits for this site, or else one that needs a decision; None if
         neither.
         """
@@ -349,9 +349,9 @@ class Attendant:
         if training.state in ("accepted", "asked"):
             known = self._allowed if training.state == "accepted" else self._asked
             return training.id not in known or not known[training.id].binds_like(rules)
-        return training.state == "offered" or self._may_be_able_now(training)
+        return training.state == "offered" or self._should_recheck(training)
 
-    def _may_be_able_now(self, training: Training) -> bool:
+    def _should_recheck(self, training: Training) -> bool:
         """Return whether to check again a training run that was refused for a passing obstacle, such as a missing
         file.
         """
@@ -400,18 +400,18 @@ class Attendant:
         share = min(1.0, rules.cpu * (os.cpu_count() or 1) / rules.threads)  # of the time
         process = asyncio.create_task(self._processes.run(work.train, self._place, training.id, rules, share=share))
         try:
-            while not process.done() and self._open.get(training.id, False) and self._still_hold(rules):
+            while not process.done() and self._open.get(training.id, False) and self._rules_unchanged(rules):
                 await asyncio.wait([process], timeout=_POLL)
-            if self._still_hold(rules):
+            if self._rules_unchanged(rules):
                 await asyncio.wait([process], timeout=_ENDING)  # the end of the training is on its way
         finally:
             process.cancel()
             (status,) = await asyncio.gather(process, return_exceptions=True)
         ended = self.site.load(training.id) or training
-        if ended.state == "training" and not self._still_hold(rules):
+        if ended.state == "training" and not self._rules_unchanged(rules):
             self._log("interrupted, to be checked against the new rules", ended)
         elif ended.state == "training":
-            self._unfinished(ended, status)
+            self._handle_unfinished(ended, status)
         elif ended.state == "asked":
             self._asked[ended.id] = rules
             self._log_question(ended)
@@ -426,12 +426,12 @@ class Attendant:
         report, record = self.site.report(training), self.site.recipe(training.id).with_suffix(".json")
         return report.exists() and report.stat().st_mtime_ns >= record.stat().st_mtime_ns
 
-    def _still_hold(self, rules: Rules) -> bool:
+    def _rules_unchanged(self, rules: Rules) -> bool:
         """Return whether the site's current rules are as binding as the `rules` under which a training run started."""
         current = self._read_rules()
         return current is not None and current.binds_like(rules)
 
-    def _unfinished(self, training: Training, status: object) -> None:
+    def _handle_unfinished(self, training: Training, status: object) -> None:
         """Handle a training process that ended without a result, because the server stopped or the process crashed."""
         if training.id not in self._open:
             training.state, training.why, training.ended = "ended", self._why_over(training), now()

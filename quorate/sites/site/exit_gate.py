@@ -126,7 +126,7 @@ class SiteGate(ExitGate):
         if self._rules.person and not self._noise:
             given = self._recipe.tables["task"].get("categories") or {}
             shared = drop_personal_categories(self._data, columns, shared, given)
-        self.last = Passage(rows.people, self._pay())
+        self.last = Passage(rows.people, self._charge_account())
         self._sends_columns(shared)
         return shared
 
@@ -137,7 +137,7 @@ class SiteGate(ExitGate):
         if protected is not None and protected.settings.min_clients < rules.min_sites:
             raise RuleBroken(f"`min_sites = {rules.min_sites}`, and sums may have {protected.settings.min_clients}")
         if protected is not None and (
-            weak := next(violations.of_protocol(protected.protocol, clients.size, rules), "")
+            weak := next(violations.find_protocol_violations(protected.protocol, clients.size, rules), "")
         ):
             raise RuleBroken(weak)
         if clients.openings is not None and (auditor := (clients.openings.auditor or b"").hex()) not in rules.auditors:
@@ -147,7 +147,7 @@ class SiteGate(ExitGate):
             return clients
         self._usage, self._counts_are_paid = measure_usage(self._data, clients, number, shard), None
         self._require_people(self._usage.people, "its training data have")
-        if separating := next(violations.of_study(recipe, rules), ""):
+        if separating := next(violations.find_study_violations(recipe, rules), ""):
             raise RuleBroken(separating)
         study_rules.require_allowed(clients, number, shard, rules)
         self._admitted(self._usage)
@@ -285,11 +285,11 @@ class SiteGate(ExitGate):
         if self._rules.secure_aggregation and not is_masked:
             raise RuleBroken(violations.UNPROTECTED)
         if self._counts_are_paid is None:
-            protection = self._pay(is_update=True, steps=reply.numbers.get("steps", 1.0))
+            protection = self._charge_account(is_update=True, steps=reply.numbers.get("steps", 1.0))
         elif self._counts_are_paid:  # the same counts with the same noise
             protection = (OWN_NOISE,) if self._recipe.privacy.example_noise_multiplier else ()
         else:
-            protection, self._counts_are_paid = self._pay(), True
+            protection, self._counts_are_paid = self._charge_account(), True
         if is_masked and self._holds_rows(self._clients, reply):
             if not self._rules.encrypted_rows:
                 raise RuleBroken(violations.ROWS_LEAVE)
@@ -332,7 +332,7 @@ class SiteGate(ExitGate):
             self._log(Problem(f"{subject} {people} {rules.counted}"))  # the server does not learn the number
             raise error(f"`min_people = {rules.min_people}`, and {subject} fewer {rules.counted}")
 
-    def _pay(self, is_update: bool = False, steps: float = 1.0) -> tuple[str, ...]:
+    def _charge_account(self, is_update: bool = False, steps: float = 1.0) -> tuple[str, ...]:
         """Charge the privacy account for the message in preparation, and return the kinds of noise that protect it.
 
         Args:

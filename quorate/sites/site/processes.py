@@ -37,31 +37,31 @@ class Processes:
         Args:
             share: maximum fraction of the time during which the process runs.
         """
-        process = self._context.Process(target=_run, args=(function, arguments), daemon=True)
-        await _in_thread(process.start, lambda: process.kill())
+        process = self._context.Process(target=_child_main, args=(function, arguments), daemon=True)
+        await _call_in_daemon_thread(process.start, lambda: process.kill())
         pid = process.pid
         assert pid is not None
-        ended = _in_thread(process.join)
+        ended = _call_in_daemon_thread(process.join)
         try:
             while not ended.done():
                 if share >= 1:
                     await asyncio.shield(ended)
                     break
                 await asyncio.wait([ended], timeout=_PERIOD * share)
-                _signal(pid, signal.SIGSTOP)
+                _send_signal(pid, signal.SIGSTOP)
                 await asyncio.sleep(_PERIOD * (1 - share))
-                _signal(pid, signal.SIGCONT)
+                _send_signal(pid, signal.SIGCONT)
             return process.exitcode or 0
         finally:
             if not ended.done():
-                _signal(pid, signal.SIGCONT)
+                _send_signal(pid, signal.SIGCONT)
                 process.terminate()
                 await asyncio.wait([ended], timeout=_ENDING)
                 process.kill()
                 await ended
 
 
-def _in_thread(function: Callable[[], None], undo: Callable[[], None] = lambda: None) -> asyncio.Future[None]:
+def _call_in_daemon_thread(function: Callable[[], None], undo: Callable[[], None] = lambda: None) -> asyncio.Future[None]:
     """Call a function in a daemon thread, which, unlike with `asyncio.to_thread`, does not delay the process's exit.
 
     Args:
@@ -75,23 +75,23 @@ def _in_thread(function: Callable[[], None], undo: Callable[[], None] = lambda: 
         if result.cancelled():
             undo()
         with suppress(RuntimeError):  # the loop has ended
-            loop.call_soon_threadsafe(_done, result)
+            loop.call_soon_threadsafe(_resolve_future, result)
 
     threading.Thread(target=call, daemon=True).start()
     return result
 
 
-def _done(result: asyncio.Future[None]) -> None:
+def _resolve_future(result: asyncio.Future[None]) -> None:
     if not result.done():
         result.set_result(None)
 
 
-def _signal(pid: int, number: int) -> None:
+def _send_signal(pid: int, number: int) -> None:
     with suppress(ProcessLookupError):
         os.kill(pid, number)
 
 
-def _run(function: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+def _child_main(function: Callable[..., None], arguments: tuple[Any, ...]) -> None:
     """Entry point of a child process: ignore Ctrl-C, die with the parent, lower the priority, and call `function`."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of a terminal; the parent ends them
     end_with_parent()

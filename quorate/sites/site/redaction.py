@@ -10,7 +10,7 @@ from quorate.core.settings import PrivacySettings
 from quorate.privacy.differential.budget import BudgetSpent
 from quorate.privacy.secure_aggregation import Refused
 from quorate.runs.recipe.recipe import Recipe
-from quorate.sites.site.violations import columns_of, files_of
+from quorate.sites.site.violations import list_task_columns, list_task_files
 from quorate.tasks.data_gate import DataRefused
 
 _WITHOUT_DATA = (Forbidden, DataRefused, BudgetSpent, Refused)
@@ -32,14 +32,14 @@ def redact(error: QuorateError, recipe: Recipe | None) -> str:
     task = {} if recipe is None else recipe.tables["task"]
     settings = [*task, *PrivacySettings.model_fields]
     mentioned = [
-        *_find([*files_of(task), *columns_of(task)], r"[`/]{}`", error.problem),
-        *_find(settings, r"`{0}`|\b{0} = ", f"{error.problem} {error.hint}"),
+        *_find_mentioned([*list_task_files(task), *list_task_columns(task)], r"[`/]{}`", error.problem),
+        *_find_mentioned(settings, r"`{0}`|\b{0} = ", f"{error.problem} {error.hint}"),
     ]
     kind = next(text for each, text in _KINDS if isinstance(error, each))
     about = f" ({', '.join(f'`{each}`' for each in dict.fromkeys(mentioned[:3]))})" if mentioned else ""
     return f"{kind}{about}; the site's log has the details"
 
 
-def _find(names: Iterable[str], pattern: str, text: str) -> list[str]:
+def _find_mentioned(names: Iterable[str], pattern: str, text: str) -> list[str]:
     """Return the `names` that occur in `text` when inserted into the regular expression `pattern`."""
     return [each for each in names if re.search(pattern.format(re.escape(each)), text)]

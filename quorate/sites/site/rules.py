@@ -137,7 +137,7 @@ class Rules(BaseModel):
 
     @field_validator("hours")
     @classmethod
-    def _readable(cls, text: str | None) -> str | None:
+    def _check_hours(cls, text: str | None) -> str | None:
         if text is not None:
             Hours.read(text)
         return text
@@ -151,7 +151,7 @@ class Rules(BaseModel):
 
     @field_validator("line", mode="before")
     @classmethod
-    def _rate(cls, value: Any) -> Any:
+    def _parse_rate(cls, value: Any) -> Any:
         return bytes_per_second(value)
 
     @property
@@ -197,24 +197,24 @@ def load(path: Path) -> Rules:
         ) from error
     except tomllib.TOMLDecodeError as error:
         raise DataError(f"`{path}` is not valid TOML: {error}") from error
-    table = {key: _frozen(value) for key, value in table.items()}
+    table = {key: _list_to_tuple(value) for key, value in table.items()}
     try:
         return Rules.model_validate(table)
     except ValidationError as error:
-        raise _explained(path, next(_ordered(error)), table) from error
+        raise _to_recipe_error(path, next(_unknown_keys_first(error)), table) from error
 
 
-def _frozen(value: Any) -> Any:
+def _list_to_tuple(value: Any) -> Any:
     """Return a list as a tuple, as the rules hold them."""
     return tuple(value) if isinstance(value, list) else value
 
 
-def _ordered(error: ValidationError) -> Iterator[Any]:
+def _unknown_keys_first(error: ValidationError) -> Iterator[Any]:
     """Yield validation errors, those for unknown keys first, since they explain why other keys are missing."""
     yield from sorted(error.errors(), key=lambda each: each["type"] != "extra_forbidden")
 
 
-def _explained(path: Path, first: Any, table: dict[str, Any]) -> RecipeError:
+def _to_recipe_error(path: Path, first: Any, table: dict[str, Any]) -> RecipeError:
     """Convert one pydantic validation error of a rules file into a `RecipeError` with a plain message."""
     names = [each for each in first["loc"] if isinstance(each, str)]
     key = ".".join(names)

@@ -14,22 +14,22 @@ def sentences(rules: Rules) -> Iterator[str]:
         "ask": "A person at this site approves each training before it begins.",
         "rules": "A training run that satisfies all rules starts automatically; nobody is asked.",
     }[rules.approve]
-    yield f"Only these kinds of training are possible: {_listed(rules.tasks)}."
+    yield f"Only these kinds of training are possible: {_join_names(rules.tasks)}."
     if rules.purposes:
-        yield f"Each training has to be for one of these purposes: {_listed(rules.purposes)}."
+        yield f"Each training has to be for one of these purposes: {_join_names(rules.purposes)}."
     else:
         yield "Trainings may have any purpose."
-    yield f"They may read {'these files' if rules.files else 'all files'} of the data folder{_named(rules.files)}."
+    yield f"They may read {'these files' if rules.files else 'all files'} of the data folder{_names_after_colon(rules.files)}."
     if rules.columns:
-        yield f"Of tables, they may use these columns: {_listed(rules.columns)}."
+        yield f"Of tables, they may use these columns: {_join_names(rules.columns)}."
     if rules.never:
-        yield f"They may never use these columns: {_listed(rules.never)}."
+        yield f"They may never use these columns: {_join_names(rules.never)}."
     if not rules.columns and not rules.never:
         yield "They may use all columns of tables."
     if rules.models is None:
         yield "They may download and use any pretrained model."
     elif rules.models:
-        yield f"They may use these pretrained models: {_listed(rules.models)}."
+        yield f"They may use these pretrained models: {_join_names(rules.models)}."
     else:
         yield "They may use no pretrained model."
     counted = f"people (told apart by the column {rules.person})" if rules.person else "rows"
@@ -52,7 +52,7 @@ def sentences(rules: Rules) -> Iterator[str]:
             else "The server must not be able to work out this site's own part of a sum of statistics."
         )
     if rules.auditors:
-        yield f"Auditors with these public keys may read this site's own updates: {_listed(rules.auditors)}."
+        yield f"Auditors with these public keys may read this site's own updates: {_join_names(rules.auditors)}."
     if rules.encrypted_rows:
         yield (
             "This site's rows may be sent to the server, encrypted (encrypted proofs). The server can read them, and"
@@ -87,10 +87,10 @@ def sentences(rules: Rules) -> Iterator[str]:
         yield f"They send and receive at most {units.size(rules.line)} per second."
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     return ", ".join(names)
 
 
-def _named(names: Sequence[str]) -> str:
+def _names_after_colon(names: Sequence[str]) -> str:
     """Return ": a, b" for a list of names; "" if it is empty."""
-    return f": {_listed(names)}" if names else ""
+    return f": {_join_names(names)}" if names else ""

@@ -125,7 +125,7 @@ class Site:
         """Return the records of trainings that can't be read, which `trainings` leaves out."""
         return [path for path in sorted(self._trainings.glob("*.json")) if self.load(path.stem) is None]
 
-    def named(self, name: str) -> Training:
+    def find_training(self, name: str) -> Training:
         """Return the training run with this id, or else the most recent one with this name.
 
         Raises:
@@ -148,7 +148,7 @@ class Site:
         Raises:
             RecipeError: if the training run is not open to a person's decision.
         """
-        training = self.named(name)
+        training = self.find_training(name)
         if training.state not in ("asked", "accepted") and not (training.state == "refused" and training.decided_by):
             raise RecipeError(f"the training `{training.name}` is not waiting for a decision: it is {training.state}")
         if training.state == "refused" and training.decided_by == "rules":
@@ -182,13 +182,13 @@ class Site:
         """Return the site's events, the oldest first."""
         return read_lines(self.home / "events.jsonl")
 
-    def sent(self) -> Sequence[dict[str, Any]]:
+    def sent_messages(self) -> Sequence[dict[str, Any]]:
         """Return the records of all messages that have left this site, the oldest first."""
         return read_lines(self.home / "sent.jsonl")
 
-    def sent_in(self, id: str) -> bool:
+    def has_sent(self, id: str) -> bool:
         """Return whether this site has sent any message for the training run `id`."""
-        return any(each["training"] == id for each in self.sent())
+        return any(each["training"] == id for each in self.sent_messages())
 
     def report(self, training: Training) -> Path:
         """Return the path of a training run's report for the data protection officer, creating its folder."""
@@ -196,15 +196,15 @@ class Site:
         folder.mkdir(exist_ok=True)
         return folder / f"{re.sub(r'[^A-Za-z0-9_-]+', '-', training.name)[:80]}-{training.id[:4]}.html"
 
-    def show_life(self) -> None:
+    def write_heartbeat(self) -> None:
         """Write the current time to the heartbeat file, to show that the site's process is alive."""
         (self.home / "alive").write_text(now())
 
-    def end_life(self) -> None:
+    def remove_heartbeat(self) -> None:
         """Delete the heartbeat file, to mark a clean shutdown."""
         (self.home / "alive").unlink(missing_ok=True)
 
-    def last_life(self) -> str:
+    def last_heartbeat(self) -> str:
         """Return the last heartbeat of a process that did not shut down cleanly; "" if there is none."""
         path = self.home / "alive"
         return path.read_text() if path.exists() else ""
@@ -224,9 +224,9 @@ class Site:
         from quorate.sites.site.old_account import rebuild_entries
 
         old = [each for each in self.trainings() if each.started and not each.accounted]
-        return rebuild_entries(old, self.sent(), self.recipe) if old else {}
+        return rebuild_entries(old, self.sent_messages(), self.recipe) if old else {}
 
-    def spent(self, without: str = "") -> Spent:
+    def spent_epsilon(self, without: str = "") -> Spent:
         """Return the epsilon that the site has spent, at the delta of its rules.
 
         Args:

@@ -32,7 +32,7 @@ UNPROTECTED = "`secure_aggregation`: without it, the server could read this site
 ROWS_LEAVE = "`encrypted_rows = false`, and encrypted proofs send this site's rows to the server, encrypted"
 
 
-def of_text(whole: Mapping[str, Any], rules: Rules, code: Path | None) -> Iterator[str]:
+def find_text_violations(whole: Mapping[str, Any], rules: Rules, code: Path | None) -> Iterator[str]:
     """Yield the rule violations in a recipe's raw tables, without resolving it, which would import its code.
 
     Args:
@@ -48,9 +48,9 @@ def of_text(whole: Mapping[str, Any], rules: Rules, code: Path | None) -> Iterat
     if "attack" in whole:
         yield "the recipe simulates an [attack], which no rule can allow"
     for place, value in find_code_references(whole):
-        yield from _code(place, value, rules, code)
+        yield from _find_code_violations(place, value, rules, code)
     if isinstance(task, Mapping) and name == _SCRIPT:
-        yield from _code("task.file", str(task.get("file", "")), rules, code)
+        yield from _find_code_violations("task.file", str(task.get("file", "")), rules, code)
     if ":" not in name and name not in rules.tasks:
         yield f"`tasks` allows {', '.join(rules.tasks)}, and the recipe's task is `{name}`"
 
@@ -61,7 +61,7 @@ def runs_code(whole: Mapping[str, Any]) -> bool:
     return any(find_code_references(whole)) or (isinstance(task, Mapping) and task.get("name") == _SCRIPT)
 
 
-def _code(place: str, value: str, rules: Rules, code: Path | None) -> Iterator[str]:
+def _find_code_violations(place: str, value: str, rules: Rules, code: Path | None) -> Iterator[str]:
     """Yield the reasons why custom code, named as `file.py:part`, must not run."""
     named = f"{place} = {value[:100]!r}"
     if not rules.code:
@@ -75,7 +75,7 @@ def _code(place: str, value: str, rules: Rules, code: Path | None) -> Iterator[s
             yield f"`code` does not list the SHA-256 of `{path.name}`"
 
 
-def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
+def find_recipe_violations(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
     """Yield the rule violations in a resolved recipe."""
     task, privacy, program = recipe.tables["task"], recipe.privacy, recipe.program.keywords
     if not recipe.plan(recipe.workers).federated:
@@ -84,11 +84,11 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
     for name in list_pretrained_models(task):
         if not (Path(name).exists() or DataRules(Path(), models=rules.models).allows_model(name)):  # a folder: later
             yield f"`models` does not allow `{name}`"
-    for name in files_of(task):
+    for name in list_task_files(task):
         if not rules.allows_file(name):
             yield f"`files` does not allow `{name}`"
     group = str(task.get("group", ""))  # the site's column of people groups rows even if it is withheld
-    for name in [*columns_of(task), *([group] if group and not _is_in(group, [rules.person]) else [])]:
+    for name in [*list_task_columns(task), *([group] if group and not _is_in(group, [rules.person]) else [])]:
         if _is_in(name, rules.never):
             yield f"`never` does not allow the column `{name}`"
         elif task["name"] == "table" and rules.columns and not _is_in(name, rules.columns):  # others may read none
@@ -105,16 +105,16 @@ def of_recipe(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
         yield f"`min_sites = {rules.min_sites}`, and the recipe has `{key} = {least}`"
     elif key == "quorum" and recipe.study.leave_one_site_out and recipe.workers <= rules.min_sites:
         yield f"`min_sites = {rules.min_sites}`, and with `leave_one_site_out` a round has {recipe.workers - 1} sites"
-    yield from of_study(recipe, rules)
+    yield from find_study_violations(recipe, rules)
     if (private := find_privacy(recipe.exchange)) is not None and private.protocol is not None:
-        yield from of_protocol(private.protocol, recipe.workers, rules)
+        yield from find_protocol_violations(private.protocol, recipe.workers, rules)
     auditors = privacy.auditors or ()  # which of them is this site's, the gate checks when it knows the site's number
     if auditors and not any(each.key in rules.auditors for each in auditors):
         yield describe_auditor(auditors[0].key) if len(auditors) == 1 else "`auditors` lists none of the recipe's"
-    yield from _epsilon(recipe, rules, spent)
+    yield from _find_epsilon_violations(recipe, rules, spent)
 
 
-def of_study(recipe: Recipe, rules: Rules) -> Iterator[str]:
+def find_study_violations(recipe: Recipe, rules: Rules) -> Iterator[str]:
     """Yield a violation for each setting that lets the server derive a site's own sums, unless the rules allow that."""
     if rules.site_sums:
         return
@@ -137,7 +137,7 @@ def describe_auditor(key: str) -> str:
     return f"`auditors` does not list the key {key}, whose owner could read this site's updates"
 
 
-def of_protocol(protocol: Any, clients: int, rules: Rules) -> Iterator[str]:
+def find_protocol_violations(protocol: Any, clients: int, rules: Rules) -> Iterator[str]:
     """Yield violations if a secure-aggregation protocol lets the server read an update with too few colluding sites.
 
     A protocol's default settings are always accepted, and so is one of the user's own code. Encrypted proofs need a
@@ -151,16 +151,16 @@ def of_protocol(protocol: Any, clients: int, rules: Rules) -> Iterator[str]:
             yield f"`min_sites = {rules.min_sites}`, and the server could read updates with the help of {chosen}"
 
 
-def epsilon_of(recipe: Recipe) -> float | None:
+def epsilon_limit(recipe: Recipe) -> float | None:
     """Return the epsilon at which a recipe's training run ends; None if it has no noise or no limit."""
     privacy = recipe.privacy
     has_noise = privacy.noise_multiplier > 0 or privacy.example_noise_multiplier > 0
     return privacy.max_epsilon if has_noise else None
 
 
-def _epsilon(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
+def _find_epsilon_violations(recipe: Recipe, rules: Rules, spent: Spent) -> Iterator[str]:
     """Yield the ways in which a recipe's noise and `max_epsilon` violate the site's limits on epsilon."""
-    own, privacy = epsilon_of(recipe), recipe.privacy
+    own, privacy = epsilon_limit(recipe), recipe.privacy
     relies_on_server = server_adds_noise(privacy) and not privacy.example_noise_multiplier
     if rules.limits_epsilon and relies_on_server and not rules.trust_server_noise:
         yield f'`trust_server_noise = false`, and with `noise = "{privacy.noise}"` only the server adds noise'
@@ -182,7 +182,7 @@ def describe_expiry(rules: Rules) -> str:
     return f"`until`: this site takes part in no training after {rules.until}"
 
 
-def of_data(rows: int, people: int | None, rules: Rules) -> Iterator[str]:
+def find_data_violations(rows: int, people: int | None, rules: Rules) -> Iterator[str]:
     """Yield a violation if the site's data has fewer people, or rows, than the rule `min_people` requires.
 
     Args:
@@ -193,12 +193,12 @@ def of_data(rows: int, people: int | None, rules: Rules) -> Iterator[str]:
         yield f"`min_people = {rules.min_people}`, and this site's data have fewer {what}"
 
 
-def files_of(task: Mapping[str, Any]) -> list[str]:
+def list_task_files(task: Mapping[str, Any]) -> list[str]:
     """Return the files and folders that a [task] names."""
-    return [] if task.get("name") == _SCRIPT else _strings(task, _FILES)
+    return [] if task.get("name") == _SCRIPT else _setting_values(task, _FILES)
 
 
-def columns_of(task: Mapping[str, Any]) -> list[str]:
+def list_task_columns(task: Mapping[str, Any]) -> list[str]:
     """Return the columns that a [task] names."""
     if "file" in task and not task["file"]:  # it reads folders, and the defaults name no real columns
         return []
@@ -207,10 +207,10 @@ def columns_of(task: Mapping[str, Any]) -> list[str]:
     named = [str(each.get("name", "")) for each in described if isinstance(each, Mapping)]
     conditions = task.get("rows")
     named += list(conditions) if isinstance(conditions, Mapping) else []
-    return list(dict.fromkeys([*_strings(task, _COLUMNS), *named]))
+    return list(dict.fromkeys([*_setting_values(task, _COLUMNS), *named]))
 
 
-def _strings(task: Mapping[str, Any], keys: Sequence[str]) -> list[str]:
+def _setting_values(task: Mapping[str, Any], keys: Sequence[str]) -> list[str]:
     """Return the non-empty values of the task's settings `keys`, flattening lists."""
     values = [task.get(key) for key in keys]
     return [each for value in values for each in (value if isinstance(value, list | tuple) else [value]) if each]
@@ -225,6 +225,6 @@ UNABLE = "this site can't take part: "
 """Prefix of a refusal that is not caused by a rule, so that the obstacle may pass soon."""
 
 
-def why_not(error: QuorateError) -> str:
+def describe_obstacle(error: QuorateError) -> str:
     """Return the refusal message for an error that keeps a site from taking part although its rules would allow it."""
     return f"{UNABLE}{error.problem}"

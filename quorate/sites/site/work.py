@@ -105,7 +105,7 @@ async def take_part(place: Place, id: str, rules: Rules) -> None:
 def write_report(place: Place, id: str) -> None:
     """Write the data protection officer's report on a training run, if the site has sent any message for it."""
     training = place.site.load(id)
-    if training is None or not place.site.sent_in(id):
+    if training is None or not place.site.has_sent(id):
         return
     try:
         with private_home(place.home):
@@ -145,17 +145,17 @@ class _Recorder:
 
     def _note_columns(self, shared: Sequence[SharedColumn]) -> None:
         content = json.dumps([each.model_dump(mode="json", exclude_defaults=True) for each in shared]).encode()
-        self._note(round=0, kind=COLUMNS, bytes=len(content), sha256=hashlib.sha256(content).hexdigest(), numbers={})
+        self._record_sent(round=0, kind=COLUMNS, bytes=len(content), sha256=hashlib.sha256(content).hexdigest(), numbers={})
 
     def note_reply(self, reply: ReplyHeader) -> None:
         """Record a reply that has passed the exit gate."""
         kind = STATISTICS if is_query(reply.what) else MASKS if is_study_request(reply.what) else reply.what
-        self._note(round=reply.round, kind=kind, bytes=reply.bytes, sha256=reply.sha256, numbers=dict(reply.numbers))
+        self._record_sent(round=reply.round, kind=kind, bytes=reply.bytes, sha256=reply.sha256, numbers=dict(reply.numbers))
         if not self._knows_run and (run := _newest_run(self._site.home, self._began)):
             self._training.run, self._knows_run = run, True  # now, as nobody knows how this will end
             self._site.save(self._training)
 
-    def _note(self, **facts: object) -> None:
+    def _record_sent(self, **facts: object) -> None:
         """Append a message to the list of sent messages, with the people and protection that the exit gate found."""
         assert self._gate is not None
         passage = self._gate.last

@@ -12,7 +12,7 @@ from markupsafe import Markup
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.log import Problem
 from quorate.sites.pages import markup, server
-from quorate.sites.pages.server import Page, shown_at
+from quorate.sites.pages.server import Page, serve_page
 
 
 class Browser:
@@ -57,7 +57,7 @@ def browser(done, tmp_path):
 
     (tmp_path / "report.html").write_text("<script>draw()</script>")
     page = Page(lambda: ("title", Markup("<h1>all</h1>")), act, {"a b": tmp_path / "report.html"}.get)
-    with shown_at("0", page, lambda text: None) as url:
+    with serve_page("0", page, lambda text: None) as url:
         yield Browser(url)
 
 
@@ -124,7 +124,7 @@ def test_a_tunnel_may_have_another_port(browser, done):
 @pytest.mark.parametrize("host", ["page.example", "page.example:443", "127.0.0.1:8080"])
 def test_a_named_proxy_may_keep_or_replace_the_host(host):
     log, page = [], Page(lambda: ("", Markup("")), lambda form: "")
-    with shown_at("0", page, log.append, ["Page.Example"]) as url:
+    with serve_page("0", page, log.append, ["Page.Example"]) as url:
         browser = Browser(url)
         assert log[-1].endswith(f" https://page.example/?token={browser.secret}")
         assert browser.ask(path=f"/?{browser.at.query}", Host=host)[0] == 200
@@ -156,7 +156,7 @@ def test_only_the_script_of_the_page_runs_and_reports_are_kept_apart(browser):
     assert "unsafe" not in policy
     for tag, name in (("script", "script-src"), ("style", "style-src")):
         (inside,) = re.findall(f"<{tag}>(.*?)</{tag}>", text, re.DOTALL)
-        assert f"{name} {markup.source(inside)};" in policy
+        assert f"{name} {markup.hash_source(inside)};" in policy
     assert not re.findall(r"\b(src|href)=[\"']?(http|//)", text)
     status, headers, text = browser.ask(path="/report/a%20b")
     assert (status, text) == (200, "<script>draw()</script>")
@@ -168,7 +168,7 @@ def test_an_error_is_shown_and_the_server_goes_on():
     def fails():
         raise ValueError("<b>damaged</b>")
 
-    with shown_at("0", Page(fails, lambda form: ""), lambda text: None) as url:
+    with serve_page("0", Page(fails, lambda form: ""), lambda text: None) as url:
         browser = Browser(url)
         for _ in range(2):
             status, _, text = browser.ask(path=f"/?{browser.at.query}")
@@ -178,14 +178,14 @@ def test_an_error_is_shown_and_the_server_goes_on():
 
 def test_a_page_for_other_machines_says_what_that_means(monkeypatch):
     page, log = Page(lambda: ("", Markup("")), lambda form: ""), []
-    with shown_at("127.0.0.2:0", page, log.append):
+    with serve_page("127.0.0.2:0", page, log.append):
         assert not [line for line in log if isinstance(line, Problem)]
     monkeypatch.setattr(server, "is_loopback", lambda host: False)
-    with shown_at("127.0.0.1:0", page, log.append):
+    with serve_page("127.0.0.1:0", page, log.append):
         (warning,) = [line for line in log if isinstance(line, Problem)]
     assert "can be reached from other machines" in warning
     assert "not encrypted" in warning
     assert "--allow-host NAME" in warning
     for wrong in ("page", "127.0.0.1:99999"):
-        with pytest.raises(QuorateError), shown_at(wrong, page, log.append):
+        with pytest.raises(QuorateError), serve_page(wrong, page, log.append):
             pass

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.sites.queue.recipes import resolved
+from quorate.sites.queue.recipes import load_queued_recipe
 
 RECIPE = """
 [task]
@@ -34,12 +34,12 @@ secure_aggregation = {protocol}
 def test_no_more_clients_hold_keys_than_a_training_needs_to_begin(tmp_path, clients, program, protocol, holders):
     path = tmp_path / "one.toml"
     path.write_text(RECIPE.format(program=program, protocol=protocol))
-    found = resolved(path, "one", clients).privacy.secure_aggregation
+    found = load_queued_recipe(path, "one", clients).privacy.secure_aggregation
     assert (found["holders"] if isinstance(found, dict) else None) == holders
 
 
 def test_the_auditors_of_a_training_are_not_among_its_clients(tmp_path):
     path, auditors = tmp_path / "one.toml", f'auditors = [{{name = "lab", key = "{"ab" * 32}"}}]'
     path.write_text(RECIPE.format(program="audits = 1", protocol="true") + auditors)
-    recipe = resolved(path, "one", 5)
+    recipe = load_queued_recipe(path, "one", 5)
     assert (recipe.workers, recipe.program.keywords["cohort"]) == (4, 4)

@@ -251,10 +251,10 @@ def test_a_repaired_file_repairs_the_training(lab, monkeypatch):
 def test_a_process_that_was_killed_is_named_when_the_site_starts_again(lab):
     it = lab(RULES)
     it.sites[0].site.home.mkdir()
-    it.sites[0].site.show_life()
+    it.sites[0].site.write_heartbeat()
     it.until(lambda: it.sites[0].connected)
     assert any("the previous process did not end properly" in line for line in it.log)
-    assert it.sites[0].site.last_life() == ""
+    assert it.sites[0].site.last_heartbeat() == ""
 
 
 async def when(condition):

@@ -93,9 +93,9 @@ def test_two_ledgers_of_version_0_3_add_up_and_its_limits_stay_spent(tmp_path):
         line = {"time": "2020-01-01T00:00:00+00:00", "training": id, "kind": "train", "numbers": {"samples": 9}}
         with (tmp_path / "sent.jsonl").open("a") as file:
             file.write(json.dumps(line) + "\n")
-        totals.append(site.spent().total)
+        totals.append(site.spent_epsilon().total)
     assert totals == [3.0, gaussian(1.5, 2)]
-    assert site.spent().year == 0
+    assert site.spent_epsilon().year == 0
 
 
 def test_the_servers_copy_completes_the_account_of_a_replaced_machine(tmp_path, monkeypatch):
@@ -115,7 +115,7 @@ def test_the_servers_copy_completes_the_account_of_a_replaced_machine(tmp_path, 
         for _ in range(3):
             copies.receive(asyncio.run(server(0, copies.attach(Report()))))
         assert copies.attach(Report()).deposit == ""
-        return site.spent().total
+        return site.spent_epsilon().total
 
     assert attend("first") == gaussian(2.0, 1)
     assert log == []

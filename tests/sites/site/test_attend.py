@@ -24,7 +24,7 @@ def restarted(tmp_path):
         attendant.site.create()
         training = Training(id="0" * 16, name="first", offered=now(), **facts)
         attendant.site.save(training)
-        attendant._hear(Notice(revision=1, trainings=(Offer(id=training.id, name="first"),)))
+        attendant._handle_notice(Notice(revision=1, trainings=(Offer(id=training.id, name="first"),)))
         return attendant
 
     return start
@@ -32,7 +32,7 @@ def restarted(tmp_path):
 
 def test_a_persons_refusal_outlasts_a_restart_and_changed_rules(restarted):
     attendant = restarted(state="refused", decided_by="Ada Kern", why="not now")
-    attendant._decide_anew()
+    attendant._reset_decisions()
     (training,) = attendant.site.trainings()
     assert (training.state, training.why) == ("refused", "not now")
 
@@ -43,14 +43,14 @@ def test_a_persons_refusal_outlasts_a_restart_and_changed_rules(restarted):
 )
 def test_what_the_server_has_cancelled_waits_for_nobody(restarted, before, after):
     attendant = restarted(state=before)
-    attendant._hear(Notice(revision=2))
+    attendant._handle_notice(Notice(revision=2))
     assert [each.state for each in attendant.site.trainings()] == [after]  # `_train` ends what runs here
 
 
 def test_a_training_that_was_over_when_the_site_came_back_does_not_run(restarted):
     attendant = restarted(state="training", started=now())
     attendant._open = {}
-    attendant._hear(Notice(revision=2))
+    attendant._handle_notice(Notice(revision=2))
     assert [each.state for each in attendant.site.trainings()] == ["ended"]
 
 
@@ -73,13 +73,13 @@ def test_a_persons_refusal_outlasts_a_damaged_record(restarted):
     record.write_text(record.read_text()[:40])
     attendant._check_home()
     assert "is damaged" in attendant.site.events()[-1]["text"]
-    attendant._hear(Notice(revision=2, trainings=(Offer(id=training.id, name="first", recipe="seed = 1"),)))
+    attendant._handle_notice(Notice(revision=2, trainings=(Offer(id=training.id, name="first", recipe="seed = 1"),)))
     assert [(each.state, each.decided_by) for each in attendant.site.trainings()] == [("refused", "Ada Kern")]
 
 
 def test_a_refusal_stays_one_when_the_server_withdraws_the_training(restarted):
     attendant = restarted(state="refused", decided_by="rules", why="`files` does not allow `a.csv`")
-    attendant._hear(Notice(revision=2))
+    attendant._handle_notice(Notice(revision=2))
     assert [(each.state, each.why) for each in attendant.site.trainings()] == [
         ("refused", "`files` does not allow `a.csv`")
     ]

@@ -142,7 +142,7 @@ def ward(tmp_path, bundle, monkeypatch):
 @pytest.fixture
 def without_early_answer(monkeypatch):
     """The gate alone has to hold."""
-    monkeypatch.setattr(violations, "of_recipe", lambda recipe, rules, spent: [])
+    monkeypatch.setattr(violations, "find_recipe_violations", lambda recipe, rules, spent: [])
     monkeypatch.setattr(admission, "_check_budget", lambda *arguments: None)
 
 
@@ -393,7 +393,7 @@ def test_encrypted_rows_leave_only_if_a_rule_allows_it(ward):
     assert "`encrypted_rows = false`" in ward.site.load(id).why
     recipe = parse(ward.site.recipe(id).read_text(), "study", ward.place.home)
     protocol = recipe.exchange.privacy.protocol
-    assert list(violations.of_protocol(protocol, 3, make_rules(encrypted_rows=True))) == []
+    assert list(violations.find_protocol_violations(protocol, 3, make_rules(encrypted_rows=True))) == []
 
 
 @pytest.mark.integration

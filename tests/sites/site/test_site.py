@@ -16,7 +16,7 @@ def test_a_line_that_a_full_disk_has_cut_off_hides_no_others(tmp_path):
     site.note_sent("b", bytes=2)
     site.note_sent("c", bytes=3)
     with pytest.warns(QuorateWarning, match="sent.jsonl` is damaged: skipped line 2"):
-        assert [each["training"] for each in site.sent()] == ["a", "b", "c"]
+        assert [each["training"] for each in site.sent_messages()] == ["a", "b", "c"]
 
 
 def test_a_home_of_an_earlier_version_has_no_setup(tmp_path):

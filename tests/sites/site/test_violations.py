@@ -46,8 +46,8 @@ purpose = "readmission"
 
 def broken(tmp_path, text, spent=Spent(), code=None, **rules):  # noqa: B008
     chosen = Rules(**RULES | rules)
-    found = list(violations.of_text(parse_toml(text), chosen, code))
-    return found or list(violations.of_recipe(parse(text, "recipe", tmp_path), chosen, spent))
+    found = list(violations.find_text_violations(parse_toml(text), chosen, code))
+    return found or list(violations.find_recipe_violations(parse(text, "recipe", tmp_path), chosen, spent))
 
 
 def test_a_recipe_within_the_rules_breaks_none(tmp_path):
@@ -96,18 +96,18 @@ def test_own_code_runs_only_if_all_files_beside_it_are_listed(tmp_path):
     recipe = RECIPE.replace('target = "readmitted"', 'target = "readmitted"\nmodel = "net.py:Net"')
     (tmp_path / "net.py").write_text("def Net(inputs, outputs): ...")
     digest = hashlib.sha256((tmp_path / "net.py").read_bytes()).hexdigest()
-    assert list(violations.of_text(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), tmp_path)) == []
+    assert list(violations.find_text_violations(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), tmp_path)) == []
     (tmp_path / "other.py").write_text("")
-    (sentence,) = violations.of_text(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), tmp_path)
+    (sentence,) = violations.find_text_violations(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), tmp_path)
     assert "`other.py`" in sentence
-    (sentence,) = violations.of_text(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), None)
+    (sentence,) = violations.find_text_violations(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), None)
     assert "no copy" in sentence
 
 
 def test_few_people_are_protected(tmp_path):
     rules = Rules(**RULES | {"min_people": 50})
-    assert list(violations.of_data(60, None, rules)) == []
-    assert list(violations.of_data(60, 40, rules)) == ["`min_people = 50`, and this site's data have fewer people"]
+    assert list(violations.find_data_violations(60, None, rules)) == []
+    assert list(violations.find_data_violations(60, 40, rules)) == ["`min_people = 50`, and this site's data have fewer people"]
 
 
 @pytest.mark.parametrize("written", ["Patient_ID", "patient id"])
