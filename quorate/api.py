@@ -90,10 +90,10 @@ def compare(
 
         if any(isinstance(each, Run) for each in what):
             raise RecipeError("a finished run has one seed, and can't be repeated with others", "give its recipe")
-        chosen, tables, metric = _experiment(seeds or 5, options)
+        chosen, tables, metric = _split_experiment_options(seeds or 5, options)
         log = cache(write_line)  # shows each distinct note once
         sources = [build_recipe_source(each, tables, log, expand_keys(tune or {})) for each in what if not isinstance(each, Run)]
-        with use_trackers(track, "compare"), _show_runs(chosen) as chosen:
+        with use_trackers(track, "compare"), _with_notebook_progress(chosen) as chosen:
             found = commands.compare(sources, chosen, tune and expand_keys(tune), parse_metric_options(target, metric, mode))
         return Results.from_experiment(found, "Comparison", Path(out))
     from quorate.runs.report.page import write_report
@@ -163,15 +163,15 @@ def sweep(
             "`sweep` takes a model, task or recipe, then the values of settings, and everything else as keywords",
             'quorate.sweep(model, {"optimizer.lr": [0.01, 0.1]}, train_data=train_data)',
         )
-    chosen, tables, metric = _experiment(seeds, options)
+    chosen, tables, metric = _split_experiment_options(seeds, options)
     source = build_recipe_source(what, tables, write_line, expand_keys(values))
-    with use_trackers(track, "sweep"), _show_runs(chosen) as chosen:
+    with use_trackers(track, "sweep"), _with_notebook_progress(chosen) as chosen:
         found = commands.sweep(source, expand_keys(values), chosen, parse_metric_options(target, metric, mode))
     return Results.from_experiment(found, f"Sweep of {', '.join(values)}", Path(out))
 
 
 @contextmanager
-def _show_runs(options: Options) -> Iterator[Options]:
+def _with_notebook_progress(options: Options) -> Iterator[Options]:
     """Yield the options, with a progress bar for the experiment's runs if this is a notebook."""
     if not in_notebook():
         yield options
@@ -180,7 +180,7 @@ def _show_runs(options: Options) -> Iterator[Options]:
         yield replace(options, progress=lambda done, total: progress(100 * done // max(total, 1), {}))
 
 
-def _experiment(seeds: int, given: Mapping[str, Any]) -> tuple[Options, dict[str, Any], str | None]:
+def _split_experiment_options(seeds: int, given: Mapping[str, Any]) -> tuple[Options, dict[str, Any], str | None]:
     """Split keyword arguments into the experiment's `Options`, the recipe overrides, and the metric's name."""
     from quorate.studies.experiments.experiment import Options
 

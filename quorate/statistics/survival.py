@@ -233,14 +233,14 @@ def estimate_curves(
     present = [index for index in range(len(names)) if rows[index].any()]
     drawn = [index for index in present if shown.group_totals[index]]
     is_round = np.zeros(len(grid), dtype=bool) if settings.times else _find_round_times(grid, people, rule)
-    parts = [_release(rows[index], people[index], rule, not shown.group_events[index], is_round) for index in drawn]
+    parts = [_coarsen_counts(rows[index], people[index], rule, not shown.group_events[index], is_round) for index in drawn]
     curves = {index: _build_curve(names[index], grid, [part]) for index, part in zip(drawn, parts, strict=True)}
     rest = [index for index in range(len(rows)) if index not in drawn and rows[index].any()]
     if rest or not parts:
         is_open = not shown.events or not shown.group_events[drawn].all()
         # A person may have rows in several groups.
         rest_people = people[rest].sum(axis=0) / (max(len(rest), 1) if schema.has_groups else 1)
-        parts.append(_release(rows[rest].sum(axis=0), rest_people, rule, is_open, is_round))
+        parts.append(_coarsen_counts(rows[rest].sum(axis=0), rest_people, rule, is_open, is_round))
     notes = [_describe_method(rule.min_cell, bool(rows[:, :, :-2:2].any()), schema.has_groups)]
     if len(parts) > 1 and rule.min_cell > 1:
         notes.append("The curve of all rows has only the times that the curves of all groups have.")
@@ -268,7 +268,7 @@ def _find_round_times(grid: Floats, people: Floats, rule: CellRule) -> Mask:
     return np.asarray(np.arange(1, len(grid) + 1) % stride == 0)
 
 
-def _release(rows: Floats, people: Floats, rule: CellRule, is_open: bool, is_round: Mask) -> _Released:
+def _coarsen_counts(rows: Floats, people: Floats, rule: CellRule, is_open: bool, is_round: Mask) -> _Released:
     """Move events and censorings (2, slots) into collections that are not small.
 
     Args:
@@ -297,8 +297,8 @@ def _release(rows: Floats, people: Floats, rule: CellRule, is_open: bool, is_rou
     counted = _add_cuts(counted, people[_CENSORED], steps & is_complete[_CENSORED], rule)
     released = np.zeros_like(rows)
     for status, cuts in ((_EVENT, steps), (_CENSORED, counted)):
-        for block in _split(np.arange(rows.shape[1]), cuts):
-            for slots in _split(block, _find_cuts(people[status, block], np.ones(len(block), dtype=bool), rule)):
+        for block in _split_after_cuts(np.arange(rows.shape[1]), cuts):
+            for slots in _split_after_cuts(block, _find_cuts(people[status, block], np.ones(len(block), dtype=bool), rule)):
                 below = np.cumsum(rows[status, slots])
                 released[status, slots[np.searchsorted(below, below[-1] / 2)]] = below[-1]
     return _Released(released, steps[1::2], counted[1::2], is_open, has_untimed)
@@ -316,11 +316,11 @@ def _find_cuts(people: Floats, allowed: Mask, rule: CellRule) -> Mask:
 
 def _add_cuts(cuts: Mask, people: Floats, allowed: Mask, rule: CellRule) -> Mask:
     """Return the given cuts of a sequence (slots,), and further ones within its pieces."""
-    pieces = _split(np.arange(len(cuts)), cuts)
+    pieces = _split_after_cuts(np.arange(len(cuts)), cuts)
     return cuts | np.concatenate([_find_cuts(people[each], allowed[each], rule) for each in pieces])
 
 
-def _split(slots: Integers, cuts: Mask) -> list[Integers]:
+def _split_after_cuts(slots: Integers, cuts: Mask) -> list[Integers]:
     """Split `slots` into non-empty pieces after each position that `cuts` marks."""
     return [each for each in np.split(slots, np.flatnonzero(cuts) + 1) if len(each)]
 

@@ -152,7 +152,7 @@ def _estimate_exactly(rows: Rows, moments: Moments) -> dict[str, Estimate | None
     return measures
 
 
-def _scan(name: str, arguments: Arrays, threshold: float) -> Procedure[tuple[Histogram, Line | None, Answers]]:
+def _refine_histogram(name: str, arguments: Arrays, threshold: float) -> Procedure[tuple[Histogram, Line | None, Answers]]:
     """Query `Ranks` repeatedly; return the pooled histogram, a nearly converged calibration line, and the last
     answers.
     """
@@ -183,7 +183,7 @@ def _select_edges(histogram: Histogram, cuts: list[int], bins: int) -> Floats:
 
 def evaluate_binary(name: str, arguments: Arrays, threshold: float) -> Procedure[Findings]:
     """Evaluate predicted probabilities of an event; see `quorate.statistics.evaluation.evaluate`."""
-    histogram, line, answers = yield from _scan(name, arguments, threshold)
+    histogram, line, answers = yield from _refine_histogram(name, arguments, threshold)
     counts, rows = histogram.counts, float(histogram.counts.sum())
     rows_per_person = rows / max(round(float(answers.total["people"])), 1)
     limits = disclosure.find_strictest_limits(*answers.by_site.values())

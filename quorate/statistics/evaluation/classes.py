@@ -39,11 +39,11 @@ class ClassMeasures(EvaluationStatistic):
         is_correct = rows.predicted.argmax(axis=1) == rows.target
         moments = Moments.from_rows([np.ones_like(rows.target), is_correct, compute_brier_scores(rows)], rows.person)
         counts = disclosure.count_people(rows, self.source.outcome)
-        summed, own = disclosure.encode_report(site, rows, counts, _estimate(moments), settings["covers"])
+        summed, own = disclosure.encode_report(site, rows, counts, _estimate_metrics(moments), settings["covers"])
         return Contribution(summed | {"moments": moments.gram}, own, rows.people)
 
 
-def _estimate(moments: Moments) -> dict[str, Estimate | None]:
+def _estimate_metrics(moments: Moments) -> dict[str, Estimate | None]:
     """Return the accuracy and the Brier score, with intervals."""
     half = moments.estimate(lambda rows, _, errors: errors / (2 * rows), "logit")
     return {"accuracy": moments.estimate_share([0], [1]), "brier": transform(half, 2)}
@@ -53,4 +53,4 @@ def evaluate_classes(name: str, arguments: Arrays) -> Procedure[Findings]:
     """Evaluate predicted class probabilities; see `quorate.statistics.evaluation.evaluate`."""
     covers = disclosure.choose_covers((yield Screening.make_query(name, arguments)))
     answers = yield ClassMeasures.make_query(name, arguments, covers=covers)
-    return publish(answers, covers, _estimate(Moments(answers.total["moments"])))
+    return publish(answers, covers, _estimate_metrics(Moments(answers.total["moments"])))

@@ -71,11 +71,11 @@ class Concordance(EvaluationStatistic):
         rows, settings = self.source.read(site, arguments), self.read_settings(arguments)
         moments = Moments.from_rows([rows.target, *count_pairs(rows)], rows.person)
         counts = disclosure.count_people(rows, self.source.outcome)
-        summed, own = disclosure.encode_report(site, rows, counts, _estimate(moments), settings["covers"])
+        summed, own = disclosure.encode_report(site, rows, counts, _estimate_concordance(moments), settings["covers"])
         return Contribution(summed | {"moments": moments.gram}, own, rows.people)
 
 
-def _estimate(moments: Moments) -> dict[str, Estimate | None]:
+def _estimate_concordance(moments: Moments) -> dict[str, Estimate | None]:
     value, std_error = moments.linearize(lambda _, concordant, comparable: concordant / comparable)
     # Each pair is in the totals twice, so a person's influence is twice that on a ratio of plain sums.
     return {"concordance": make_auc_interval(value, 2 * std_error, moments.effective_people)}
@@ -85,4 +85,4 @@ def evaluate_concordance(name: str, arguments: Arrays) -> Procedure[Findings]:
     """Evaluate predicted risk scores by their concordance; see `quorate.statistics.evaluation.evaluate`."""
     covers = disclosure.choose_covers((yield Screening.make_query(name, arguments)))
     answers = yield Concordance.make_query(name, arguments, covers=covers)
-    return publish(answers, covers, _estimate(Moments(answers.total["moments"])), has_events=True)
+    return publish(answers, covers, _estimate_concordance(Moments(answers.total["moments"])), has_events=True)

@@ -28,7 +28,7 @@ class Findings(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-def _explain(report: Report, total: Mapping[str, float], limits: Disclosure, covered: Sequence[Tier] = ()) -> str:
+def _explain_withheld(report: Report, total: Mapping[str, float], limits: Disclosure, covered: Sequence[Tier] = ()) -> str:
     """Return a note on why a report's entries are missing. Tiers whose counts are 0 in `total` don't apply."""
     if report.counts.get("rows") == 0:
         return "no rows to evaluate"
@@ -76,9 +76,9 @@ def publish(
     for site, own in sorted(answers.by_site.items()):
         report = disclosure.decode_report(own)
         covered = [tier for tier, chosen in zip(TIERS, covers, strict=True) if site in chosen]
-        note = _explain(report, total, disclosure.find_strictest_limits(own), covered)
+        note = _explain_withheld(report, total, disclosure.find_strictest_limits(own), covered)
         by_site[site] = _to_performance(report, has_events, note)
     curves = {"roc": roc, "calibration": calibration} if disclosure.allows_measures(total, limits) else {}
     if answers.total["incomplete"] > 0.5:
         warnings = (*warnings, "Rows without a finite prediction are left out of this evaluation.")
-    return Findings(_to_performance(pooled, has_events, _explain(pooled, total, limits), **curves), by_site, warnings)
+    return Findings(_to_performance(pooled, has_events, _explain_withheld(pooled, total, limits), **curves), by_site, warnings)

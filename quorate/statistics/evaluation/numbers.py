@@ -72,7 +72,7 @@ class NumberMeasures(EvaluationStatistic):
         outcome, has_rows = self.source.outcome, len(rows.target) > 0
         counts = disclosure.count_people(rows, outcome)
         unit = np.array([rows.target.mean(), rows.target.std() or 1.0] if has_rows else [0.0, 1.0])
-        measures = _estimate(_sum_moments(rows, unit), unit, outcome)
+        measures = _estimate_metrics(_sum_moments(rows, unit), unit, outcome)
         summed, own = disclosure.encode_report(site, rows, counts, measures, settings["covers"])
         summed |= {
             "moments": _sum_moments(rows, settings["unit"]).gram,
@@ -86,7 +86,7 @@ def _sum_moments(rows: Rows, unit: Floats) -> Moments:
     return Moments.from_rows([np.ones_like(y), y, p, y * y, p * p, y * p, (y - p) ** 2, np.abs(y - p)], rows.person)
 
 
-def _estimate(moments: Moments, unit: Floats, outcome: Outcome) -> dict[str, Estimate | None]:
+def _estimate_metrics(moments: Moments, unit: Floats, outcome: Outcome) -> dict[str, Estimate | None]:
     """Return the regression metrics with intervals, in the target's unit, from the result of `_sum_moments`."""
     center, scale = map(float, unit)
 
@@ -94,7 +94,7 @@ def _estimate(moments: Moments, unit: Floats, outcome: Outcome) -> dict[str, Est
         """Return the moments of the row count and the features with these indices."""
         return moments.combine([0], *([each] for each in features))
 
-    def varies(first: int, second: int) -> bool:
+    def has_variance(first: int, second: int) -> bool:
         """Return whether a variable varies beyond rounding error, given the feature indices of its sum and its
         squares.
         """
@@ -108,10 +108,10 @@ def _estimate(moments: Moments, unit: Floats, outcome: Outcome) -> dict[str, Est
         "rmse": transform(select(6).estimate(lambda n, errors: np.sqrt(errors / n), "log"), scale),
         "mae": transform(select(7).estimate(lambda n, errors: errors / n, "log"), scale),
     }
-    if varies(1, 3):
+    if has_variance(1, 3):
         unexplained = select(1, 3, 6).estimate(lambda n, y, yy, errors: n * errors / (n * yy - y * y), "log")
         measures["r2"] = transform(unexplained, -1, 1)
-    if varies(2, 4):
+    if has_variance(2, 4):
         measures["calibration_slope"] = select(1, 2, 4, 5).estimate(compute_slope)
     if outcome == "count":
         measures["observed_over_expected"] = select(1, 2).estimate(
@@ -165,6 +165,6 @@ def evaluate_numbers(name: str, arguments: Arrays, target: Variable, outcome: Ou
     return publish(
         answers,
         covers,
-        _estimate(Moments(answers.total["moments"]), np.array([center, scale]), outcome),
+        _estimate_metrics(Moments(answers.total["moments"]), np.array([center, scale]), outcome),
         calibration=curves.trace_calibration(curve, cuts, False, center, scale),
     )

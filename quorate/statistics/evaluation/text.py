@@ -42,12 +42,12 @@ def format_estimate(estimate: Estimate, sign: str = "") -> str:
     return f"{value} ({' to '.join(bounds)})" if bounds else value
 
 
-def _list_measures(performance: Performance, names: list[str]) -> str:
+def _format_metrics(performance: Performance, names: list[str]) -> str:
     """Format the named metrics with their intervals as a comma-separated list."""
     return ", ".join(f"{LABELS.get(name, name)} {format_estimate(performance.measures[name])}" for name in names)
 
 
-def _count_rows(performance: Performance) -> list[str]:
+def _format_counts(performance: Performance) -> list[str]:
     """Return texts such as "1,200 rows" and "80 events" for the counts that are not withheld."""
     counts = ((performance.rows, "rows"), (performance.events, "events"))
     return [f"{count:,} {unit}" for count, unit in counts if count is not None]
@@ -67,20 +67,20 @@ def describe(validation: Validation, sites: Mapping[int, str] | None = None) -> 
     """
     pooled, folds = validation.pooled, f" with {validation.folds} folds" if validation.folds else ""
     count = len(validation.by_site)
-    counts = ", ".join([*_count_rows(pooled), *([f"{count} site{'s' * (count > 1)}"] if count else [])])
+    counts = ", ".join([*_format_counts(pooled), *([f"{count} site{'s' * (count > 1)}"] if count else [])])
     lines = [f"{_DESIGNS[validation.design]}{folds}{f' ({counts})' if counts else ''}, with 95 % intervals:"]
     at_threshold = [name for name in pooled.measures if name in _AT_THRESHOLD and validation.threshold is not None]
     calibration = [name for name in pooled.measures if name in _CALIBRATION]
     main = [name for name in pooled.measures if name not in (*at_threshold, *calibration)]
-    lines += [f"  {_list_measures(pooled, names)}" for names in (main, calibration) if names]
+    lines += [f"  {_format_metrics(pooled, names)}" for names in (main, calibration) if names]
     if at_threshold:
-        lines.append(f"  at the threshold {validation.threshold:g}: {_list_measures(pooled, at_threshold)}")
+        lines.append(f"  at the threshold {validation.threshold:g}: {_format_metrics(pooled, at_threshold)}")
     if pooled.note:
         lines.append(f"  {pooled.note} (`min_cell` in [study])" if "withheld" in pooled.note else f"  {pooled.note}")
     if sites is not None and len(validation.by_site) <= MAX_SITES:
         for site, performance in validation.by_site.items():
             shown = [name for name in main[:1] if name in performance.measures]
-            parts = [_list_measures(performance, shown) or performance.note or "no metric"]
+            parts = [_format_metrics(performance, shown) or performance.note or "no metric"]
             if site in validation.gains:
                 parts.append(f"against its own model: {_describe_gain(validation.gains[site])}")
             lines.append(f"  {sites.get(site, f'site {site}')}: {'; '.join(parts)}")

@@ -46,7 +46,7 @@ class Inference:
     log_likelihood: float
     dispersion: float | None
 
-    def test(self, place: int) -> dict[str, Any]:
+    def wald_test(self, place: int) -> dict[str, Any]:
         """Return the estimate of a term with its 95 % Wald interval and two-sided p-value, as far as they are known."""
         estimate = float(self.estimates[place])
         if self.std_errors is None or not self.std_errors[place] > 0:

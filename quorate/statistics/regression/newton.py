@@ -64,9 +64,9 @@ def begin(problem: Problem) -> State:
 def advance(problem: Problem, state: State, found: Derivatives) -> State:
     """Return the next state, given the derivatives (k,) and (k, k) at `state.coefficients`."""
     coefficients, family = state.coefficients, problem.design.family
-    objective = _penalise(problem, coefficients, found)
+    objective = _penalised_objective(problem, coefficients, found)
     if state.accepted is not None and state.derivatives is not None and state.gain > _NEGLIGIBLE_GAIN:
-        before = _penalise(problem, state.accepted, state.derivatives)
+        before = _penalised_objective(problem, state.accepted, state.derivatives)
         if family != "linear" and objective < before - 1e-10 * abs(before):
             return replace(state, coefficients=(state.accepted + coefficients) / 2, gain=state.gain / 2)
     # A likelihood above 1/2 means that each row is on its own side, or each event has the highest risk.
@@ -75,7 +75,7 @@ def advance(problem: Problem, state: State, found: Derivatives) -> State:
         return State(coefficients, "separated", coefficients, found, 0.0)
 
     curvatures, directions = _decompose(problem, found.information)
-    slopes, floor = directions.T @ (found.gradient - problem.penalty * coefficients), _find_floor(problem)
+    slopes, floor = directions.T @ (found.gradient - problem.penalty * coefficients), _flatness_threshold(problem)
     # A flat direction with a steep slope is that of a step that went too far, and leads back.
     is_frozen = (curvatures < floor) & (np.abs(slopes) < 1e3 * floor * math.sqrt(problem.rows))
     lengths = np.where(is_frozen, 0.0, slopes / np.maximum(curvatures, floor))
@@ -90,7 +90,7 @@ def advance(problem: Problem, state: State, found: Derivatives) -> State:
 def invert_information(problem: Problem, information: Floats) -> tuple[Floats, Floats]:
     """Return the inverse (k, k) of the penalised information, and the directions (k, m) that it leaves out as flat."""
     curvatures, directions = _decompose(problem, information)
-    is_flat = curvatures < _find_floor(problem)
+    is_flat = curvatures < _flatness_threshold(problem)
     if is_flat.any():
         is_flat |= curvatures * problem.rows < _UNINFORMED
     kept = directions[:, ~is_flat]
@@ -104,11 +104,11 @@ def measure_reach(problem: Problem) -> Floats:
     return np.where(problem.columns == 0, 0.0, reach)
 
 
-def _penalise(problem: Problem, coefficients: Floats, found: Derivatives) -> float:
+def _penalised_objective(problem: Problem, coefficients: Floats, found: Derivatives) -> float:
     return found.objective - float(problem.penalty @ coefficients**2) / 2
 
 
-def _find_floor(problem: Problem) -> float:
+def _flatness_threshold(problem: Problem) -> float:
     """Return the information below which a direction counts as flat."""
     return max(_FLAT * problem.weight, 10 * _CONVERGED)
 

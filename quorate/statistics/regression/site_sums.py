@@ -39,7 +39,7 @@ def unpack(triangle: Floats, width: int) -> Floats:
 
 
 @dataclass(frozen=True)
-class _OfModels:
+class _PerModelStatistic:
     """A statistic with a part for each model."""
 
     design: Design
@@ -50,7 +50,7 @@ class _OfModels:
         """Whether a site's part follows from the sums: by its own term, or by the model that lacks it."""
         return self.design.settings.site_effects or self.models.left_out_sites > 0
 
-    def _divide(self, site: Site) -> tuple[Records, list[NDArray[np.bool_]], int]:
+    def _select_model_rows(self, site: Site) -> tuple[Records, list[NDArray[np.bool_]], int]:
         """Return a site's complete rows, each model's mask of them, and the number of people in the smallest fold."""
         records = self.design.select_complete(site.train)
         fold = self.models.assign_folds(site, records, self.design.schema)
@@ -62,7 +62,7 @@ class _OfModels:
 
 
 @dataclass(frozen=True)
-class Moments(_OfModels):
+class Moments(_PerModelStatistic):
     """The sums from which the server finds redundant terms and the first coefficients.
 
     `products` are those of the design matrix with the outcome as its last column. `start` is the same with the weights
@@ -93,13 +93,13 @@ class Moments(_OfModels):
         return {"has_rows": (1,)}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        design, (records, selections, people) = self.design, self._divide(site)
+        design, (records, selections, people) = self.design, self._select_model_rows(site)
         y, time = self._scale_outcome(records), site.train.time
         columns = np.column_stack([design.build_matrix(records, site.number), y])
         is_poisson, counts = design.family == "poisson", (len(site.train), len(site.test), records.count_people())
         wrong = (time < 0, time == 0, (y < 0) & is_poisson, (y != np.round(y)) & is_poisson)
         summed = {
-            "products": np.stack([pack(_multiply(columns[rows])) for rows in selections]),
+            "products": np.stack([pack(_gram_matrix(columns[rows])) for rows in selections]),
             "missing": design.find_missing(site.train).sum(axis=0).astype(np.float64),
             "counts": np.array([*counts, *map(np.sum, wrong)], dtype=np.float64),
         }
@@ -108,16 +108,16 @@ class Moments(_OfModels):
             mean = y + 0.1  # as in R's `glm`
             columns[:, -1] = np.log(mean) - design.read_offset(records) + (y - mean) / mean
             columns *= np.sqrt(mean)[:, None]
-            summed["start"] = np.stack([pack(_multiply(columns[rows])) for rows in selections])
+            summed["start"] = np.stack([pack(_gram_matrix(columns[rows])) for rows in selections])
             summed["saturated"] = np.array([(xlogy(y, y) - y - gammaln(y + 1)).sum()])
         elif design.family == "cox":
-            summed["start"] = np.stack([pack(_multiply(_center(columns[rows]))) for rows in selections])
+            summed["start"] = np.stack([pack(_gram_matrix(_center(columns[rows]))) for rows in selections])
         own = {"has_rows": np.array([float(len(records) > 0)])}
         return Contribution(summed, own, people or site.train.count_people())
 
 
 @dataclass(frozen=True)
-class NewtonSums(_OfModels):
+class NewtonSums(_PerModelStatistic):
     """The objective, gradient and information matrix of each model that `is_wanted`, at its `coefficients`.
 
     If rows have groups, `scores` are the products of the groups' gradients in the first model.
@@ -150,7 +150,7 @@ class NewtonSums(_OfModels):
         return {}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        records, selections, people = self._divide(site)
+        records, selections, people = self._select_model_rows(site)
         x, summed = self.design.build_matrix(records, site.number), self._build_zeros()
         coefficients = limit_coefficients(arguments["coefficients"])
         for model, rows in enumerate(selections):
@@ -164,7 +164,7 @@ class NewtonSums(_OfModels):
                 groups, group = np.unique(records.person, return_inverse=True)
                 by_group = np.zeros((len(groups), x.shape[1]))
                 np.add.at(by_group, group, found.scores)
-                summed["scores"] = pack(_multiply(by_group))
+                summed["scores"] = pack(_gram_matrix(by_group))
             if model == 0 and "pearson" in summed:
                 summed["pearson"][0] = found.pearson
         return Contribution(summed, {}, people)
@@ -186,7 +186,7 @@ def limit_coefficients(coefficients: Floats) -> Floats:
     return np.clip(np.nan_to_num(coefficients), -MAX_COEFFICIENT, MAX_COEFFICIENT)
 
 
-def _multiply(columns: Floats) -> Floats:
+def _gram_matrix(columns: Floats) -> Floats:
     return columns.T @ columns
 
 

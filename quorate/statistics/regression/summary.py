@@ -78,7 +78,7 @@ def _list_coefficients(fit: Fit, inference: Inference, labels: Labels) -> Iterat
         elif inference.is_infinite[places[column]]:
             values["note"] = "separation"
         else:
-            values = inference.test(places[column])
+            values = inference.wald_test(places[column])
             if design.settings.ridge:
                 values["p_value"] = None
             if term.kind == "number" and design.schema.predictors[term.predictor].is_date:

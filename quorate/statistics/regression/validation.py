@@ -138,7 +138,7 @@ def build_validation_statistics(design: Design, models: Models) -> list[Statisti
     """Return the statistics that `validate` may ask for."""
     found = list[Statistic]()
     for scheme in list_schemes(design, models):
-        baseline = OwnModel(scheme) if _has_gains(scheme) else None
+        baseline = OwnModel(scheme) if _compares_with_own_models(scheme) else None
         outcome = _OUTCOMES[design.family]
         found += evaluation.build_statistics(scheme.name, scheme.schema, scheme, outcome=outcome, baseline=baseline)
     return found
@@ -162,13 +162,13 @@ def validate(scheme: Scheme, fit: Fit) -> Procedure[Validation]:
         threshold=design.schema.threshold,
         folds=folds,
     )
-    if _has_gains(scheme):
+    if _compares_with_own_models(scheme):
         found = yield from evaluation.evaluate_gains(scheme.name, arguments, found, outcome)
     method = " ".join([found.method, *_describe_scheme(scheme)])
     return found.model_copy(update={"method": method, "warnings": (*found.warnings, *_check_models(scheme, models))})
 
 
-def _has_gains(scheme: Scheme) -> bool:
+def _compares_with_own_models(scheme: Scheme) -> bool:
     """Return whether a scheme is compared with the sites' own models; leave-one-site-out only if there are no folds."""
     is_replaced = scheme.kind == "leave_one_site_out" and scheme.models.folds > 0
     return scheme.design.sites > 1 and scheme.kind != "apparent" and not is_replaced
@@ -180,7 +180,7 @@ def _describe_scheme(scheme: Scheme) -> Iterator[str]:
         yield "A small site has rows in only as many folds as can each hold its minimum number of people."
     if scheme.kind == "leave_one_site_out" and scheme.design.settings.site_effects:
         yield "The site that is left out gets the mean effect of the others."
-    if scheme.kind == "leave_one_site_out" and _has_gains(scheme):
+    if scheme.kind == "leave_one_site_out" and _compares_with_own_models(scheme):
         yield (
             f"A site's own model is validated in {_OWN_FOLDS} folds of its rows, and is compared with the model of the"
             " other sites alone, which understates the gain."
