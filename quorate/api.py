@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Never
 
 from quorate.core.errors import RecipeError
 from quorate.runs import run_folder
-from quorate.runs.progress import in_notebook, progress_bar, is_interactive, write_line
+from quorate.runs.progress import in_notebook, is_interactive, progress_bar, write_line
 from quorate.runs.recipe.given import OF_A_MODEL, Described, build_recipe_source
 from quorate.runs.recipe.keywords import expand_keys
 from quorate.runs.result import Run
@@ -92,9 +92,15 @@ def compare(
             raise RecipeError("a finished run has one seed, and can't be repeated with others", "give its recipe")
         chosen, tables, metric = _split_experiment_options(seeds or 5, options)
         log = cache(write_line)  # shows each distinct note once
-        sources = [build_recipe_source(each, tables, log, expand_keys(tune or {})) for each in what if not isinstance(each, Run)]
+        sources = [
+            build_recipe_source(each, tables, log, expand_keys(tune or {}))
+            for each in what
+            if not isinstance(each, Run)
+        ]
         with use_trackers(track, "compare"), _with_notebook_progress(chosen) as chosen:
-            found = commands.compare(sources, chosen, tune and expand_keys(tune), parse_metric_options(target, metric, mode))
+            found = commands.compare(
+                sources, chosen, tune and expand_keys(tune), parse_metric_options(target, metric, mode)
+            )
         return Results.from_experiment(found, "Comparison", Path(out))
     from quorate.runs.report.page import write_report
     from quorate.runs.report.run_record import load as load_record

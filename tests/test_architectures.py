@@ -34,7 +34,9 @@ def test_there_are_eight_that_differ_in_the_program_alone():
 @pytest.mark.parametrize("path", READY, ids=lambda path: path.stem)
 def test_each_learns_on_the_described_cluster(path, tmp_path):
     recipe = runs.load_recipe(short(path, tmp_path, 120), None, None, CLUSTER)
-    assert recipe.cluster.machine_value(5, "seconds_per_sample") == 4 * recipe.cluster.machine_value(0, "seconds_per_sample")
+    assert recipe.cluster.machine_value(5, "seconds_per_sample") == 4 * recipe.cluster.machine_value(
+        0, "seconds_per_sample"
+    )
     assert recipe.cluster.transport == "gloo"
     done = runs.simulate(recipe, recipe.workers, tmp_path / "run")
     assert done["accuracy"] > 0.8

@@ -93,7 +93,10 @@ def test_callers_can_combine_parts_with_their_own_html():
     own = "<i>mine</i>"
     assert own in document("a", own + render_figure(Picture("a", None, "b"), itertools.count()), charts=False)
     assert "<title>a &amp; b</title>" in document("a &amp; b", "", charts=False)
-    parts = [officer.section("a", own + officer.paragraph("b")), officer.numbered_list([own + officer.escape_html("b")])]
+    parts = [
+        officer.section("a", own + officer.paragraph("b")),
+        officer.numbered_list([own + officer.escape_html("b")]),
+    ]
     assert officer.page("a", "b", parts, annex=own).count(own) == 3
 
 

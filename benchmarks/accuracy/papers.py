@@ -148,7 +148,9 @@ def reproduced(result: Result, options: Options) -> list[float]:
     """Run recipes, and return the result of each seed; [] if one has none."""
     variants = [Variant(name, build_recipe_source(RECIPES / f"{name}.toml", {})) for name in result.recipes]
     rows = [Row(variant, each) for variant, each in zip(variants, run_variants(variants, options), strict=True)]
-    measure = Measure.from_outcomes(parse_metric_options(result.target, result.metric), [each for row in rows for each in row.outcomes.values()])
+    measure = Measure.from_outcomes(
+        parse_metric_options(result.target, result.metric), [each for row in rows for each in row.outcomes.values()]
+    )
     first, *others = (row.values(measure) for row in rows)
     scale = 100 if measure.name == "accuracy" else 1
     return [scale * (value - sum(each[seed] for each in others)) for seed, value in first.items()]

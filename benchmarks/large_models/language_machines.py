@@ -41,7 +41,7 @@ from quorate.cli import commands
 from quorate.core.tiers import Tier
 from quorate.network.identity import provisioning
 from quorate.serving.language import model
-from quorate.serving.language.placement import Division, measure_costs, divide, to_placement
+from quorate.serving.language.placement import Division, divide, measure_costs, to_placement
 from quorate.serving.placement import plan
 from quorate.tasks.language.generation import Sampling, generate_text, generate_tokens
 

@@ -99,7 +99,9 @@ class Model:
 
     def __init__(self, session: Session, model: nn.Module) -> None:
         self.session, public = session, layers.extract_layers(model, owner=False)
-        self.owners = session.deal(lambda: protocol.share_weights(session.dealer, layers.extract_layers(model, owner=True)))
+        self.owners = session.deal(
+            lambda: protocol.share_weights(session.dealer, layers.extract_layers(model, owner=True))
+        )
         self.prepared = [protocol.take_weights(holder, public) for holder in session.holders]
 
     def classes(self, x: Tensor) -> Tensor:

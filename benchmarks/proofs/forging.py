@@ -18,7 +18,7 @@ from quorate.proofs.loop import Loop, Step
 from quorate.proofs.merkle import Merkle
 from quorate.proofs.procedure import make_job
 from quorate.proofs.recorder import signed_claim
-from quorate.proofs.state import State, digest_of_state, checkpoint_leaf
+from quorate.proofs.state import State, checkpoint_leaf, digest_of_state
 from quorate.tasks import Data
 from quorate.tasks.cifar10 import ResidualBlock, cifar10
 

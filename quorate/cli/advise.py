@@ -9,7 +9,7 @@ import typer
 
 from quorate.cli.declarations import Command
 from quorate.cli.options import Data, Json, Machines, RecipeFile, Seed, err_console, out_console, progress_bar
-from quorate.core.files import to_json, quote_path
+from quorate.core.files import quote_path, to_json
 
 if TYPE_CHECKING:
     from quorate.studies.advice.search import Advice

@@ -149,7 +149,9 @@ def sweep(
         from quorate.studies.experiments import commands, variants
         from quorate.studies.experiments.measure import parse_metric_options
 
-        found = commands.sweep(build_recipe_source(recipe, {}), variants.parse(values), options, parse_metric_options(target, metric, mode))
+        found = commands.sweep(
+            build_recipe_source(recipe, {}), variants.parse(values), options, parse_metric_options(target, metric, mode)
+        )
     _show_experiment(found, f"{recipe.stem} by {', '.join(found.rows[0].variant.settings)}", out, table, as_json)
 
 
@@ -239,12 +241,14 @@ def _compare_single_runs(
     from quorate.runs.report.run_record import load
     from quorate.runs.report.table import comparison
     from quorate.runs.report.target import Target as Goal
-    from quorate.studies.experiments.measure import require_direction, parse_metric_options
+    from quorate.studies.experiments.measure import parse_metric_options, require_direction
 
     goal = None if target is None else Goal.parse(target, mode)
     chosen = [path if path.is_dir() else runs.load_recipe(path, seed, simulate, cluster) for path in recipes]
     if target is not None:
-        require_direction(parse_metric_options(target, None, mode), [each for each in chosen if not isinstance(each, Path)], data)
+        require_direction(
+            parse_metric_options(target, None, mode), [each for each in chosen if not isinstance(each, Path)], data
+        )
     folders = []
     for each in chosen:
         if isinstance(each, Path):

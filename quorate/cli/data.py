@@ -12,7 +12,7 @@ from rich.table import Table
 from quorate.cli.declarations import Command
 from quorate.cli.options import Json, out_console
 from quorate.core.errors import RecipeError, RunError
-from quorate.core.files import to_json, quote_path, write_atomically
+from quorate.core.files import quote_path, to_json, write_atomically
 from quorate.core.terminal import escape_line
 
 if TYPE_CHECKING:

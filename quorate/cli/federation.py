@@ -45,9 +45,9 @@ from quorate.cli.options import (
     Seed,
     Track,
     err_console,
+    is_interactive,
     out_console,
     print_result,
-    is_interactive,
 )
 from quorate.core.devices import describe_unused_gpu
 from quorate.core.errors import QuorateError, RecipeError
@@ -165,7 +165,9 @@ def _serve_metrics(address: str, queue: Path, hosts: Sequence[str]) -> AbstractC
     return monitoring.serve_monitoring(address, monitoring.watch_queue(Queue(queue)), _log, hosts)
 
 
-def _serve_page(address: str, queue: Path, identity: ServerIdentity, hosts: Sequence[str]) -> AbstractContextManager[str]:
+def _serve_page(
+    address: str, queue: Path, identity: ServerIdentity, hosts: Sequence[str]
+) -> AbstractContextManager[str]:
     """Return a context manager that serves the operator's live web page at `address`."""
     from quorate.sites.pages import operator_page, server
     from quorate.sites.queue.entries import Queue

@@ -86,7 +86,9 @@ def _serve_page(
     return server.serve_page(address, shown, _log, hosts)
 
 
-def _serve_metrics(address: str, attendant: Attendant, bundle: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:
+def _serve_metrics(
+    address: str, attendant: Attendant, bundle: Path, hosts: Sequence[str]
+) -> AbstractContextManager[str]:
     """Return a context manager that serves the site's Prometheus metrics at `address`."""
     require("metrics", "prometheus_client")
     from quorate.network.identity.credentials import ClientIdentity

@@ -12,7 +12,7 @@ from rich.table import Table
 from quorate.cli.options import Json, out_console
 from quorate.core.errors import RecipeError
 from quorate.core.extras import require
-from quorate.core.files import to_json, quote_path, write_atomically
+from quorate.core.files import quote_path, to_json, write_atomically
 
 Folder = Annotated[
     Path,
@@ -222,7 +222,9 @@ def renew(folder: Folder, host: Hosts = None, days: Days = 730.0) -> None:
     registry = provisioning.renew(folder, host or (), days)
     write_output(f"clients reach the server at {', '.join(registry.addresses)}; restart it to use its new certificates")
     if host:
-        write_output(f"existing bundles have the old address: quorate federation invite {quote_path(folder)} NAME --renew")
+        write_output(
+            f"existing bundles have the old address: quorate federation invite {quote_path(folder)} NAME --renew"
+        )
 
 
 def list_clients(
@@ -256,7 +258,9 @@ def list_clients(
         until = f"{client.expires:%Y-%m-%d} ({max(0, days_left(client.expires)):.0f} days)"
         table.add_row(str(number), client.name, state, until, f"{client.fingerprint[:16]}...")
     out_console.print(f"federation `{registry.federation}`, {', '.join(registry.addresses)}", markup=False)
-    out_console.print(table if registry.clients else f"no clients yet: quorate federation invite {quote_path(folder)} NAME")
+    out_console.print(
+        table if registry.clients else f"no clients yet: quorate federation invite {quote_path(folder)} NAME"
+    )
     if runs is not None:
         write_output(
             f"\nruns in {runs} with this federation:" if took_part else f"\nno run in {runs} belongs to this federation"

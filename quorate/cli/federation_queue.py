@@ -14,7 +14,7 @@ from rich.text import Text
 from quorate.cli.federation_identity import write_output
 from quorate.cli.options import Json, err_console, out_console
 from quorate.core.errors import RecipeError
-from quorate.core.files import to_json, quote_path
+from quorate.core.files import quote_path, to_json
 from quorate.core.terminal import escape_line
 
 if TYPE_CHECKING:

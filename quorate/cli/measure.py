@@ -10,7 +10,7 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.options import Data, Json, RecipeFile, err_console
 from quorate.core.errors import QuorateError, RecipeError, RunError
-from quorate.core.files import to_json, quote_path
+from quorate.core.files import quote_path, to_json
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -62,7 +62,9 @@ def measure(
     _output_cluster_file(chosen, recipe, measurement.measure_locally(recipe, workers, data), out, as_json)
 
 
-def _output_cluster_file(chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path | None, as_json: bool) -> None:
+def _output_cluster_file(
+    chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path | None, as_json: bool
+) -> None:
     """Write the measured cluster to `out` or to standard output, and print it as JSON if requested."""
     from quorate.studies import measurement
 
@@ -71,12 +73,15 @@ def _output_cluster_file(chosen: Recipe, recipe: Path, machines: Sequence[Machin
         kept = "" if before is None else f"; the previous file was kept as `{before}`"
         err_console.print(f"written: {out}{kept}", markup=False)
         err_console.print(
-            f"next: quorate run {quote_path(recipe)} --simulate {len(machines)} --cluster {quote_path(out)}", markup=False
+            f"next: quorate run {quote_path(recipe)} --simulate {len(machines)} --cluster {quote_path(out)}",
+            markup=False,
         )
     elif not as_json:
         print(measurement.format_cluster_file(chosen, machines), end="")
     if as_json:
-        print(to_json({"cluster": None if out is None else str(out), "machines": measurement.machines_to_json(machines)}))
+        print(
+            to_json({"cluster": None if out is None else str(out), "machines": measurement.machines_to_json(machines)})
+        )
 
 
 @Command(quiet=True)

@@ -10,12 +10,12 @@ import typer
 
 from quorate.cli.completion import complete_cluster, complete_recipe, complete_tracker
 from quorate.cli.elapsed_time import elapsed_seconds
-from quorate.core.files import to_json, quote_path
+from quorate.core.files import quote_path, to_json
 from quorate.core.log import print_event
 from quorate.runs.console import TextConsole
 from quorate.runs.progress import err_console as err_console
-from quorate.runs.progress import progress_bar as progress_bar
 from quorate.runs.progress import is_interactive as is_interactive
+from quorate.runs.progress import progress_bar as progress_bar
 from quorate.runs.trackers import VARIABLE
 
 INTERRUPTED = 130

@@ -13,7 +13,7 @@ from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.extensions import extension
 from quorate.cli.options import Data, Machines, RunFolder, err_console, out_console
 from quorate.core.errors import RunError
-from quorate.core.files import to_json, quote_path
+from quorate.core.files import quote_path, to_json
 from quorate.core.terminal import escape_controls
 from quorate.serving.prediction_protocols import PredictionProtocol
 

@@ -15,16 +15,16 @@ from quorate.cli.options import (
     RunFolder,
     Track,
     err_console,
+    is_interactive,
     out_console,
     print_result,
     progress_bar,
-    is_interactive,
 )
 from quorate.cli.proof_arguments import (
-    read_claim,
     describe_outcome,
     load_procedure,
     public_key,
+    read_claim,
     segment_line,
     verdict_json,
     verdict_lines,
@@ -164,7 +164,10 @@ def show(
     if as_json:
         print(claim.model_dump_json())
         return
-    job, valid = claim.job, is_signed(bytes.fromhex(claim.worker), claim.signing_payload(), bytes.fromhex(claim.signature))
+    job, valid = (
+        claim.job,
+        is_signed(bytes.fromhex(claim.worker), claim.signing_payload(), bytes.fromhex(claim.signature)),
+    )
     lines = {
         "root": claim.root,
         "worker": f"{claim.worker}, signature {'valid' if valid else 'INVALID'}",
@@ -213,7 +216,9 @@ def challenge(
     out_console.print(f"challenge: {out}, {len(drawn.parts)} of {claim.job.checkpoints - 1} segments", markup=False)
 
 
-def _choose_proof_rules(proof: Path, procedure: Procedure, tolerance: Tolerance | None = None) -> tuple[Procedure, bool]:
+def _choose_proof_rules(
+    proof: Path, procedure: Procedure, tolerance: Tolerance | None = None
+) -> tuple[Procedure, bool]:
     """Return the procedure to verify a complete proof with, and whether it follows an earlier version's rules."""
     from quorate.proofs.response import Proof
     from quorate.runs.proofs.rules import choose_rules

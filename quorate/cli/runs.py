@@ -25,10 +25,10 @@ from quorate.cli.options import (
     Seed,
     Track,
     err_console,
+    is_interactive,
     out_console,
     print_result,
     progress_bar,
-    is_interactive,
 )
 from quorate.core.errors import QuorateError, RecipeError, Stopped
 from quorate.core.log import print_event
@@ -130,7 +130,16 @@ def run(
         log(hint)
     with workloads.progress(chosen, is_interactive() and asked.shows_progress) as progress:
         result = runs.begin(
-            chosen, asked, chosen.workers, out, data, progress, log, show=is_interactive(), device=device, threads=threads
+            chosen,
+            asked,
+            chosen.workers,
+            out,
+            data,
+            progress,
+            log,
+            show=is_interactive(),
+            device=device,
+            threads=threads,
         )
     if result:  # on a cluster, only the first process has a result
         print_result(result, run_folder.read(Path(result["run"])), as_json)
@@ -230,6 +239,8 @@ def resume(
     chosen = run_folder.read_run_recipe(run)
     show = is_interactive() and engine.shows_progress and not facts.get("here")
     with workloads.progress(chosen, show) as progress:
-        result = runs.resume(run, data, progress, show=is_interactive(), size=workers, log=log, device=device, threads=threads)
+        result = runs.resume(
+            run, data, progress, show=is_interactive(), size=workers, log=log, device=device, threads=threads
+        )
     if result:
         print_result(result, run_folder.read(run), as_json)

@@ -14,7 +14,7 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.federation_identity import require_installed
-from quorate.cli.options import AllowHost, Data, RunFolder, err_console, out_console, is_interactive
+from quorate.cli.options import AllowHost, Data, RunFolder, err_console, is_interactive, out_console
 from quorate.core.errors import RecipeError
 from quorate.core.terminal import escape_line
 
@@ -158,7 +158,9 @@ def serve(
     listens, dials = role in (Role.EDGE, Role.CLOUD, Role.LEADER), role in (Role.DEVICE, Role.EDGE, Role.WORKER)
     _check_role_options(role, {"identity": identity, "listen": listen}, listens, "identity")
     _check_role_options(role, {"invitation": invitation}, dials, "invitation")
-    _check_role_options(role, {"cut": cut, "codec": codec, "fastest": fastest or None}, role in (Role.DEVICE, Role.EDGE))
+    _check_role_options(
+        role, {"cut": cut, "codec": codec, "fastest": fastest or None}, role in (Role.DEVICE, Role.EDGE)
+    )
     if client is not None and role is not None:
         raise RecipeError("a personal model is served as a whole", "leave out --as, or --client")
     if role is not None:

@@ -12,7 +12,17 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.federation import stoppable
 from quorate.cli.federation_identity import require_installed
-from quorate.cli.options import Data, Json, RecipeFile, Seed, Track, err_console, out_console, print_result, is_interactive
+from quorate.cli.options import (
+    Data,
+    Json,
+    RecipeFile,
+    Seed,
+    Track,
+    err_console,
+    is_interactive,
+    out_console,
+    print_result,
+)
 from quorate.core.errors import RecipeError
 from quorate.core.log import Problem, format_log_line
 from quorate.core.terminal import escape_line

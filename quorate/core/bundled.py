@@ -61,7 +61,10 @@ def _list_bundled_files(kind: str) -> dict[str, Path]:
 
 def _find(what: str, name: str | Path) -> Path:
     """Return the path of a bundled recipe or cluster, or raise an error that suggests a similar name."""
-    files, short = _list_bundled_files(f"{what}s"), Path(name).as_posix().removeprefix(f"{what}s/").removesuffix(".toml")
+    files, short = (
+        _list_bundled_files(f"{what}s"),
+        Path(name).as_posix().removeprefix(f"{what}s/").removesuffix(".toml"),
+    )
     if short not in files:
         same = [each for each in files if each.rpartition("/")[2] == short.rpartition("/")[2]]
         hint = f"did you mean `{same[0]}`?" if same else suggestion(short, files)

@@ -97,7 +97,9 @@ def write(
         _remove_old(folder, writer, writers, steps(folder, writers))
     else:
         last = complete(step)
-        _remove_old(folder, writer, writers, [each for each in list_writer_steps(folder, writer, writers) if each <= last])
+        _remove_old(
+            folder, writer, writers, [each for each in list_writer_steps(folder, writer, writers) if each <= last]
+        )
 
 
 def _remove_old(folder: Path, writer: int, writers: int, complete: Sequence[int]) -> None:
@@ -124,7 +126,9 @@ def steps(folder: Path, writers: int) -> list[int]:
 
 def list_writer_steps(folder: Path, writer: int, writers: int) -> list[int]:
     """Return the steps for which one writer's file exists, in ascending order."""
-    return sorted(int(match[1]) for match in _match_file_names(folder) if (int(match[2]), int(match[3])) == (writer, writers))
+    return sorted(
+        int(match[1]) for match in _match_file_names(folder) if (int(match[2]), int(match[3])) == (writer, writers)
+    )
 
 
 def files(folder: Path, writers: int) -> set[tuple[int, int]]:

@@ -27,7 +27,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_ori
 
 from pydantic import BaseModel, ConfigDict, PydanticSchemaGenerationError, TypeAdapter, ValidationError
 
-from quorate.core.errors import DataError, QuorateError, RecipeError, nearest_file, suggestion, suggest_unquoted
+from quorate.core.errors import DataError, QuorateError, RecipeError, nearest_file, suggest_unquoted, suggestion
 from quorate.core.extras import package_install_command
 from quorate.core.user_modules import track_inputs
 
@@ -158,7 +158,9 @@ def find(kind: str, name: Any, folder: Path | None = None) -> Any:
     if ":" in name:
         return _load_user_component(kind, name, folder)
     if not exists(kind, name):
-        raise RecipeError(f"unknown {kind} `{name}`", _suggest_other_table(kind, name) or suggestion(name, in_recipes(kind)))
+        raise RecipeError(
+            f"unknown {kind} `{name}`", _suggest_other_table(kind, name) or suggestion(name, in_recipes(kind))
+        )
     try:
         return load_component(package(kind), name)
     except ModuleNotFoundError as error:
@@ -209,7 +211,11 @@ def attribute(kind: str, name: str, folder: Path | None) -> Any:
         RecipeError: if the module does not exist, or has no such attribute.
     """
     where, _, what = name.rpartition(":")
-    module = _import_user_file(kind, name, Path(where), folder) if where.endswith(".py") else _import_user_module(kind, name, where)
+    module = (
+        _import_user_file(kind, name, Path(where), folder)
+        if where.endswith(".py")
+        else _import_user_module(kind, name, where)
+    )
     if not hasattr(module, what):
         public = [each for each in vars(module) if not each.startswith("_")]
         raise RecipeError(f"{kind} `{name}`: `{where}` holds no `{what}`", suggestion(what, public))
@@ -252,7 +258,9 @@ def _with_settings(part: Any) -> Any:
         for each in signature.parameters.values()
     ]
     order = inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.VAR_KEYWORD
-    call_with_keywords.__signature__ = signature.replace(parameters=sorted(keywords, key=lambda each: order.index(each.kind)))  # type: ignore[attr-defined]
+    call_with_keywords.__signature__ = signature.replace(
+        parameters=sorted(keywords, key=lambda each: order.index(each.kind))
+    )  # type: ignore[attr-defined]
     return call_with_keywords
 
 
@@ -299,7 +307,9 @@ class OwnFiles:
     """A picklable record of the user's imported files; unpickling it lets another process import them on demand."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _install_file_finder, ({name: each.__file__ for name, each in sys.modules.items() if name.startswith(_OWN)},)
+        return _install_file_finder, (
+            {name: each.__file__ for name, each in sys.modules.items() if name.startswith(_OWN)},
+        )
 
 
 def _install_file_finder(files: Mapping[str, str]) -> OwnFiles:
@@ -478,7 +488,9 @@ def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any
         if key in given:
             values[key] = given[key]
         elif key in table:
-            values[key] = convert_value(f"[{kind}] `{key}`", hints.get(key, Any), table[key], _format_setting(key, parameter.default))
+            values[key] = convert_value(
+                f"[{kind}] `{key}`", hints.get(key, Any), table[key], _format_setting(key, parameter.default)
+            )
         elif parameter.default is inspect.Parameter.empty:
             raise RecipeError(f"`{label}` needs `{key}`, which is missing in [{kind}]")
         else:

@@ -23,7 +23,7 @@ from pydantic import (
     model_validator,
 )
 
-from quorate.core.errors import RecipeError, suggestion, suggest_unquoted
+from quorate.core.errors import RecipeError, suggest_unquoted, suggestion
 from quorate.core.metrics import require_direction, to_mode
 from quorate.core.quantities import bytes_per_second
 

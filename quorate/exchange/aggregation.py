@@ -17,9 +17,9 @@ from quorate.core.prng import StepContext
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregators import (
     Aggregator,
+    aggregator_name,
     configured_f,
     max_byzantine,
-    aggregator_name,
     peer_settings,
     runtime_arguments,
     trusted_argument,
@@ -48,7 +48,8 @@ class PreAggregatedRule:
         mixing = next((aggregator_name(each) for each in self.before if rows_after(each, 1) is not None), None)
         require(
             mixing is None or trusted_argument(self.aggregator) is None,
-            f"{aggregator_name(self.aggregator)} trusts one worker's own update, which {mixing} mixes with those of others",
+            f"{aggregator_name(self.aggregator)} trusts one worker's own update, which {mixing} mixes with those of"
+            " others",
             f'name = "multi_krum" in [aggregator], which trusts nobody, or leave out `{mixing}`',
         )
 

@@ -61,7 +61,9 @@ _RESIDUAL = Seconds(30e-6, 1.0e-9)  # of a codec around another one, such as err
 def encoding_seconds(codec: Codec, d: int) -> float:
     """Estimate the seconds to encode an update of d entries; for a collective codec, this includes decoding."""
     around, inner = _unwrap_codec(codec)
-    taken = sum(_ENCODING.get(_codec_name(part), _OTHERS).for_entries(entries) for part, entries, _ in _iterate_stages(inner, d))
+    taken = sum(
+        _ENCODING.get(_codec_name(part), _OTHERS).for_entries(entries) for part, entries, _ in _iterate_stages(inner, d)
+    )
     return around * _RESIDUAL.for_entries(d) + taken
 
 

@@ -112,7 +112,9 @@ def equal_links(cluster: Cluster, n: int) -> tuple[float, float]:
 
 def processor_seconds(exchange: Exchange, entries: int, cluster: Cluster, n: int) -> float:
     """Return the seconds that the slowest of n machines spends on an exchange: on encoding, decoding and messages."""
-    encoding, overhead = (max(cluster.machine_value(rank, each) or 0.0 for rank in range(n)) for each in ("encoding", "overhead"))
+    encoding, overhead = (
+        max(cluster.machine_value(rank, each) or 0.0 for rank in range(n)) for each in ("encoding", "overhead")
+    )
     seconds = 0.0
     if encoding:
         messages = 1 if exchange.uses_all_reduce else n
@@ -141,7 +143,9 @@ def message_cost(exchange: Exchange, size: float, n: int) -> MessageCost:
     head, side, _ = codec.encode(x, state, StepContext(getattr(codec, "warm_up", 0), 0, n, Rand(0)))
     counted = float(size_in_bytes((head, *side)))
     if load is not None:
-        sent = len(head) if len(unwrap_codecs(codec)) == 1 else load.entries  # a further codec may change the head's length
+        sent = (
+            len(head) if len(unwrap_codecs(codec)) == 1 else load.entries
+        )  # a further codec may change the head's length
         load = load._replace(entries=sent, message_bytes=counted)
     return MessageCost(size, (counted,), False, kept, load)
 

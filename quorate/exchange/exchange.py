@@ -45,8 +45,8 @@ from quorate.exchange.sparse_collectives import (
     Load,
     SparseCollective,
     SparseMessage,
-    is_lossy,
     estimate_load,
+    is_lossy,
     sends_entries,
 )
 from quorate.exchange.sparse_collectives.gather import gather
@@ -272,7 +272,9 @@ class Exchange:
         """Exchange the parameters through the codec, and sum the buffers uncompressed."""
         if self._route is Exchange._decode_and_sum and self.sparse_collective is gather:
             return await self._gather_with_buffers(node, update, state, at, weights)
-        parameters, buffers = update.split([len(update) - self._count_buffer_entries(update), self._count_buffer_entries(update)])
+        parameters, buffers = update.split(
+            [len(update) - self._count_buffer_entries(update), self._count_buffer_entries(update)]
+        )
         add = direct if self.collective is direct else backend
         summed = add(node, buffers.clone(), share)  # while the codec's messages are on their way
         try:
@@ -585,7 +587,8 @@ def require_compatible(exchange: Exchange) -> None:
     )
     require(
         exchange.collective is backend or exchange.uses_all_reduce,
-        f"the collective `{aggregator_name(exchange.collective)}` has nothing to sum: messages are gathered and decoded",
+        f"the collective `{aggregator_name(exchange.collective)}` has nothing to sum: messages are gathered and"
+        " decoded",
         "leave out [collective]",
     )
     require(

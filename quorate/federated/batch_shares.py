@@ -114,7 +114,9 @@ class BatchShares:
         if not known:
             return counts
         if self._ends - now < _WORTH * self._length:
-            missing = self._batch - held - sum(self._asked[each] for each in self._since if self._reply_deadline(each) > now)
+            missing = (
+                self._batch - held - sum(self._asked[each] for each in self._since if self._reply_deadline(each) > now)
+            )
             if missing <= 0:
                 return counts
             self._length = self._seconds_for(_RESERVE * missing, list(known.values()), len(counts), now)
@@ -132,7 +134,9 @@ class BatchShares:
         Args:
             newcomers: number of idle clients whose speed is not measured yet; they are assumed to be average.
         """
-        working = [(self._remaining_seconds(each, now), self._measured[each]) for each in self._since if each in self._measured]
+        working = [
+            (self._remaining_seconds(each, now), self._measured[each]) for each in self._since if each in self._measured
+        ]
         begins = [(each.overhead, each.rate) for each in free]
         begins += [(rest + each.overhead, each.rate) for rest, each in working]
         unknown = newcomers + len(self._since) - len(working)
@@ -197,7 +201,10 @@ class BatchShares:
         measured = torch.full((self._size, len(fields(_Measured))), math.nan, dtype=torch.float64)
         for client, each in self._measured.items():
             measured[client] = torch.tensor(astuple(each), dtype=torch.float64)
-        return {"measured": measured, **{name: _to_tensor(each, self._size) for name, each in self._tables_by_name().items()}}
+        return {
+            "measured": measured,
+            **{name: _to_tensor(each, self._size) for name, each in self._tables_by_name().items()},
+        }
 
     def load(self, state: Tree) -> None:
         """Continue from a state that `state` returned."""

@@ -41,12 +41,12 @@ from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, mate
 from quorate.federated.local import Local, LocalSettings, LocalWork, Train, Trained, train
 from quorate.federated.own_work import require_plain_work, train_by_own_code
 from quorate.federated.pooled_measures import SUMS, PooledMeasure, find_pooled_measure, list_pooled_measures
-from quorate.federated.private_updates import hides_losses, find_privacy, private_updates, train_privately
+from quorate.federated.private_updates import find_privacy, hides_losses, private_updates, train_privately
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.protection import choose_protection
 from quorate.federated.round_settings import least_samples
 from quorate.federated.sample_gradient import SampleGradient
-from quorate.federated.statistics import is_study_request, is_query
+from quorate.federated.statistics import is_query, is_study_request
 from quorate.federated.statistics.catalog import build_statistics, trains_model
 from quorate.federated.statistics.messages import Sums
 from quorate.federated.statistics.records import build_site, find_schema
@@ -333,7 +333,9 @@ class Client:
         results |= zip(rounds, self._train_round([tasks[place] for place in rounds], train), strict=True)
         for place, task in enumerate(tasks):
             if place not in results:
-                results[place] = (self._handle_protocol_request if task.request.kind in KINDS else self._evaluate)(task, train)
+                results[place] = (self._handle_protocol_request if task.request.kind in KINDS else self._evaluate)(
+                    task, train
+                )
         return [results[place] for place in range(len(tasks))]
 
     def _take_part_in_study(self, task: ClientTask) -> InMemoryReply:
@@ -601,7 +603,10 @@ class Client:
                 messages[name], states[name] = self.uplink.encode(dense, state, at)
             fold = self._find_fold(request.numbers)
             named = {} if fold is None else fold.numbers
-            numbers = {"samples": float(len(self._training_indices(client, task.shard, fold))), "steps": float(done.steps)}
+            numbers = {
+                "samples": float(len(self._training_indices(client, task.shard, fold))),
+                "steps": float(done.steps),
+            }
             numbers |= {"loss": 0.0 if self.withholds_loss or hides_losses(privacy) else done.loss} | dict(
                 outcome.numbers
             )
@@ -774,7 +779,9 @@ def dry_run(work: Work, visit: Callable[[LocalWork], None] = lambda planned: Non
         while True:
             visit(planned)
             steps, samples = steps + len(planned.sizes), samples + planned.samples
-            planned = work.send(Trained(LazyUpdate.from_batch(UnchangedParameters(planned.start), 0), 0.0, len(planned.sizes)))
+            planned = work.send(
+                Trained(LazyUpdate.from_batch(UnchangedParameters(planned.start), 0), 0.0, len(planned.sizes))
+            )
     except StopIteration as stop:
         return DryRun(stop.value, steps, samples)
     except QuorateError:

@@ -182,7 +182,9 @@ class ClientManager:
 
     def _eligible_clients(self, excluded: Collection[int]) -> list[int]:
         """Return the present, non-excluded clients that meet `require` and have privacy budget left."""
-        found = self._filter_by_privacy_budget([client for client in self._server.present() if client not in excluded], self._replies)
+        found = self._filter_by_privacy_budget(
+            [client for client in self._server.present() if client not in excluded], self._replies
+        )
         if self.settings.require:
             found = [client for client in found if self._meets_requirements(self._server.facts(client))]
         known = self.model.known.samples
@@ -201,7 +203,9 @@ class ClientManager:
             return clients
         limits = {client: self._server.facts(client).get(OWN_LIMIT, math.inf) for client in clients}
         kept = [each for each in clients if accounts.affords(each, limits[each], drawn, among)]
-        return kept if len(kept) == among else self._filter_by_privacy_budget(kept, drawn)  # the others are now selected more often
+        return (
+            kept if len(kept) == among else self._filter_by_privacy_budget(kept, drawn)
+        )  # the others are now selected more often
 
     def select(self, candidates: Sequence[int], count: int, round: int, requests: int) -> list[int]:
         """Select `count` candidates, or all if there are no more.
@@ -211,7 +215,10 @@ class ClientManager:
         """
         known = self.model.known
         if self._accounts is not None:
-            candidates, known = self._filter_by_privacy_budget(list(candidates), count), self._accounts.hide_statistics(known)
+            candidates, known = (
+                self._filter_by_privacy_budget(list(candidates), count),
+                self._accounts.hide_statistics(known),
+            )
             if not candidates:
                 raise NoClientsLeft(
                     f"round {round + 1}: selecting {count} clients would exceed the `max_epsilon` of each one present",
@@ -300,7 +307,11 @@ class ClientManager:
         Raises:
             NotRecoverable: if another attempt would not help.
         """
-        if self._secure is None or not (self.prepares_rounds or isinstance(error, UnitTooSmall)) or self._should_give_up():
+        if (
+            self._secure is None
+            or not (self.prepares_rounds or isinstance(error, UnitTooSmall))
+            or self._should_give_up()
+        ):
             raise error
         self._anew = round, self._restart_count(round) + 1
         self._server.note(ATTEMPT, json.dumps(self._anew))  # a request must differ from those of earlier attempts

@@ -67,7 +67,8 @@ def transfer_seconds(
     The other arguments are those of `rounds_table`.
     """
     down, up = (
-        sum(message_cost(way, each, size).messages) for way, each in ((_downlink_exchange(program), down), (exchange, up))
+        sum(message_cost(way, each, size).messages)
+        for way, each in ((_downlink_exchange(program), down), (exchange, up))
     )
     return _transfer_times(_link_properties(cluster, size), size, down, up, _concurrent_clients(program, size))
 
@@ -87,7 +88,9 @@ def _link_properties(cluster: Cluster, size: int) -> dict[str, Sequence[float]]:
     return {field: values_by_machine(cluster, size + 1, field) for field in ("uplink", "downlink", "latency")}
 
 
-def _transfer_times(links: Mapping[str, Sequence[float]], size: int, down: float, up: float, at_once: int) -> list[float]:
+def _transfer_times(
+    links: Mapping[str, Sequence[float]], size: int, down: float, up: float, at_once: int
+) -> list[float]:
     """Return the seconds of each client's download and upload, with the server's links shared by `at_once` clients."""
     times = []
     for client in range(size):

@@ -212,7 +212,9 @@ class ClientEvaluator:
         """Whether the model's output can be indexed by samples; a loss may also need several tensors, or an object."""
         training, initial = self._training, self._training.initial()
         training.gradient.adopt(initial)
-        return isinstance(compute_output(training.gradient.objective, training.train.x[:1], device=training.device), Tensor)
+        return isinstance(
+            compute_output(training.gradient.objective, training.train.x[:1], device=training.device), Tensor
+        )
 
     def _evaluate_separately(self, parameters: Tensor, owns: Sequence[ClientTestData]) -> list[float | None]:
         """Evaluate a model on each client's test data separately, for lazily read data or models that need the targets.
@@ -269,7 +271,10 @@ class ClientEvaluator:
     def _metric_by_class(self, outputs: Tensor) -> list[float | None]:
         """Return the metric on each class's test samples; None for a class that has none, or is ignored."""
         y = self._training.task.test.y
-        return [self._compute_metric(outputs[chosen], y[chosen]) for chosen in (self._of_test == c for c in range(self._classes))]
+        return [
+            self._compute_metric(outputs[chosen], y[chosen])
+            for chosen in (self._of_test == c for c in range(self._classes))
+        ]
 
     def labels(self, shard: Tensor) -> list[int] | None:
         """Return the number of training samples of each class that a client has; None if there are no classes."""

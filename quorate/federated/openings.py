@@ -129,7 +129,9 @@ def is_signed_upload(reply: Reply, request: bytes, identity: bytes) -> bool:
     """
     content = reply.message(OPENING)[0].numpy().tobytes()
     sealed, signature = content[:-SIGNATURE_BYTES], content[-SIGNATURE_BYTES:]
-    return is_signed(identity, _signed_content(reply.client, request, reply.message(NAME), reply.numbers, sealed), signature)
+    return is_signed(
+        identity, _signed_content(reply.client, request, reply.message(NAME), reply.numbers, sealed), signature
+    )
 
 
 def unseal_opening(reply: Reply, identity: bytes, key: Unsealer) -> Opening:

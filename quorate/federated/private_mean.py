@@ -18,7 +18,7 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.core.trees import Tree, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.federated.client_selection import ClientStatistics, Selection
-from quorate.federated.private_updates import example_charge, find_privacy, protects_clients, batch_size_and_steps
+from quorate.federated.private_updates import batch_size_and_steps, example_charge, find_privacy, protects_clients
 from quorate.privacy import Privacy
 from quorate.privacy.differential.accounting import Release, Sampling, epsilon, total
 from quorate.privacy.differential.budget import Budget

@@ -213,7 +213,9 @@ class SecureRounds:
             self._require_range(valid)
             uploads = [Upload(each.client, each.round, weight, partial(each.message, NAME)) for each, weight in valid]
             try:
-                total = await self._run_protocol(protected.protocol.recover(uploads, protected.words, server.size), round)
+                total = await self._run_protocol(
+                    protected.protocol.recover(uploads, protected.words, server.size), round
+                )
                 break
             except InvalidUploads as error:
                 invalid |= error.why

@@ -30,7 +30,7 @@ from quorate.federated.client_selection import ClientStatistics
 from quorate.federated.lazy_updates import UpdateSum
 from quorate.federated.pooled_measures import SUMS, find_pooled_measure
 from quorate.federated.private_mean import private_mean
-from quorate.federated.private_updates import equal_weights, hides_losses, find_privacy
+from quorate.federated.private_updates import equal_weights, find_privacy, hides_losses
 from quorate.federated.protected_updates import (
     LOSS_TOO_LARGE,
     MEASURE_TOO_LARGE,
@@ -39,7 +39,7 @@ from quorate.federated.protected_updates import (
     Revealed,
 )
 from quorate.federated.protection import choose_protection
-from quorate.federated.update_pieces import PIECE, ReplyInFile, is_large_update, squared_norm, read_pieces, sum_pieces
+from quorate.federated.update_pieces import PIECE, ReplyInFile, is_large_update, read_pieces, squared_norm, sum_pieces
 from quorate.training.outer_optimizers import OuterOptimizer, outer_step
 from quorate.training.outer_optimizers.sgd import Sgd
 from quorate.training.training import Training
@@ -162,7 +162,9 @@ class ServerModel:
             at = StepContext(round, 0, self._size, self._training.rand.fold("downlink"))
             state = self._downlink_state[name] if name in self._downlink_state else self._downlink.init(tensor)
             is_unchanged = tensor is self.parameters and isinstance(self._downlink.codec, Identity)
-            sent = self._lend_parameters() if ends_first and is_unchanged and is_large_update(tensor) else tensor.clone()
+            sent = (
+                self._lend_parameters() if ends_first and is_unchanged and is_large_update(tensor) else tensor.clone()
+            )
             messages[name], self._downlink_state[name] = self._downlink.encode(sent, state, at)
         return messages
 
@@ -231,7 +233,11 @@ class ServerModel:
             message = reply.message(NAME)
         except (QuorateError, LookupError) as error:
             return f"its `{NAME}` can't be read: {error}"
-        return None if _fits(message, like) else f"its `{NAME}` is {describe_message(message)}, not {describe_message(like)}"
+        return (
+            None
+            if _fits(message, like)
+            else f"its `{NAME}` is {describe_message(message)}, not {describe_message(like)}"
+        )
 
     def _reads_pieces(self, replies: Sequence[Reply], like: Tensor) -> bool:
         """Return whether updates shaped like `like` are read from the replies' files in chunks."""

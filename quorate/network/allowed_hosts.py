@@ -126,4 +126,8 @@ class AllowedHosts:
 
 def _allow_host_hint(address: Address | None) -> str | None:
     """Return the hint to start the server with `--allow-host` for a rejected address; None if there is no address."""
-    return None if address is None else f"if that is your proxy, start the server with --allow-host {_format_host(address)}"
+    return (
+        None
+        if address is None
+        else f"if that is your proxy, start the server with --allow-host {_format_host(address)}"
+    )

@@ -69,7 +69,9 @@ class KeyEncryption:
         """
         try:
             rows = _points_to_bytes(points)
-            return _points_to_tensor(_parallel_map(lambda each: self._exponent.exchange(ec.ECDH(), _decode_point(each)), rows))
+            return _points_to_tensor(
+                _parallel_map(lambda each: self._exponent.exchange(ec.ECDH(), _decode_point(each)), rows)
+            )
         except ValueError as error:
             raise RunError(
                 "another party has sent data that are not encrypted keys", "start all parties with the same version"

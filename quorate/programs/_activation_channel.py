@@ -44,7 +44,11 @@ def require_activations_only(program: str, optimizer: Optimizer, exchange: Excha
                 "leave out `error_feedback`",
             )
         if exchange.aggregator is not mean or exchange.adversary is not None:
-            what = "an attack on updates" if exchange.adversary else f"the aggregator `{aggregator_name(exchange.aggregator)}`"
+            what = (
+                "an attack on updates"
+                if exchange.adversary
+                else f"the aggregator `{aggregator_name(exchange.aggregator)}`"
+            )
             raise RecipeError(
                 f"{what} can't be used with `{program}`, which sends no updates", "leave out [aggregator] and [attack]"
             )

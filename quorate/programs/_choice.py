@@ -141,7 +141,9 @@ class Chooser:
             node.shared.pop(LOAD, None)
         speeds_due = before.speeds_due
         if is_due or changes:
-            spent = 0.0 if way.uses_all else (await gather_scalar(node.worker, self.training, node.worker.now() - began))[0]
+            spent = (
+                0.0 if way.uses_all else (await gather_scalar(node.worker, self.training, node.worker.now() - began))[0]
+            )
             seconds = min(max(_SECONDS, spent / _SHARE), _LONGEST)
             speeds_due = done + max(_FEWEST, ceil(seconds / way.seconds)) if way.seconds else self.steps
             node.reset_timer()
@@ -199,7 +201,10 @@ class Chooser:
         if timings.alone < _MARGIN * total / sum(timings.rates):
             return replace(timings, latency=timings.alone * PERIODS[-1])  # no link could help: don't measure it
         timings = await measure_links(node, training, timings)
-        cost, slow = self._best_future_cost(timings, limits), find_slow_machines(timings, total, training.smallest_batch)
+        cost, slow = (
+            self._best_future_cost(timings, limits),
+            find_slow_machines(timings, total, training.smallest_batch),
+        )
         links_matter = cost > _DIFFERS * timings.step_seconds(total, training.smallest_batch)
         if links_matter and node.size > 2 and node.supports_point_to_point:
             slow |= await find_slow_links(node, training, timings)

@@ -147,7 +147,13 @@ class DriftMonitor:
             The drift, and the weighted mean of the seconds, both equal on all workers.
         """
         sums = self._sums[:-1]
-        scalars = torch.cat([_squares_and_successive_products(sums), self._norms[1:], sums.new_tensor([seconds, min(self._periods, _KEPT)])])
+        scalars = torch.cat(
+            [
+                _squares_and_successive_products(sums),
+                self._norms[1:],
+                sums.new_tensor([seconds, min(self._periods, _KEPT)]),
+            ]
+        )
         mine = torch.cat([weight * sums.flatten(), self._held_back, weight * scalars])
         total = (await node.all_reduce(mine)).cpu().double()
         self._sums, self._norms = torch.zeros_like(self._sums), torch.zeros_like(self._norms)

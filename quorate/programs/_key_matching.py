@@ -32,7 +32,7 @@ async def matched_rows(node: Node, keys: Sequence[str]) -> Tensor:
     if size == 1:
         return torch.tensor(sorted(range(len(keys)), key=keys.__getitem__), dtype=torch.int64)
     encryption = _make_key_encryption()
-    from quorate.privacy.set_intersection import common_points, common_mask, sorted_points
+    from quorate.privacy.set_intersection import common_mask, common_points, sorted_points
 
     own, order = await node.compute(encryption.encrypt, keys)
     points, following, previous = own, (rank + 1) % size, (rank - 1) % size

@@ -156,7 +156,10 @@ class GroupPasses(PartPasses):
     ) -> Any:
         while done.passes:
             number, one = done.passes.pop()
-            later, cost = {name: of_later[name] for name in self._names_in_segment(number, of_later)}, samples * self._work[number]
+            later, cost = (
+                {name: of_later[name] for name in self._names_in_segment(number, of_later)},
+                samples * self._work[number],
+            )
             derivative = await self.node.compute(self.stage.backward, one, derivative, total, later, samples=cost)
             derivative = await self._sum_input_gradient(number, one, derivative)
         return derivative
@@ -180,7 +183,10 @@ class GroupPasses(PartPasses):
     ) -> None:
         while done.passes:
             number, one = done.passes.pop()
-            later, cost = {name: of_later[name] for name in self._names_in_segment(number, of_later)}, samples * self._work[number]
+            later, cost = (
+                {name: of_later[name] for name in self._names_in_segment(number, of_later)},
+                samples * self._work[number],
+            )
             await self.node.compute(self.stage.weight_gradient, one, total, later, samples=cost)
 
     async def outputs(self, part: int, parameters: Tensor, x: Any, *, samples: float) -> Tensor:

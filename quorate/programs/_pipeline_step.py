@@ -18,7 +18,7 @@ from quorate.core.node import Node
 from quorate.programs._activation_channel import ActivationChannel
 from quorate.programs._part_passes import PartPasses
 from quorate.programs.schedules import Action, Kind
-from quorate.training.activations import Activations, differentiable, activation_tensors, map_activations
+from quorate.training.activations import Activations, activation_tensors, differentiable, map_activations
 from quorate.training.divided_training import DividedTraining
 from quorate.training.gradient import Batch
 from quorate.training.model_stage import GradientSum, ModelStage
@@ -125,9 +125,15 @@ class StageWorker:
             else:
                 back = await passes.input_gradient(under_way[key], derivative, samples=cost)
             if part:
-                zeros = map_activations(torch.zeros_like, self._empty_output(part - 1, piece.size)) if back is None else back
+                zeros = (
+                    map_activations(torch.zeros_like, self._empty_output(part - 1, piece.size))
+                    if back is None
+                    else back
+                )
                 self._send(part - 1, zeros, of, _DERIVATIVES)
-            await self._send_tied_gradients(part, number == micro_batches - 1)  # after the derivative, which is received first
+            await self._send_tied_gradients(
+                part, number == micro_batches - 1
+            )  # after the derivative, which is received first
         stage.buffer_changes(parameters, total)
         stage.end_sum()
         await self._wait_for_sends()
@@ -231,20 +237,28 @@ class StageWorker:
                 if self.holders[part] != node.rank:
                     continue
                 given = (
-                    x if not part else await self._receive(part - 1, part, self._empty_output(part - 1, len(y)), step, _TEST)
+                    x
+                    if not part
+                    else await self._receive(part - 1, part, self._empty_output(part - 1, len(y)), step, _TEST)
                 )
                 cost = _COSTS[Kind.FORWARD] * self.shares[part] * len(y)
                 output = await self.passes.outputs(part, parameters, given, samples=cost)
                 if part != last:
                     self._send(part + 1, output, step, _TEST)
                 elif node.rank:
-                    self._sending.append(node.send(0, activation_tensors(map_activations(Tensor.contiguous, output)), _OUTPUTS))
+                    self._sending.append(
+                        node.send(0, activation_tensors(map_activations(Tensor.contiguous, output)), _OUTPUTS)
+                    )
                 else:
                     outputs.extend(activation_tensors(output))
             if not node.rank:
                 if self.holders[last]:
                     outputs.append(
-                        (await node.recv(self.holders[last], activation_tensors(self._empty_output(last, len(y))), _OUTPUTS))[1][0]
+                        (
+                            await node.recv(
+                                self.holders[last], activation_tensors(self._empty_output(last, len(y))), _OUTPUTS
+                            )
+                        )[1][0]
                     )
                 targets.append(y)
             await self._wait_for_sends()

@@ -133,7 +133,10 @@ class ShardedModel:
             if averaging is not None:
                 await use(averaging[0], await averaging[1])
             within = at._replace(rand=at.rand.fold("part", number))
-            averaging = number, average_gradient_shard(node, exchange, gradient, self.sizes[number], within, training.weights)
+            averaging = (
+                number,
+                average_gradient_shard(node, exchange, gradient, self.sizes[number], within, training.weights),
+            )
             del gradient, of_tied
         assert averaging is not None
         await use(averaging[0], await averaging[1])

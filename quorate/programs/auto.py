@@ -29,7 +29,7 @@ from torch import Tensor
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, with_ending, find_ending, with_plan
+from quorate.programs import Plan, find_ending, with_ending, with_plan
 from quorate.programs._choice import Choice, Chooser
 from quorate.programs._handover import GroupTraining, HandoverNode, OwnDataTraining
 from quorate.programs._load_balancing import LOAD, initial_load_state
@@ -139,7 +139,9 @@ async def _train(
     if way.left_out:
         training, batch = GroupTraining(training, members, chooser.total), "full"
     if LOAD not in node.shared and choice.timings is not None and min(choice.timings.rates) > 0:
-        node.shared[LOAD] = initial_load_state([choice.timings.rates[rank] for rank in members], node.done, chooser.total)
+        node.shared[LOAD] = initial_load_state(
+            [choice.timings.rates[rank] for rank in members], node.done, chooser.total
+        )
         node.own.pop(LOAD, None)
     boost = choice.boost() if chooser.boosts and way.period > 1 else 1.0
     settings: dict[str, Any] = {"optimizer": optimizer, "steps": until, "batch": batch, "load_balancing": True}

@@ -37,9 +37,9 @@ from quorate.programs import Plan, with_plan
 from quorate.programs.redundancy.adversary import Forges, forged_results
 from quorate.programs.redundancy.coded_exchange import (
     VotingCode,
-    shape_placeholder,
     gather_and_decode,
     require_plain,
+    shape_placeholder,
     vote_and_decode,
 )
 from quorate.training.lr_schedules import LearningRate

@@ -83,7 +83,9 @@ async def _average(
     return replica.parameters
 
 
-def _split_into_fragments(training: Training, exchange: Exchange, count: int) -> tuple[dict[str, slice], dict[str, Exchange]]:
+def _split_into_fragments(
+    training: Training, exchange: Exchange, count: int
+) -> tuple[dict[str, slice], dict[str, Exchange]]:
     """Return each fragment's slice of the parameters (d,) and its exchange, by fragment name."""
     d = training.layout.numel
     places = {str(number): slice(d * number // count, d * (number + 1) // count) for number in range(count)}
@@ -243,7 +245,9 @@ class _Replica:
     async def outer_step(self, name: str, done: int) -> None:
         """Apply a fragment's outer gradient by the outer optimizer."""
         keep = self._keep if done > self.pending[name].started else 0.0
-        self._optimizer_states[name] = await self._apply_outer_gradient(name, self._optimizer, self._optimizer_states[name], keep)
+        self._optimizer_states[name] = await self._apply_outer_gradient(
+            name, self._optimizer, self._optimizer_states[name], keep
+        )
 
     async def average(self, name: str) -> None:
         """Set a fragment to the mean of the workers' local parameters."""

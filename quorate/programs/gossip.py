@@ -138,7 +138,9 @@ async def gossip(
         if consensus_step is None:
             mixed, state = await _average_with_neighbours(node, exchange, topology, parameters, state, context)
         else:
-            mixed, state = await _choco_gossip_step(node, exchange, topology, parameters, state, context, consensus_step)
+            mixed, state = await _choco_gossip_step(
+                node, exchange, topology, parameters, state, context, consensus_step
+            )
         loss, gradient = await computing
         factor = learning_rate(step, node.size) * training.relative_weight(node.rank)
         parameters, optimizer_state = await node.compute(

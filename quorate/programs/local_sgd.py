@@ -21,7 +21,7 @@ from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, with_ending, with_plan
-from quorate.programs._delayed_average import DelayedAverage, require_valid_overlap, initial_average_state
+from quorate.programs._delayed_average import DelayedAverage, initial_average_state, require_valid_overlap
 from quorate.programs._deltas import is_lossless
 from quorate.programs._load_balancing import LoadBalancer, weights_at
 from quorate.programs._sync_statistics import LocalStepTimer, measure_sync_statistics

@@ -91,7 +91,8 @@ def server_plan(
         require_single_message("a parameter server", exchange, "synchronous_sgd")
     if staleness and exchange is not None and required_visibility(exchange.aggregator) != Visibility.AGGREGATE_ONLY:
         raise RecipeError(
-            f"`{aggregator_name(exchange.aggregator)}` compares the updates of a round, but with staleness = {staleness:g} each"
+            f"`{aggregator_name(exchange.aggregator)}` compares the updates of a round, but with staleness ="
+            f" {staleness:g} each"
             " update is applied when it arrives",
             "staleness = 0, or the aggregator `mean`",
         )

@@ -197,12 +197,16 @@ async def pipeline(
         if node.should_checkpoint(step + 1):
             kept = {"part": parameters, "optimizer": state, "exchange": codec_state}
             kept |= {} if average is None else {"average": average}
-        node.commit(step + 1, whole.scale_loss(loss, samples), {}, state_names.split_by_parameter(kept, stage.layout), measures)
+        node.commit(
+            step + 1, whole.scale_loss(loss, samples), {}, state_names.split_by_parameter(kept, stage.layout), measures
+        )
     stage.adopt(parameters)
     return PartOfModel(stage.layout, parameters, stage.untrained_state(), pipe.passes.entries())
 
 
-def _step_with_reused_gradient(update: Update, parameters: Tensor, total: GradientSum, state: Tree, factor: float) -> tuple[Tensor, Tree]:
+def _step_with_reused_gradient(
+    update: Update, parameters: Tensor, total: GradientSum, state: Tree, factor: float
+) -> tuple[Tensor, Tree]:
     """Apply an optimizer update with a gradient buffer that will be reused, so it is neither modified nor kept."""
     return update(parameters, total.flat, state, factor)
 

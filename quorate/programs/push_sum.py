@@ -40,7 +40,9 @@ def _plan(size: int, *, topology: Topology, exchange: Exchange | None = None, **
     return Plan(size, collective=False, summary=summarize(topology, size, push=True))
 
 
-async def _debiased_mean(node: Node, training: Training, exchange: Exchange, step: int, shared: Tree, own: Tree) -> Tensor:
+async def _debiased_mean(
+    node: Node, training: Training, exchange: Exchange, step: int, shared: Tree, own: Tree
+) -> Tensor:
     """Return the model (d,): the sum of all workers' biased parameters divided by the sum of their push-sum weights."""
     total, weight = (
         await node.all_reduce(leaf(own, "biased").clone()),

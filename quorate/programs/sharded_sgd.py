@@ -100,7 +100,9 @@ async def sharded_sgd(
     Returns:
         The parameters (d,), bitwise equal on all workers; if the model is divided, some whole parts of it.
     """
-    steps_of = _ShardedOptimizer(node, optimizer, learning_rate, shard_boundaries(shares, node.size), training.layout.numel)
+    steps_of = _ShardedOptimizer(
+        node, optimizer, learning_rate, shard_boundaries(shares, node.size), training.layout.numel
+    )
     if shards == "states":
         return await _train_with_whole_model(node, training, exchange, steps_of, steps, batch)
     if not isinstance(training, DividedTraining):
@@ -166,7 +168,12 @@ def _scale_gradient(gradient: Tensor, layout: Layout, factor: float) -> Tensor:
 
 
 async def _train_with_whole_model(
-    node: Node, training: Training, exchange: Exchange, advance: _ShardedOptimizer, steps: int, batch: int | Literal["full"]
+    node: Node,
+    training: Training,
+    exchange: Exchange,
+    advance: _ShardedOptimizer,
+    steps: int,
+    batch: int | Literal["full"],
 ) -> Tensor:
     """Train with ZeRO stage 1: each worker has all parameters, and only the optimizer state is sharded."""
     sizes = advance.divide(training.layout)

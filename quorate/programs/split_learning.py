@@ -180,7 +180,9 @@ def _average(gradients: dict[int, Tensor], weights: Sequence[float] | None) -> T
     return torch.stack(scaled).sum(dim=0) if len(scaled) > 2 else scaled[0] + scaled[1]
 
 
-async def _gather_full_model(node: Node, parameters: Tensor, of_clients: JoinedParts, parts: Sequence[ModelPart]) -> Tensor:
+async def _gather_full_model(
+    node: Node, parameters: Tensor, of_clients: JoinedParts, parts: Sequence[ModelPart]
+) -> Tensor:
     """Send the server's parameters to rank 0, which returns the whole model's (d,); the server returns its own."""
     if node.rank:
         await node.send(0, (parameters,), SERVER_PART)

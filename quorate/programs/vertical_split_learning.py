@@ -40,7 +40,7 @@ from quorate.core.node import Departed, Node
 from quorate.core.prng import Rand
 from quorate.core.trees import branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.privacy.differential.randomness import shuffle_entries, keyed_stream
+from quorate.privacy.differential.randomness import keyed_stream, shuffle_entries
 from quorate.programs import Plan, with_plan
 from quorate.programs._activation_channel import ActivationChannel, require_activations_only
 from quorate.programs._key_matching import matched_rows
@@ -146,7 +146,9 @@ async def vertical_split_learning(
             if node.evaluates(step + 1) or step + 1 == steps:
                 measures = await party.evaluate(parameters, step)
             node.commit(step + 1, loss, {}, {"part": parameters, "optimizer": optimizer_state}, measures)
-    return parts.concatenate_parameters(dict(zip(held, parameters.split([parts[each].layout.numel for each in held]), strict=True)))
+    return parts.concatenate_parameters(
+        dict(zip(held, parameters.split([parts[each].layout.numel for each in held]), strict=True))
+    )
 
 
 def _tables(training: Training, size: int) -> PartyTables:

@@ -99,13 +99,20 @@ def calibrate(
         ends = []
         for count in thread_counts:
             with torch_threads(count):
-                ends.append(procedure.replay(state, job.checkpoint_step(number), job.checkpoint_step(number + 1), job.rand, every))
+                ends.append(
+                    procedure.replay(
+                        state, job.checkpoint_step(number), job.checkpoint_step(number + 1), job.rand, every
+                    )
+                )
         start, mine, *others = (group_weights(procedure, each) for each in (state, *ends))
         weights, rest = zip(*(relative_distances(start, mine, end) for end in others), strict=True)
         max_weights, max_rest = max(max_weights, *weights), max(max_rest, *rest)
         on_segment(number, max(weights))
         lengths = {WEIGHTS: distance(mine, start, WEIGHTS), REST: norm(mine, REST)}
-        replay, steps = bind_replay(procedure, job, number, state), job.checkpoint_step(number + 1) - job.checkpoint_step(number)
+        replay, steps = (
+            bind_replay(procedure, job, number, state),
+            job.checkpoint_step(number + 1) - job.checkpoint_step(number),
+        )
         with torch_threads(thread_counts[0]):
             effects = next(run_probes(start, mine, replay, steps, job.rand.fold("rounding", number)), {})
         for group, whole in lengths.items():

@@ -15,7 +15,7 @@ from typing import Annotated, TypeVar
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from torch import Tensor
 
-from quorate.core.digests import tensor_digest, digest_of_json
+from quorate.core.digests import digest_of_json, tensor_digest
 from quorate.core.errors import DataError, RunError
 from quorate.core.files import write_atomically
 from quorate.core.jsonl import append_line

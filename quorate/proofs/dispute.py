@@ -107,7 +107,9 @@ def settle(one: Prover, other: Prover, procedure: Procedure) -> Outcome:
     segments = [number - 1] if number else []
     correct = _is_correct(one, segments, procedure), _is_correct(other, segments, procedure)
     step = job.checkpoint_step(number)
-    return Outcome(step, correct, number + 1, range(job.checkpoint_step(number - 1) + 1, step + 1) if number else range(0))
+    return Outcome(
+        step, correct, number + 1, range(job.checkpoint_step(number - 1) + 1, step + 1) if number else range(0)
+    )
 
 
 def _require_comparable(prover: Prover, procedure: Procedure) -> None:

@@ -23,7 +23,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from quorate.core.digests import tensor_digest, digest_of_json
+from quorate.core.digests import digest_of_json, tensor_digest
 from quorate.core.errors import DataError
 from quorate.core.global_generators import preserve_rng_state, seed_temporarily, set_seed
 from quorate.core.prng import Rand
@@ -161,7 +161,9 @@ class Loop:
             prefix = f"{REST}{number}/"
             saved = {name[len(prefix) :]: each for name, each in state.items() if name.startswith(prefix)}
             if saved:
-                self.optimizer.state[parameter] = {key: _copy_optimizer_tensor(key, each, parameter) for key, each in saved.items()}
+                self.optimizer.state[parameter] = {
+                    key: _copy_optimizer_tensor(key, each, parameter) for key, each in saved.items()
+                }
 
     def replay(self, state: State, first: int, last: int, rand: Rand, every: int) -> State:
         self.load(state)
@@ -277,7 +279,9 @@ def record(
         initialize=initialize,
         settings=settings,
     )
-    recording = Recording(Path(out), make_job(loop, nonce, every), current_determinism(loop.device), disk_limit, compress)
+    recording = Recording(
+        Path(out), make_job(loop, nonce, every), current_determinism(loop.device), disk_limit, compress
+    )
     with preserve_rng_state(loop.device):
         try:
             loop_recording = LoopRecording(loop, recording, recording.job.rand)

@@ -15,13 +15,13 @@ from torch import Tensor
 
 from quorate.core.digests import DIGEST_BYTES
 from quorate.core.errors import DataError
-from quorate.core.files import read_bounded, quote_path
+from quorate.core.files import quote_path, read_bounded
 from quorate.core.version import VERSION
 from quorate.proofs import claim
 from quorate.proofs.claim import Claim, Document, Job, Platform, Version, read_document, write_document
 from quorate.proofs.determinism import Determinism
 from quorate.proofs.merkle import Merkle
-from quorate.proofs.state import State, digest_of_state, checkpoint_leaf
+from quorate.proofs.state import State, checkpoint_leaf, digest_of_state
 from quorate.proofs.store import CheckpointStore
 
 if TYPE_CHECKING:

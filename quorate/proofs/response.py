@@ -78,7 +78,9 @@ class Proof:
         if stored == number:
             return state
         with torch_threads(self.claim.platform.threads):
-            return self.procedure.replay(state, job.checkpoint_step(stored), job.checkpoint_step(number), job.rand, job.every)
+            return self.procedure.replay(
+                state, job.checkpoint_step(stored), job.checkpoint_step(number), job.rand, job.every
+            )
 
 
 class Response(Document):

@@ -33,7 +33,16 @@ from quorate.proofs.procedure import (
 )
 from quorate.proofs.response import CheckpointSource, NotRequested, Proof
 from quorate.proofs.rounding import divide, is_rounded_copy, measure_excess
-from quorate.proofs.state import REST, WEIGHTS, State, digest_of_state, distance, dtypes_and_shapes, checkpoint_leaf, norm
+from quorate.proofs.state import (
+    REST,
+    WEIGHTS,
+    State,
+    checkpoint_leaf,
+    digest_of_state,
+    distance,
+    dtypes_and_shapes,
+    norm,
+)
 from quorate.proofs.store import read_tensors
 
 _ONE_OUTLIER_IN = 50  # segments may be farther than rounding explains, since probes can miss a rare event
@@ -245,7 +254,8 @@ def _check_outliers(results: Sequence[SegmentResult], job: Job) -> tuple[str, ..
     worst = max(outliers, key=lambda each: each.excess)
     return (
         f"{len(outliers)} of {len(results)} segments are within the tolerance, but farther from the recomputed ones"
-        f" than rounding explains: steps {job.checkpoint_step(worst.number) + 1} to {job.checkpoint_step(worst.number + 1)} are"
+        f" than rounding explains: steps {job.checkpoint_step(worst.number) + 1} to"
+        f" {job.checkpoint_step(worst.number + 1)} are"
         f" {worst.excess:.3g} times as far",
     )
 
@@ -261,7 +271,8 @@ def _check_unchanged_segments(results: Sequence[SegmentResult], job: Job) -> tup
         return ()
     return (
         f"nothing changes in {len(unchanged)} of {len(results)} segments, first in steps"
-        f" {job.checkpoint_step(unchanged[0]) + 1} to {job.checkpoint_step(unchanged[0] + 1)}: the training has converged there, or one"
+        f" {job.checkpoint_step(unchanged[0]) + 1} to {job.checkpoint_step(unchanged[0] + 1)}: the training has"
+        " converged there, or one"
         " forged segment has stopped it; `--all` finds out",
     )
 
@@ -419,7 +430,9 @@ def _is_unchanged(before: State, after: State) -> bool:
     Weights alone are not enough: in some programs, the common parameters change only after many steps.
     """
     return all(
-        name in before and tensor_digest(before[name]) == tensor_digest(each) for name, each in after.items() if each.dim()
+        name in before and tensor_digest(before[name]) == tensor_digest(each)
+        for name, each in after.items()
+        if each.dim()
     )
 
 

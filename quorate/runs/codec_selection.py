@@ -22,7 +22,7 @@ from quorate.core.device_time import mark, seconds_between
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.messages import require, size_in_bytes
 from quorate.core.prng import Rand
-from quorate.engines.processes.link_benchmark import gather_numbers, all_reduce_max, measure_link
+from quorate.engines.processes.link_benchmark import all_reduce_max, gather_numbers, measure_link
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.codec_candidates import DENSE, build_candidate, measure_codec_cost
 from quorate.exchange.codec_choice import Choice, CodecCost, LinkModel, Way, choose

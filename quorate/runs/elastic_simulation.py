@@ -23,7 +23,12 @@ from quorate.core.trees import Tree
 from quorate.engines import NullRecorder, Recorder
 from quorate.engines.fault_schedule import FaultSchedule
 from quorate.engines.simulator.batching import Batching
-from quorate.engines.simulator.membership_epochs import ElasticSimulator, EpochRecorder, EpochState, epoch_from_checkpoint
+from quorate.engines.simulator.membership_epochs import (
+    ElasticSimulator,
+    EpochRecorder,
+    EpochState,
+    epoch_from_checkpoint,
+)
 from quorate.engines.simulator.node import SimulatedNode
 from quorate.engines.trace import Trace
 from quorate.runs import run_folder
@@ -242,7 +247,9 @@ def simulate(run: OpenRun, schedule: FaultSchedule, batching: Batching) -> dict[
     epochs = _EpochRecorder(run, trace, (resumed, epoch) if resumed is not None and epoch is not None else None)
     with run.open_records(epochs, range(schedule.size)) as records:
         records.train(
-            lambda program: simulate_program(run.recipe, schedule, training, program, epochs, trace, batching, epoch=epoch)
+            lambda program: simulate_program(
+                run.recipe, schedule, training, program, epochs, trace, batching, epoch=epoch
+            )
         )
     if batching.reasons:
         run_folder.update(run.where, {"one_by_one_because": list(batching.reasons)})

@@ -31,7 +31,7 @@ from quorate.engines.processes.trace_gathering import gather_trace
 from quorate.engines.trace import Trace
 from quorate.exchange.outlier_scores import OutlierScores
 from quorate.runs import run_folder
-from quorate.runs.open_run import OpenRun, Records, build_run_exchange, build_program
+from quorate.runs.open_run import OpenRun, Records, build_program, build_run_exchange
 from quorate.runs.recipe.recipe import Recipe, parse
 from quorate.training.elastic_sampler import ElasticTraining
 from quorate.training.prepared import PreparedTask
@@ -193,7 +193,9 @@ class ElasticMember:
         if not self.writes:
             self._make_folder()
         step = committed.version.step
-        resumed = Checkpoint(step, committed.shared, {0: committed.own}, [self._checkpoint_metadata()]) if step else None
+        resumed = (
+            Checkpoint(step, committed.shared, {0: committed.own}, [self._checkpoint_metadata()]) if step else None
+        )
         run = OpenRun(self.where, self.recipe, epoch.size, lambda: self.training, members_change=True)
         with run.open_records(run.recorder(range(1), 1, trace, resumed, best=None), range(1)) as self._records:
             yield self._records.recorder

@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from quorate.core.devices import find_device, move_model
 from quorate.core.errors import DataError, QuorateWarning, RunError
 from quorate.core.extras import install_command
-from quorate.core.files import require_replaceable, quote_path, write_atomically
+from quorate.core.files import quote_path, require_replaceable, write_atomically
 from quorate.core.registry import short
 from quorate.runs import run_folder, workloads
 from quorate.runs.recipe.builders import VALIDATION
@@ -129,7 +129,9 @@ def _load(
             "read its `parameters.safetensors` with safetensors",
         )
     parameters = flat_parameters(run / "parameters.safetensors", training)
-    parameters = workloads.workload_for_recipe(recipe, size).trained_parameters(run, recipe, training, parameters, client)
+    parameters = workloads.workload_for_recipe(recipe, size).trained_parameters(
+        run, recipe, training, parameters, client
+    )
     training.gradient.adopt(parameters)
     module = training.gradient.objective.model
     held = _read_safetensors(run / "parameters.safetensors")
@@ -138,7 +140,9 @@ def _load(
     return Final(module.eval(), training.task, run, client)
 
 
-def _load_latest_model(run: Path, facts: Mapping[str, Any], data: Path | None, client: int | None, recipe: Recipe | None) -> Final:
+def _load_latest_model(
+    run: Path, facts: Mapping[str, Any], data: Path | None, client: int | None, recipe: Recipe | None
+) -> Final:
     """Return the last model of a run that has not finished, if its server has stored one; see `load`."""
     found = None if client is not None else workloads.workload_for_run(facts).latest_parameters(run)
     if found is None:

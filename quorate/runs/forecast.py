@@ -29,7 +29,7 @@ from quorate.runs.trace_sums import Forecast as Forecast
 from quorate.runs.trace_sums import NotForecast
 from quorate.runs.validation import check_study
 from quorate.tasks.data import readable
-from quorate.tasks.data.damaged import DamagedSamples, skipped_facts, format_skipped
+from quorate.tasks.data.damaged import DamagedSamples, format_skipped, skipped_facts
 from quorate.tasks.data.samples import WrongType
 from quorate.tasks.data_gate import list_pretrained_models
 from quorate.tasks.models.pretrained import without_weights

@@ -30,7 +30,10 @@ def layer_division(recipe: Recipe) -> list[tuple[str, str]]:
     for segment in layers.segments:
         if segment.units:
             alike.setdefault(_describe_segment(layers, segment), []).append(" + ".join(segment.units))
-    return [("layers" if not at else "", f"{_abbreviate_names(names)}: {how}") for at, (how, names) in enumerate(alike.items())]
+    return [
+        ("layers" if not at else "", f"{_abbreviate_names(names)}: {how}")
+        for at, (how, names) in enumerate(alike.items())
+    ]
 
 
 def _describe_segment(layers: DividedLayers, segment: Segment) -> str:

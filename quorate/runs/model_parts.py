@@ -123,7 +123,10 @@ def _list_tensors(path: Path) -> Iterator[tuple[str, _TensorLocation]]:
         header = json.loads(file.read(length))
     entries = json.loads(header.pop("__metadata__", {}).get(_ENTRIES, "{}"))
     for name, each in header.items():
-        yield name, _TensorLocation(path, name, _LENGTH.size + length + each["data_offsets"][0], each, entries.get(name))
+        yield (
+            name,
+            _TensorLocation(path, name, _LENGTH.size + length + each["data_offsets"][0], each, entries.get(name)),
+        )
 
 
 def _is_complete(places: Sequence[_TensorLocation]) -> bool:

@@ -328,7 +328,9 @@ class Records:
             trace: the summary of all ranks.
         """
         run = self.run
-        parameters = self._workload.join_saved_parameters(run.where, run.size, self.parameters, run.training, self._is_whole)
+        parameters = self._workload.join_saved_parameters(
+            run.where, run.size, self.parameters, run.training, self._is_whole
+        )
         self.record.close()  # the report reads its files
         if parameters is not self.parameters and not isinstance(parameters, str):
             self.record.measure_again(parameters, self.measures)

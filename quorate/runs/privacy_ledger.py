@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 
 from quorate.core.prng import Rand
 from quorate.exchange.exchange import Exchange
-from quorate.federated.private_updates import hides_losses, find_privacy
+from quorate.federated.private_updates import find_privacy, hides_losses
 from quorate.privacy import Privacy
 from quorate.privacy.differential.budget import Budget
 from quorate.privacy.differential.ledger import Charge, Ledger

@@ -147,7 +147,9 @@ def _train_rank(run: OpenRun, store: Store, device: str) -> None:
         records.train(lambda program: [_run_with_early_stopping(nodes, program, store, stopping)])
     with _peer_errors(rank, "gather the traces"):
         if recipe.plan(size).fault_tolerant or not dist.is_initialized():  # no collectives, which wait for failed ranks
-            summary = collect_trace(trace, rank, store, lambda: node.heartbeats.failed_ranks() if node.heartbeats else ())
+            summary = collect_trace(
+                trace, rank, store, lambda: node.heartbeats.failed_ranks() if node.heartbeats else ()
+            )
         else:
             summary = gather_trace(trace)
     if rank == 0:
@@ -158,7 +160,9 @@ def _train_rank(run: OpenRun, store: Store, device: str) -> None:
     node.close()
 
 
-def _run_with_early_stopping(nodes: Callable[[], Sequence[ProcessNode]], program: Program, store: Store, stopping: bool) -> Any:
+def _run_with_early_stopping(
+    nodes: Callable[[], Sequence[ProcessNode]], program: Program, store: Store, stopping: bool
+) -> Any:
     """Run a program on this rank and return its result; propagate early stopping from rank 0 to all ranks.
 
     Args:

@@ -422,7 +422,9 @@ def restore_rank_state(saved: Checkpoint, rank: int, shared: Tree, own: Tree, la
         layout: the model's parameter layout.
     """
     mine = saved.own.get(rank, {})
-    mine = state_names.join_codec_state(mine, layout) if isinstance(layout, Layout) else state_names.copy_codec_state(mine)
+    mine = (
+        state_names.join_codec_state(mine, layout) if isinstance(layout, Layout) else state_names.copy_codec_state(mine)
+    )
     common = saved.shared
     if isinstance(layout, Layout):
         common, mine = state_names.add_frozen(shared, common, layout), state_names.add_frozen(own, mine, layout)

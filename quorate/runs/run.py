@@ -399,7 +399,7 @@ def start(
         QuorateError: if the recipe, the data or the task has a mistake.
     """
     from quorate.core.log import Problem
-    from quorate.runs.recipe.given import load_task_once, pack_objects, build_recipe
+    from quorate.runs.recipe.given import build_recipe, load_task_once, pack_objects
 
     if simulate is not None and workers is not None:
         raise RecipeError("simulate and workers exclude each other", "give one of them")

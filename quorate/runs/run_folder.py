@@ -59,7 +59,7 @@ from quorate.core.version import VERSION
 from quorate.runs import workloads
 from quorate.runs.recipe.recipe import Recipe, parse, resolve
 from quorate.runs.trackers.selection import track_run
-from quorate.tasks.data import Data, hash_tensors, digest_stride
+from quorate.tasks.data import Data, digest_stride, hash_tensors
 
 HOSTS_NOTE = "hosts.json"
 PROOF = "proof"
@@ -429,7 +429,9 @@ def hold_while_running(folder: Path, changes: Mapping[str, Any] | None = None) -
             trackers.enter_context(track_run(folder))
             yield
         except BaseException as error:
-            (record_stopped if isinstance(error, Stopped) or not isinstance(error, Exception) else record_failed)(folder, error)
+            (record_stopped if isinstance(error, Stopped) or not isinstance(error, Exception) else record_failed)(
+                folder, error
+            )
             raise
 
 

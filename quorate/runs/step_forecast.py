@@ -15,7 +15,15 @@ from quorate.core.cluster import Distribution
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.schema import component_arguments
 from quorate.runs.short_simulations import ShortSimulations
-from quorate.runs.trace_sums import Forecast, NotForecast, Trace, add_scaled_totals, early_stopping_assumption, extrapolate_totals, forecast_from_trace
+from quorate.runs.trace_sums import (
+    Forecast,
+    NotForecast,
+    Trace,
+    add_scaled_totals,
+    early_stopping_assumption,
+    extrapolate_totals,
+    forecast_from_trace,
+)
 from quorate.training.prepared import PreparedTask
 from quorate.training.sync_periods import Period, StatefulPeriod, stateful
 from quorate.training.training import Training
@@ -68,7 +76,10 @@ def forecast_stepwise_run(recipe: Recipe, size: int, training: PreparedTask) -> 
 
 def forecast_one_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
     """Forecast the mean cost of one step in steady state; see `quorate.runs.forecast.forecast_step`."""
-    simulations, (first, further) = ShortSimulations(recipe, size, training), _simulation_lengths(recipe, _require_steps(recipe))
+    simulations, (first, further) = (
+        ShortSimulations(recipe, size, training),
+        _simulation_lengths(recipe, _require_steps(recipe)),
+    )
     short, long = (simulations.run(length, _NEVER) for length in (first, first + further))
     whole = add_scaled_totals(long, short, -1)
     return forecast_from_trace(recipe, add_scaled_totals(whole, whole, 1 / further - 1), ())

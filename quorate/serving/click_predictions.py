@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from quorate.core.errors import DataError, RunError
-from quorate.core.files import require_replaceable, quote_path, write_atomically
+from quorate.core.files import quote_path, require_replaceable, write_atomically
 from quorate.runs import run_folder
 from quorate.runs.report.table_file import as_text_column
 from quorate.tasks.clicks import log_loss

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from quorate.core import limits
 from quorate.core.errors import DataError
-from quorate.core.files import require_replaceable, quote_path, write_atomically
+from quorate.core.files import quote_path, require_replaceable, write_atomically
 from quorate.runs.report.table_file import csv_text
 from quorate.tasks import Task
 from quorate.tasks.data.new_rows import NewRows, read_new_rows

@@ -112,7 +112,10 @@ def watch_queue(queue: Queue) -> Watched:
 
 def watch_site(site: Site, identity: ClientIdentity, is_connected: Callable[[], bool]) -> Watched:
     """Return the monitoring metrics and health check of a site that stays connected."""
-    problems, sent = _problem_counter(site.home), _RunningTotal(site.home / "sent.jsonl", lambda line: int(line.get("bytes", 0)))
+    problems, sent = (
+        _problem_counter(site.home),
+        _RunningTotal(site.home / "sent.jsonl", lambda line: int(line.get("bytes", 0))),
+    )
 
     def metrics() -> Iterator[Metric]:
         states, spent = Counter[str](each.state for each in site.trainings()), site.spent_epsilon()

@@ -233,7 +233,9 @@ def estimate_curves(
     present = [index for index in range(len(names)) if rows[index].any()]
     drawn = [index for index in present if shown.group_totals[index]]
     is_round = np.zeros(len(grid), dtype=bool) if settings.times else _find_round_times(grid, people, rule)
-    parts = [_coarsen_counts(rows[index], people[index], rule, not shown.group_events[index], is_round) for index in drawn]
+    parts = [
+        _coarsen_counts(rows[index], people[index], rule, not shown.group_events[index], is_round) for index in drawn
+    ]
     curves = {index: _build_curve(names[index], grid, [part]) for index, part in zip(drawn, parts, strict=True)}
     rest = [index for index in range(len(rows)) if index not in drawn and rows[index].any()]
     if rest or not parts:
@@ -298,7 +300,9 @@ def _coarsen_counts(rows: Floats, people: Floats, rule: CellRule, is_open: bool,
     released = np.zeros_like(rows)
     for status, cuts in ((_EVENT, steps), (_CENSORED, counted)):
         for block in _split_after_cuts(np.arange(rows.shape[1]), cuts):
-            for slots in _split_after_cuts(block, _find_cuts(people[status, block], np.ones(len(block), dtype=bool), rule)):
+            for slots in _split_after_cuts(
+                block, _find_cuts(people[status, block], np.ones(len(block), dtype=bool), rule)
+            ):
                 below = np.cumsum(rows[status, slots])
                 released[status, slots[np.searchsorted(below, below[-1] / 2)]] = below[-1]
     return _Released(released, steps[1::2], counted[1::2], is_open, has_untimed)

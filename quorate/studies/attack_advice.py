@@ -61,7 +61,9 @@ class Judgement:
     recommended: tuple[str, ...] = ()
 
 
-def summarize_advice(tables: Mapping[str, Row], free: str, plain: str, criterion: Criterion = ACCURACY) -> dict[str, Any]:
+def summarize_advice(
+    tables: Mapping[str, Row], free: str, plain: str, criterion: Criterion = ACCURACY
+) -> dict[str, Any]:
     """Return the recommended defence and its cost as a JSON-serializable dict; see `judge`.
 
     Keys:
@@ -136,7 +138,9 @@ def judge(tables: Mapping[str, Row], free: str, plain: str, criterion: Criterion
     return replace(found, sentence=text, recommended=recommended)
 
 
-def _pairwise_differences(scores: Mapping[str, Sequence[float]], criterion: Criterion) -> dict[tuple[str, str], Difference]:
+def _pairwise_differences(
+    scores: Mapping[str, Sequence[float]], criterion: Criterion
+) -> dict[tuple[str, str], Difference]:
     """Return by how much the first defence of each pair is better; one seed gives infinite intervals."""
     values = {name: {k: criterion.sign * value for k, value in enumerate(each)} for name, each in scores.items()}
     found = differences(values) or [
@@ -171,7 +175,10 @@ def _conclude(
             f"Nothing is recommended: even without an attack, plain averaging does not improve the untrained model's"
             f" {criterion.name} of {criterion.text(criterion.untrained)}."
         ), ()
-    change = f"its {criterion.name} is {criterion.text(clean)} without an attack, and {_describe_worst_case(found, plain, tables)}"
+    change = (
+        f"its {criterion.name} is {criterion.text(clean)} without an attack, and"
+        f" {_describe_worst_case(found, plain, tables)}"
+    )
     harms = [
         criterion.sign * (fmean(scores) - fmean(attacked))
         for key, scores in baselines.items()
@@ -194,12 +201,14 @@ def _conclude(
     is_broken = learned - kept >= BROKEN * (1 if criterion.is_share else learned)
     if is_broken and kept < BROKEN * learned:
         return (
-            f"No defence helps: the {criterion.name} of the best one, `{best}`, is {_describe_worst_case(found, best, tables)};"
+            f"No defence helps: the {criterion.name} of the best one, `{best}`, is"
+            f" {_describe_worst_case(found, best, tables)};"
             f" the untrained model has {criterion.text(criterion.untrained)}. For plain averaging, {change}."
         ), ()
     equal = [name for name in better[1:] if not pairs[best, name].shown]
     text = (
-        f"Take `{best}`: its {criterion.name} is {_describe_worst_case(found, best, tables)}. For plain averaging, {change}."
+        f"Take `{best}`: its {criterion.name} is {_describe_worst_case(found, best, tables)}. For plain averaging,"
+        f" {change}."
         f" `{best}` is better by {format_difference(verdict.gain, criterion, in_words=True)}."
     ) + _describe_cost(found, best)
     if equal:
@@ -227,7 +236,10 @@ def _describe_worst_case(found: Judgement, name: str, tables: Mapping[str, Row])
 def _describe_leader(found: Judgement, name: str, tables: Mapping[str, Row]) -> str:
     """Describe the best defence when it is not significantly better than plain averaging."""
     verdict = found.verdicts[name]
-    seeds, text = len(verdict.worst.by_seed), f" The best defence, `{name}`, has {_describe_worst_case(found, name, tables)}"
+    seeds, text = (
+        len(verdict.worst.by_seed),
+        f" The best defence, `{name}`, has {_describe_worst_case(found, name, tables)}",
+    )
     if seeds == 1:
         return f"{text}. One seed can't show a difference: try --seeds 3."
     if verdict.gain is None or verdict.gain.mean <= 0:

@@ -88,9 +88,13 @@ def _build_verdict_rows(found: Judgement) -> tuple[list[str], list[list[str]], s
     criterion, rows = found.criterion, []
     for name, each in found.verdicts.items():
         scores = each.worst.by_seed
-        spread = f" ({criterion.format_number(min(scores))} to {criterion.format_number(max(scores))})" * (len(scores) > 1)
+        spread = f" ({criterion.format_number(min(scores))} to {criterion.format_number(max(scores))})" * (
+            len(scores) > 1
+        )
         gain = format_difference(each.gain, criterion) + " *" * each.is_better
-        rows.append([name, criterion.format_number(each.worst.mean) + spread, gain, format_difference(each.cost, criterion)])
+        rows.append(
+            [name, criterion.format_number(each.worst.mean) + spread, gain, format_difference(each.cost, criterion)]
+        )
     legend = (
         f"Worst case: the mean and range of each seed's worst {criterion.name}{' in %' * criterion.is_share}; "
         + (
@@ -116,7 +120,9 @@ def _describe_values(rows: Row, criterion: Criterion) -> str:
 
 def _backdoor_attacks(rows: Row) -> list[str]:
     """Return the attacks with a backdoor."""
-    return [attack for attack, row in rows.items() if any(backdoor_success_rate(cell) is not None for cell in row.values())]
+    return [
+        attack for attack, row in rows.items() if any(backdoor_success_rate(cell) is not None for cell in row.values())
+    ]
 
 
 def _format_success(share: float | None) -> Text:
@@ -133,7 +139,11 @@ def _format_cell(cell: Mapping[str, Any] | None, clean: Sequence[float], criteri
     if "stopped" in cell or not all(map(isfinite, values)):
         return Text("x", "red")
     mean = fmean(values)
-    lost = _colour_scale_position(fmean(clean), clean, criterion) - _colour_scale_position(mean, clean, criterion) if clean else 0.0
+    lost = (
+        _colour_scale_position(fmean(clean), clean, criterion) - _colour_scale_position(mean, clean, criterion)
+        if clean
+        else 0.0
+    )
     return Text(criterion.format_number(mean, 0), "green" if lost <= CLOSE else "red" if lost >= BROKEN else "")
 
 
@@ -168,7 +178,9 @@ def write(
     heads, rows, legend = _build_verdict_rows(found)
     verdicts = macros().table_section("In comparison with plain averaging", heads, rows, [legend])
     pictures = [_plot_heatmap(place, each, free, plain, criterion) for place, each in tables.items()]
-    return write_text_file(render_page(title, lead=lead, content=[macros().notice(found.sentence), verdicts, *pictures]), to)
+    return write_text_file(
+        render_page(title, lead=lead, content=[macros().notice(found.sentence), verdicts, *pictures]), to
+    )
 
 
 _Field = tuple[float | None, str, str]
@@ -184,21 +196,29 @@ def _plot_heatmap(place: str, rows: Row, free: str, plain: str, criterion: Crite
         """Return the colour position, text and hover remark for one cell's per-seed values."""
         if not values:
             return None, "", remark
-        mean, spread = fmean(values), f"{criterion.format_number(min(values))} to {criterion.format_number(max(values))}"
+        mean, spread = (
+            fmean(values),
+            f"{criterion.format_number(min(values))} to {criterion.format_number(max(values))}",
+        )
         text = criterion.format_number(mean) if isfinite(mean) else "x"
         return _colour_scale_position(mean, clean, criterion), text, f"({spread}) " * (len(values) > 1) + remark
 
     lines: dict[str, list[_Field]] = {}
     for attack, row in rows.items():
         cells = [row.get(each, {}) for each in defences]
-        lines[attack] = [make_heatmap_cell(criterion.values(c), str(c.get("failed") or c.get("stopped") or "")) for c in cells]
+        lines[attack] = [
+            make_heatmap_cell(criterion.values(c), str(c.get("failed") or c.get("stopped") or "")) for c in cells
+        ]
         if attack in backdoors:
             lines[f"{attack}: {OPENED}"] = [
                 (None, "", "") if share is None else (1 - share, f"{100 * share:.1f}", _OPENED)
                 for share in map(backdoor_success_rate, cells)
             ]
     cases = [find_worst_case({place: rows}, each, free, criterion) for each in defences]
-    lines[_WORST] = [make_heatmap_cell(each.by_seed, f"under {each.condition[1]}") if each else make_heatmap_cell([], "") for each in cases]
+    lines[_WORST] = [
+        make_heatmap_cell(each.by_seed, f"under {each.condition[1]}") if each else make_heatmap_cell([], "")
+        for each in cases
+    ]
     shades, texts, remarks = ([[each[part] for each in line] for line in lines.values()] for part in range(3))
     figure = empty_figure(height=190 + 30 * len(lines))
     figure.add_heatmap(

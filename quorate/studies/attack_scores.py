@@ -39,7 +39,9 @@ class Criterion:
     untrained: float = 0.0
 
     @classmethod
-    def for_recipe(cls, recipe: Recipe, data: Path | None, metric: str | None = None, mode: str | None = None) -> Criterion:
+    def for_recipe(
+        cls, recipe: Recipe, data: Path | None, metric: str | None = None, mode: str | None = None
+    ) -> Criterion:
         """Choose the metric for a recipe, and evaluate it on the untrained model.
 
         Args:

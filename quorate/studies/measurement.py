@@ -25,7 +25,14 @@ from quorate.engines.processes.link_benchmark import gather_numbers, message_ove
 from quorate.engines.processes.link_rates import Link, gather, measure_links
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import join
-from quorate.runs.machine_speed import PowerMeter, encoding_factor, free_memory, make_gradient_step, power, seconds_per_sample
+from quorate.runs.machine_speed import (
+    PowerMeter,
+    encoding_factor,
+    free_memory,
+    make_gradient_step,
+    power,
+    seconds_per_sample,
+)
 from quorate.runs.recipe.cluster_text import Machine, cluster_text
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training

@@ -173,7 +173,9 @@ class _Digester:
     def _add_code(self, code: CodeType) -> None:
         """Hash a code object's bytecode, names and constants, without its file name and line numbers."""
         arguments = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags
-        self._update_hash(code.co_code, code.co_exceptiontable, code.co_names, code.co_varnames, code.co_freevars, arguments)
+        self._update_hash(
+            code.co_code, code.co_exceptiontable, code.co_names, code.co_varnames, code.co_freevars, arguments
+        )
         self._add_all("constants", code.co_consts)
 
     def _add_function(self, function: FunctionType) -> None:
@@ -209,7 +211,9 @@ class _Digester:
             for name in self._stale:
                 self._require_current(name)
         found = {name: scope[name] for name in loaded & scope.keys() if name != "__name__"}
-        found |= {f"import {name}": each for name, each in _import_user_modules(steps, scope.get("__package__")).items()}
+        found |= {
+            f"import {name}": each for name, each in _import_user_modules(steps, scope.get("__package__")).items()
+        }
         self._add_named(found)
         self._add_attributes([found[name] for name in sorted(found)], names, set())
         if names & {"environ", "getenv"}:

@@ -114,11 +114,15 @@ def images(
     else:
         answer, train, notes, reader = _load_labelled_images(given, known, reader, chooses_range=True)
         if test_folder:
-            _, held_out, more, _ = _load_labelled_images(list_class_folders(data, test_folder, SUFFIXES), answer, reader, chooses_range=False)
+            _, held_out, more, _ = _load_labelled_images(
+                list_class_folders(data, test_folder, SUFFIXES), answer, reader, chooses_range=False
+            )
             notes += more
         else:
             x, y, origins = train.x, train.y, train.origins
-            train, held_out = (Data(x[part], y[part]).set_origins(origins, part) for part in split_indices(len(x), test))
+            train, held_out = (
+                Data(x[part], y[part]).set_origins(origins, part) for part in split_indices(len(x), test)
+            )
     settled: dict[str, Any] = {"features": [answer.model_dump(mode="json", exclude_defaults=True)]}
     if reader.pixel_range is not None and not pixel_range:
         settled["pixel_range"] = list(reader.pixel_range)

@@ -107,9 +107,14 @@ def script(
         make = partial(copy.deepcopy, make)
     of_batch = own_loss if loss == _OWN_LOSS else find_in_script_or(loss, _LOSSES, " of torch.nn.functional")
     measures = {name: find_in_script_or(name, _METRICS) for name in metrics}
-    of_training, of_test = find_in_script(train), find_in_script(test)  # all names are looked up before any data are read
+    of_training, of_test = (
+        find_in_script(train),
+        find_in_script(test),
+    )  # all names are looked up before any data are read
     of_validation = None if validation_data is None else find_in_script(validation_data)
-    task = Task(make, of_batch, load_data(of_training), load_data(of_test), measures, validation=load_data(of_validation))
+    task = Task(
+        make, of_batch, load_data(of_training), load_data(of_test), measures, validation=load_data(of_validation)
+    )
     function, _ = unwrap_loss(of_batch) or (None, None)
     if measures.get("accuracy") is not accuracy or function not in map(_LOSSES.get, _OF_NUMBERS):
         return task  # see `quorate.training.accuracy_probe`

@@ -116,7 +116,8 @@ def streamed_clicks(
     rate = (float(first.sum()) + 0.5) / (len(first) + 1)
     notes = [
         f"{len(train):,} training rows are streamed in the order of the files; the test data are {tested}",
-        f"label: {schema.label}; binned numbers: {_join_names(schema.numbers)}; categories: {_join_names(schema.categories)}",
+        f"label: {schema.label}; binned numbers: {_join_names(schema.numbers)}; categories:"
+        f" {_join_names(schema.categories)}",
         *([f"columns that are not used: {_join_names(unused)}"] if unused else []),
         *(
             f"{each.layout.path.name}: left out {each.layout.titles} lines above the table"

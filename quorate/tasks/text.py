@@ -29,7 +29,7 @@ from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.tables import read_rows
 from quorate.tasks.data.absent import AbsentData
 from quorate.tasks.data.held_out import split_indices
-from quorate.tasks.data.labelled_files import list_class_folders, extract_texts_and_labels
+from quorate.tasks.data.labelled_files import extract_texts_and_labels, list_class_folders
 from quorate.tasks.data.new_rows import NewRows, find_key_column
 from quorate.tasks.models import own_model
 from quorate.tasks.readers import LIMIT, open_file
@@ -155,7 +155,9 @@ class _Texts(NamedTuple):
     notes: Sequence[str]
 
 
-def _read_table_texts(data: Path | None, file: str | Sequence[str], column: str, target: str, known: Feature | None) -> _Texts:
+def _read_table_texts(
+    data: Path | None, file: str | Sequence[str], column: str, target: str, known: Feature | None
+) -> _Texts:
     """Read labelled texts from two columns of a table."""
     rows = read_rows(data, file, texts=[column])
     if known is not None:

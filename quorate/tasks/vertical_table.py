@@ -132,7 +132,9 @@ def vertical_table(
             needed=needed,
             trained_on=file.replace(PARTY, first),
         )
-        x = torch.cat([_encode_party_columns(encodings[party], rows.columns, len(rows), bins)[:] for party in columns], dim=1)
+        x = torch.cat(
+            [_encode_party_columns(encodings[party], rows.columns, len(rows), bins)[:] for party in columns], dim=1
+        )
         y = _class_indices(rows.columns[label], labels) if rows.columns.has(label) else None
         y = None if y is None or bool((y < 0).any()) else y
         keys = ("", []) if key is None else find_key_column(rows.columns, [*needed, label], key)
@@ -149,11 +151,19 @@ def vertical_table(
 
     train, evaluated = PartyData(tables, "train"), PartyData(tables, "test")
     return Task(
-        model, functional.cross_entropy, train, evaluated, {"accuracy": accuracy}, notes=notes, read_rows=read_prediction_rows
+        model,
+        functional.cross_entropy,
+        train,
+        evaluated,
+        {"accuracy": accuracy},
+        notes=notes,
+        read_rows=read_prediction_rows,
     )
 
 
-def _encode_party_columns(encodings: Mapping[str, Encoding], columns: ByName[Column], rows: int, bins: int) -> BinnedColumns:
+def _encode_party_columns(
+    encodings: Mapping[str, Encoding], columns: ByName[Column], rows: int, bins: int
+) -> BinnedColumns:
     """Encode one party's columns as binned inputs (n, bins * columns)."""
     return BinnedColumns.from_columns([encoding(columns[name]) for name, encoding in encodings.items()], rows, bins)
 

@@ -76,7 +76,9 @@ class ActivationCheckpoints:
                 _NAME_OTHERS,
             )
 
-    def _call_checkpointed(self, name: str, forward: Callable[..., Any], compare: bool, /, *args: Any, **named: Any) -> Any:
+    def _call_checkpointed(
+        self, name: str, forward: Callable[..., Any], compare: bool, /, *args: Any, **named: Any
+    ) -> Any:
         """Run a module's `forward` under torch's `checkpoint`; if `compare`, record a recomputation that differs."""
         from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 

@@ -16,7 +16,9 @@ from quorate.training.gradient import Batch, Gradient, require_finite
 _CACHED = 1 << 22  # entries of parameters, gradients or inputs in one pass: what stays near the processor's caches
 
 
-def compute_vectorised(gradient: Gradient, requests: Sequence[tuple[Tensor, Batch]]) -> list[tuple[float, Tensor] | Exception]:
+def compute_vectorised(
+    gradient: Gradient, requests: Sequence[tuple[Tensor, Batch]]
+) -> list[tuple[float, Tensor] | Exception]:
     """Compute the gradients of many workers with equal batch sizes in one vectorised pass.
 
     Args:
@@ -34,7 +36,9 @@ def compute_vectorised(gradient: Gradient, requests: Sequence[tuple[Tensor, Batc
     for first in range(0, len(requests), at_once):
         chunk = requests[first : first + at_once]
         parameters = chunk[0][0] if shared else torch.stack([each for each, _ in chunk])
-        results += _unstack_results(*stacked_gradients(gradient, parameters, torch.stack([batch.indices for _, batch in chunk])))
+        results += _unstack_results(
+            *stacked_gradients(gradient, parameters, torch.stack([batch.indices for _, batch in chunk]))
+        )
     # A batch of which all labels are ignored has the loss NaN, but is no error.
     failed = (isinstance(each, Exception) for each in results)
     return [

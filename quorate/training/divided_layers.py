@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.layout import Layout
-from quorate.tasks.tensor_parallel import Divisible, Entries, Share, shard_entries, keep_inputs, keep_outputs
+from quorate.tasks.tensor_parallel import Divisible, Entries, Share, keep_inputs, keep_outputs, shard_entries
 from quorate.tasks.tensor_parallel.layers import DropoutOfShare, OutputsOfLinear, RowsOfEmbedding
 from quorate.tasks.units import Chain, Units, build_chain, tie
 from quorate.training.divided_training import DividedTraining

@@ -25,7 +25,7 @@ from quorate.tasks.units import Chain, FoundUnits, Units, build_chain
 from quorate.training.activations import Activations, map_activations
 from quorate.training.call_mode import find_tensors
 from quorate.training.frozen_state import UndoneWrites, frozen_parameters
-from quorate.training.gradient import Batch, Objective, apply, describe_exception, build_model, report_failure
+from quorate.training.gradient import Batch, Objective, apply, build_model, describe_exception, report_failure
 from quorate.training.initial_weights import load_weights
 from quorate.training.loss_weights import LossWeights, Observer, combine_counts
 from quorate.training.model_graph import trace

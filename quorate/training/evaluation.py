@@ -15,7 +15,7 @@ from quorate.core.prng import Rand
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data import to_device
 from quorate.training.gradient import Objective, TaskError, apply, describe_exception
-from quorate.training.joined_outputs import output_bytes, concatenate_outputs, on_cpu, output_shapes
+from quorate.training.joined_outputs import concatenate_outputs, on_cpu, output_bytes, output_shapes
 from quorate.training.loss_calls import LossCalls
 
 MOST_SAMPLES = 2_000

@@ -93,4 +93,6 @@ class InferenceUnits:
             start: the unit's index; pass the number of units to get the model's output.
         """
         outputs = self._divided.outputs_like(samples)
-        return activation_tensors(outputs[start - 1]) if start else (self._input.expand(samples, *self._input.shape[1:]),)
+        return (
+            activation_tensors(outputs[start - 1]) if start else (self._input.expand(samples, *self._input.shape[1:]),)
+        )

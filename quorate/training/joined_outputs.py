@@ -63,9 +63,13 @@ def concatenate_outputs(outputs: Sequence[Any], samples: Sequence[float], paddin
         weighted = [each * count for each, count in zip(outputs, samples, strict=True) if count]
         return sum(weighted) / sum(samples) if weighted else first
     if isinstance(first, Mapping):
-        return _rebuild_container(first, {name: concatenate_outputs([each[name] for each in outputs], samples, padding) for name in first})
+        return _rebuild_container(
+            first, {name: concatenate_outputs([each[name] for each in outputs], samples, padding) for name in first}
+        )
     if isinstance(first, tuple | list):
-        return _rebuild_container(first, (concatenate_outputs(each, samples, padding) for each in zip(*outputs, strict=True)))
+        return _rebuild_container(
+            first, (concatenate_outputs(each, samples, padding) for each in zip(*outputs, strict=True))
+        )
     return None
 
 
@@ -84,7 +88,11 @@ def take_rows(output: Any, rows: slice) -> Any:
         return output[rows] if output.dim() else output
     if isinstance(output, Mapping):
         return _rebuild_container(output, {name: take_rows(each, rows) for name, each in output.items()})
-    return _rebuild_container(output, (take_rows(each, rows) for each in output)) if isinstance(output, tuple | list) else None
+    return (
+        _rebuild_container(output, (take_rows(each, rows) for each in output))
+        if isinstance(output, tuple | list)
+        else None
+    )
 
 
 def _tensors(output: Any) -> list[Tensor]:

@@ -21,7 +21,7 @@ from quorate.tasks import Data, accuracy, accuracy_of_probabilities, count_corre
 from quorate.training.accuracy import Accuracy
 from quorate.training.evaluation import fits_in_memory
 from quorate.training.gradient import describe_exception
-from quorate.training.joined_outputs import output_bytes, concatenate_outputs, take_rows
+from quorate.training.joined_outputs import concatenate_outputs, output_bytes, take_rows
 from quorate.training.loss_calls import LossCalls
 
 LOSS = "test_loss"
@@ -91,7 +91,11 @@ def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, 
     problems = {name: mean.problem for name, mean in means.items() if mean.problem is not None}
     padding = None if held is None else data.find_padding()
     if LOSS in values:
-        whole = None if held is None or not means[LOSS].may_be_padded else _compute_padded_loss(measures[LOSS], held, padding)
+        whole = (
+            None
+            if held is None or not means[LOSS].may_be_padded
+            else _compute_padded_loss(measures[LOSS], held, padding)
+        )
         if whole is not None:
             values[LOSS] = whole
         elif not means[LOSS].is_exact:
@@ -159,7 +163,9 @@ class _Mean:
         return (value * weight if weight else 0.0), weight
 
 
-def _concatenate_pieces(pieces: Sequence[tuple[Any, Tensor]], of_outputs: float, of_targets: float) -> tuple[Any, Tensor]:
+def _concatenate_pieces(
+    pieces: Sequence[tuple[Any, Tensor]], of_outputs: float, of_targets: float
+) -> tuple[Any, Tensor]:
     """Concatenate the chunks' outputs and targets, padded with the values `of_outputs` and `of_targets`."""
     outputs, targets = zip(*pieces, strict=True)
     normalizers = [getattr(each, "normalizer", None) for each in pieces]

@@ -57,7 +57,9 @@ class ModelGraph:
     def part(self, model: nn.Module, names: Collection[str]) -> Chain:
         """Return a module with just the layers and parameters that the named units use, under their original names."""
         nodes = [node for name in names for node in self.graphs[name].nodes]
-        chain = build_chain({str(node.target): model.get_submodule(str(node.target)) for node in nodes if _is_layer(node)})
+        chain = build_chain(
+            {str(node.target): model.get_submodule(str(node.target)) for node in nodes if _is_layer(node)}
+        )
         for node in nodes:
             if node.op == "get_attr":
                 *path, last = str(node.target).split(".")
@@ -306,7 +308,9 @@ def _assign_nodes_to_units(
     ]
 
 
-def _inputs_from_earlier_units(node: fx.Node, unit: int, owner: Mapping[fx.Node, int], copied: Collection[fx.Node]) -> set[fx.Node]:
+def _inputs_from_earlier_units(
+    node: fx.Node, unit: int, owner: Mapping[fx.Node, int], copied: Collection[fx.Node]
+) -> set[fx.Node]:
     """Return the tensors of earlier units that a unit needs for a node."""
     found = set[fx.Node]()
     for each in node.all_input_nodes:

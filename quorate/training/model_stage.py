@@ -430,7 +430,9 @@ def _as_graph_leaf(x: Tensor) -> Tensor:
     return x.detach().requires_grad_(x.is_floating_point())
 
 
-def _pair_outputs_with_gradients(attached: Activations, derivative: Activations | None) -> tuple[list[Tensor], list[Tensor | None]]:
+def _pair_outputs_with_gradients(
+    attached: Activations, derivative: Activations | None
+) -> tuple[list[Tensor], list[Tensor | None]]:
     """Return the outputs that require a gradient, and the incoming gradient for each."""
     if not isinstance(attached, tuple) or not isinstance(derivative, tuple):
         assert isinstance(attached, Tensor)

@@ -53,7 +53,11 @@ def measure_unit_times(training: DividedTraining, batch: int) -> dict[str, UnitT
     for number, (name, unit) in enumerate(training.units.items()):
         like = entering[sizes[0]][number]
         shapes = tuple((each.shape, each.requires_grad) for each in unit.parameters())
-        key = (repr(unit), shapes, None if like is None else tuple((each.shape, each.dtype) for each in activation_tensors(like)))
+        key = (
+            repr(unit),
+            shapes,
+            None if like is None else tuple((each.shape, each.dtype) for each in activation_tensors(like)),
+        )
         if key not in known:
             module = training.unit(training.build([name]), name)
             try:

@@ -148,7 +148,9 @@ class ModelPart:
         ...).
         """
         self.gradient.objective.eval()
-        views = {name: view.clone() for name, view in self._parameter_views(parameters).items()}  # layers may work in place
+        views = {
+            name: view.clone() for name, view in self._parameter_views(parameters).items()
+        }  # layers may work in place
         return self._apply(views | self._buffers(parameters), x.clone() if isinstance(x, Tensor) else x)  # type: ignore[no-any-return]
 
     def _apply(self, views: dict[str, Tensor], x: Any) -> Any:
@@ -355,7 +357,10 @@ def build_part(training: Training, name: str, layers: dict[str, nn.Module], x: A
         x: the layers' input for one sample.
         traced: whether the layers are units of a traced model.
     """
-    whole, own = training.layout, set[str]().union(*(_local_names(each, layer, traced) for each, layer in layers.items()))
+    whole, own = (
+        training.layout,
+        set[str]().union(*(_local_names(each, layer, traced) for each, layer in layers.items())),
+    )
     places, starts, offset, buffers = list[tuple[str, torch.Size, int]](), list[int](), 0, 0
     for key, shape, start in whole.places:
         if key in own:

@@ -30,9 +30,9 @@ from quorate.training.gradient import (
     Gradient,
     Objective,
     TaskError,
+    build_model,
     changing_buffers,
     describe_exception,
-    build_model,
     smallest_batch,
 )
 from quorate.training.loss_weights import LossWeights, Normalizers, combine_counts
@@ -97,7 +97,9 @@ class Training:
         self.device = torch.device(device)
         """Where the model computes; after `move_to`, the flat parameters may still be on the CPU."""
         self.train = task.train.with_device(device)
-        objective = Objective(self._build_model(device), move_loss(task.loss, device), task.l2, task.distance_correlation)
+        objective = Objective(
+            self._build_model(device), move_loss(task.loss, device), task.l2, task.distance_correlation
+        )
         later = {f"model.{name}": step for name, step in first_steps(objective.model, task.unfreeze).items()}
         self.base_model = self._identify_base_model(objective, later)
         """The identity of the frozen or pretrained weights, which must be the same on all workers."""
@@ -316,7 +318,9 @@ class Training:
         else:
             first = sum(drawn) + sum(sizes[:rank])
             indices = self._undivided.next_indices(0, first, sizes[rank])
-        return Batch(indices, len(indices), ("forward", rank, step), self.rand, self._count_micro_batches(rank, len(indices)))
+        return Batch(
+            indices, len(indices), ("forward", rank, step), self.rand, self._count_micro_batches(rank, len(indices))
+        )
 
     def _count_micro_batches(self, rank: int, size: int) -> int:
         """Return the number of micro-batches into which a machine must split a batch to stay within its memory."""

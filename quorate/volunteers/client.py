@@ -124,7 +124,10 @@ def join(
         raise DataError(f"can't write to `{home}`: {error.strerror}", "another --home FOLDER") from error
     with _lock_home(home), private_folder(home):
         recipe = _load_recipe(offer, settings, home)
-        log(f"joining `{offer.name}` at {address.host}: task `{recipe.tables['task']['name']}`, {_describe_threads(settings)}")
+        log(
+            f"joining `{offer.name}` at {address.host}: task `{recipe.tables['task']['name']}`,"
+            f" {_describe_threads(settings)}"
+        )
         log("only model updates are sent; Ctrl-C leaves, and the same command continues")
         data = _prepare_data(enrolment, offer, settings, home, log)
         torch.set_num_threads(settings.threads)

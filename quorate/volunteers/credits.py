@@ -52,7 +52,9 @@ def rows(
     revoked = {client.number for client in clients if client.state == "revoked"}
     for volunteer in volunteers:
         samples, reason = volunteer.samples(contributed), volunteer.exclusion(excluded, revoked)
-        state = _volunteer_state({clients[number].state for number in volunteer.numbers}) if reason is None else "excluded"
+        state = (
+            _volunteer_state({clients[number].state for number in volunteer.numbers}) if reason is None else "excluded"
+        )
         share = samples / total if total else 0.0
         found.append(Row(volunteer.name, samples, share, state, reason or "", volunteer.numbers))
     return sorted(found, key=lambda row: -row.samples)
@@ -94,7 +96,9 @@ class RecordedMetrics:
         return self._losses[::-every][::-1]
 
 
-def status_document(name: str, status: Status, found: Sequence[Row], loss: Sequence[tuple[int, float]]) -> dict[str, Any]:
+def status_document(
+    name: str, status: Status, found: Sequence[Row], loss: Sequence[tuple[int, float]]
+) -> dict[str, Any]:
     """Return the content of `/status.json`: the run's progress, and the volunteers' contributions.
 
     Args:

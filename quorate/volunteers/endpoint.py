@@ -131,7 +131,10 @@ class EnrolmentEndpoint:
         """Return the status document for the page and `/status.json`, rebuilt at most every `_FRESH` seconds."""
         with self._lock:
             if time.monotonic() - self._made >= _FRESH:
-                self._document, self._made = self._build_document(*self._places.on_loop(self._status_and_exclusions)), time.monotonic()
+                self._document, self._made = (
+                    self._build_document(*self._places.on_loop(self._status_and_exclusions)),
+                    time.monotonic(),
+                )
             return self._document
 
     def _status_and_exclusions(self) -> tuple[Status, Mapping[int, str]]:

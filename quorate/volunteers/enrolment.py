@@ -118,7 +118,9 @@ class Enroller:
         changes = {"name": name, "numbers": everywhere, "registrations": enrolled.registrations | new}
         enrolled = enrolled.model_copy(update=changes)
         contributed = self._places.samples()
-        self.register.replace_volunteers([*self._other_volunteers_without(numbers, known, registry, contributed), enrolled])
+        self.register.replace_volunteers(
+            [*self._other_volunteers_without(numbers, known, registry, contributed), enrolled]
+        )
         self._places.hand_over(new.values())
         return Enrolled(
             name=name,

@@ -18,7 +18,12 @@ def html(document: Mapping[str, Any], command: str) -> str:
         document: see `quorate.volunteers.credits.document`; all names in it are treated as text.
         command: the command with which volunteers join.
     """
-    values = {"training": document, "facts": _summary_facts(document), "curve": _loss_curve(document["loss"]), "count": _format_count}
+    values = {
+        "training": document,
+        "facts": _summary_facts(document),
+        "curve": _loss_curve(document["loss"]),
+        "count": _format_count,
+    }
     return render("volunteers/templates/page.html", title=f"{document['name']}: volunteers", command=command, **values)
 
 

@@ -197,7 +197,9 @@ def test_the_help_fits_into_80_columns_and_has_each_command_in_its_group(monkeyp
     groups = dict(re.findall(r"^(\w[^\n]*):\n((?:  [^\n]+\n)+)", out, re.MULTILINE))
     assert list(groups) == list(GROUPS)
     shown = {name: (group, line) for group in groups for name, line in re.findall(r"  (\w+) +(.+)\n", groups[group])}
-    assert shown == {name: (each.group, each.line) for name, each in declared_commands().items() if each.group is not None}
+    assert shown == {
+        name: (each.group, each.line) for name, each in declared_commands().items() if each.group is not None
+    }
 
 
 def test_the_help_imports_no_command():

@@ -37,7 +37,11 @@ def test_a_server_that_does_not_listen_is_reported(monkeypatch, capsys, tmp_path
 
 
 def test_sizes_are_read_with_or_without_a_space():
-    assert (_parse_disk_size("2GB"), _parse_disk_size("500 MB"), _parse_disk_size("1.5kB")) == (2 * 10**9, 5 * 10**8, 1500)
+    assert (_parse_disk_size("2GB"), _parse_disk_size("500 MB"), _parse_disk_size("1.5kB")) == (
+        2 * 10**9,
+        5 * 10**8,
+        1500,
+    )
 
 
 def test_the_help_names_both_commands(monkeypatch, capsys):

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from safetensors.torch import save
 
 from quorate.core import files
-from quorate.core.checkpoint import latest, checkpoint_path, read, steps, list_writer_steps, write
+from quorate.core.checkpoint import checkpoint_path, latest, list_writer_steps, read, steps, write
 from quorate.core.errors import QuorateError
 from quorate.core.trees import flatten
 

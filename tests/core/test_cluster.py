@@ -45,7 +45,9 @@ def test_rates(given_value, rate):
 
 
 def test_forgotten_units_are_pointed_out():
-    assert find_missing_units(Cluster(uplink="1 Mbit/s", latency="300 ms", node=[{"ranks": [1], "downlink": 2000}])) == []
+    assert (
+        find_missing_units(Cluster(uplink="1 Mbit/s", latency="300 ms", node=[{"ranks": [1], "downlink": 2000}])) == []
+    )
     slow = Cluster(uplink=10, latency=50, node=[{"ranks": [1], "seconds_per_sample": 100}])
     assert find_missing_units(slow) == [
         '`uplink = 10` means 10 bytes per second; with a unit: uplink = "100 Mbit/s"',

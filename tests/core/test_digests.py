@@ -5,7 +5,7 @@ import hashlib
 import pytest
 import torch
 
-from quorate.core.digests import DIGEST_BYTES, tensor_digest, digest_of_json
+from quorate.core.digests import DIGEST_BYTES, digest_of_json, tensor_digest
 
 
 def test_a_digest_is_the_sha256_of_dtype_shape_and_bits():

@@ -14,8 +14,8 @@ from quorate.core.files import (
     WriteError,
     parse_toml,
     private_folder,
-    require_replaceable,
     quote_path,
+    require_replaceable,
     write_atomically,
     write_json,
 )

@@ -13,8 +13,8 @@ from quorate.core.messages import (
     Visibility,
     describe_message,
     require,
-    validate_ragged,
     size_in_bytes,
+    validate_ragged,
 )
 
 

@@ -15,7 +15,7 @@ from types import ModuleType
 import pytest
 
 from quorate.core import moved as table
-from quorate.core.moved import ARGUMENTS, MEMBERS, install, find_new_path
+from quorate.core.moved import ARGUMENTS, MEMBERS, find_new_path, install
 from quorate.exchange.aggregation import combine
 from quorate.exchange.exchange import Exchange
 from quorate.federated.local import Local

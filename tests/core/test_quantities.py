@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.core.quantities import parse_size, bytes_per_second, operations_per_second, seconds
+from quorate.core.quantities import bytes_per_second, operations_per_second, parse_size, seconds
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.extras import install_command
-from quorate.core.registry import KINDS, build, fill, find, names, settings, convert_value
+from quorate.core.registry import KINDS, build, convert_value, fill, find, names, settings
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs.identity import Identity
 

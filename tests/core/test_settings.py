@@ -11,8 +11,8 @@ from quorate.core.settings import (
     ProcessSettings,
     RecordSettings,
     SimulatorSettings,
-    validate_settings,
     table_name,
+    validate_settings,
 )
 
 RENAMED = [

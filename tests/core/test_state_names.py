@@ -11,7 +11,7 @@ from torch import nn
 from quorate.core import registry
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
-from quorate.core.state_names import copy_codec_state, join_codec_state, find_state_mismatch, new_worker_state, split
+from quorate.core.state_names import copy_codec_state, find_state_mismatch, join_codec_state, new_worker_state, split
 from quorate.core.trees import flatten, leaves, nest
 from quorate.exchange.codecs import CollectiveCodec
 from quorate.exchange.codecs.error_feedback import ErrorFeedback

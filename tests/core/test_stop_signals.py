@@ -6,7 +6,7 @@ import pytest
 
 from quorate.core import stop_signals
 from quorate.core.errors import RunError
-from quorate.core.stop_signals import handle_signals, defer_signals
+from quorate.core.stop_signals import defer_signals, handle_signals
 
 
 @pytest.fixture

@@ -13,10 +13,10 @@ from quorate.core.messages import Incompatible, Visibility
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.aggregation import PreAggregatedRule, combine
 from quorate.exchange.aggregators import (
+    aggregator_name,
     configured_f,
     given,
     max_byzantine,
-    aggregator_name,
     required_visibility,
     runtime_arguments,
     withstands,

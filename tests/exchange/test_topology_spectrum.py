@@ -17,10 +17,10 @@ from quorate.exchange.topologies.random_regular import random_regular
 from quorate.exchange.topologies.ring import ring
 from quorate.exchange.topologies.torus import torus
 from quorate.exchange.topology_spectrum import (
-    find_components,
-    is_connected,
     doubly_stochastic,
+    find_components,
     find_period,
+    is_connected,
     spectral_gap,
     symmetric,
 )

@@ -79,7 +79,10 @@ def test_clients_select_on_samples_that_they_neither_train_nor_test_on(tmp_path)
     training = recipe.training(4, None)
     clients, right, sizes = make_client(recipe.program, training, recipe.exchange, 4), [], []
     for number, shard in enumerate(training.shards):
-        trained, tested = clients.local(number, 0, shard, {}).shard, clients.evaluator.find_test_data(number, shard).positions
+        trained, tested = (
+            clients.local(number, 0, shard, {}).shard,
+            clients.evaluator.find_test_data(number, shard).positions,
+        )
         validated = clients.find_selection_data(number, shard).positions
         assert sorted(torch.cat([trained, validated, tested]).tolist()) == sorted(shard.tolist())
         assert len(validated) == 72

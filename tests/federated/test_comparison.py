@@ -78,7 +78,11 @@ def test_no_client_trains_on_held_out_samples(tmp_path):
 
     write_rounds(tmp_path, 2)
     Comparison(home, made.shards, ComparisonSettings(), train).run(made.initial(), nothing, tmp_path)
-    held = {int(i) for client, shard in enumerate(made.shards) for i in home.evaluator.find_test_data(client, shard).positions}
+    held = {
+        int(i)
+        for client, shard in enumerate(made.shards)
+        for i in home.evaluator.find_test_data(client, shard).positions
+    }
     assert len(held) == 12
     assert not seen & held
     assert len(seen) == 48

@@ -66,7 +66,9 @@ def test_a_class_without_test_samples_has_no_weight():
     parameters = randn(made.layout.numel)
     shard = torch.arange(60)
     binary = shard[made.task.train.y != 2]
-    first, second = measuring.values(parameters, [measuring.find_test_data(0, shard), measuring.find_test_data(0, binary)])
+    first, second = measuring.values(
+        parameters, [measuring.find_test_data(0, shard), measuring.find_test_data(0, binary)]
+    )
     assert first == pytest.approx(second)
     assert measuring.values(parameters, [measuring.find_test_data(0, shard[made.task.train.y == 2])]) == [None]
 
@@ -103,14 +105,18 @@ def test_natural_clients_are_tested_on_samples_of_their_keys():
 
 def test_keys_of_several_clients_give_no_test_samples():
     made = keyed(iid)
-    assert {ClientEvaluator(made).find_test_data(client, shard).how for client, shard in enumerate(made.shards)} == {"labels"}
+    assert {ClientEvaluator(made).find_test_data(client, shard).how for client, shard in enumerate(made.shards)} == {
+        "labels"
+    }
 
 
 def test_a_key_without_test_samples_is_not_measured():
     task = blobs(key=torch.arange(60) // 10, test_key=torch.zeros(60, dtype=torch.int64))
     made = Training(task, natural, 6, Rand(0))
     measuring = ClientEvaluator(made)
-    values = measuring.values(made.initial(), [measuring.find_test_data(i, shard) for i, shard in enumerate(made.shards)])
+    values = measuring.values(
+        made.initial(), [measuring.find_test_data(i, shard) for i, shard in enumerate(made.shards)]
+    )
     assert sum(value is not None for value in values) == 1
 
 

@@ -60,7 +60,9 @@ def test_measures_of_numbers_are_those_of_the_pooled_rows():
         "mean_absolute_error": float(errors.abs().mean()),
     }
     assert pool(Variable("y", (), 9990.0, 70.0), y + errors, y) == pytest.approx(expected, rel=1e-5)
-    assert {name: each(y + errors, y) for name, each in measures.regression_metrics().items()} == pytest.approx(expected, 1e-5)
+    assert {name: each(y + errors, y) for name, each in measures.regression_metrics().items()} == pytest.approx(
+        expected, 1e-5
+    )
 
 
 def test_a_measure_is_undefined_if_the_model_has_diverged_or_all_rows_are_alike():

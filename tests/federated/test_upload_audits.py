@@ -23,7 +23,7 @@ from quorate.federated.upload_audits import FORGED, UploadAudits
 from quorate.privacy.secure_aggregation.key_holders import KeyHolders
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
 from quorate.runs import run as runs
-from quorate.runs.federation.description import describe_federation, describe_expected_effects
+from quorate.runs.federation.description import describe_expected_effects, describe_federation
 from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks import Data, Task
@@ -319,6 +319,8 @@ def test_what_cannot_be_audited_is_refused(changes, says):
 
 
 def test_check_says_who_learns_what_and_which_forgeries_pass():
-    text = "\n".join(text for _, text in describe_federation(make_recipe("pairwise", program={"tolerance": 0.01}), "readers"))
+    text = "\n".join(
+        text for _, text in describe_federation(make_recipe("pairwise", program={"tolerance": 0.01}), "readers")
+    )
     for fact in ("whether an auditor confirms", "counts as a neighbour", "up to 1% of its norm", "no third party"):
         assert fact in text

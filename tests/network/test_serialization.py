@@ -13,13 +13,13 @@ from quorate.core.trees import flatten
 from quorate.network.serialization import (
     Blob,
     byte_ranges,
+    describe_mismatch,
     deserialize,
     load_tree,
     map_tensor,
-    describe_mismatch,
+    message_specs,
     save_blob,
     save_tree,
-    message_specs,
 )
 
 DTYPES = (torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.uint8, torch.bool)

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from quorate.core.errors import RunError
-from quorate.privacy.set_intersection import KeyEncryption, common_points, common_mask, sorted_points
+from quorate.privacy.set_intersection import KeyEncryption, common_mask, common_points, sorted_points
 
 
 def rows(points):

@@ -57,7 +57,11 @@ def run(machines, steps=48, memory=None, made=None, **more):
     program = partial(auto, training=made, **settings)
     ends = Simulator(size, machines, trace=trace, recorder=memory).run(program)
     assert all(torch.equal(each, ends[0]) for each in ends[1:])
-    ways = [Way.from_state(nest(memory.kept[0, step][0])[CHOICE]) for step in range(1, steps + 1) if (0, step) in memory.kept]
+    ways = [
+        Way.from_state(nest(memory.kept[0, step][0])[CHOICE])
+        for step in range(1, steps + 1)
+        if (0, step) in memory.kept
+    ]
     return trace.seconds, ends[0], ways
 
 

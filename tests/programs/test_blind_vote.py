@@ -339,7 +339,10 @@ def test_the_server_can_decode_no_update_from_all_that_it_receives(monkeypatch):
         found = []
         for number, message in enumerate(message for group, message in messages if group == 2):
             streams = [
-                (derive_key(keys[3 * other].keys[2], "update", number, 0, "of groups", *range(5)), -1 if other > 2 else 1)
+                (
+                    derive_key(keys[3 * other].keys[2], "update", number, 0, "of groups", *range(5)),
+                    -1 if other > 2 else 1,
+                )
                 for other in helpers
             ]
             found.append(Masks(tuple(streams)).add(message))

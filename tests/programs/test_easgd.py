@@ -85,7 +85,8 @@ def test_the_plan_warns_of_a_beta_above_one():
     says = dict(make_plan(partial(easgd, period=every, beta=1.2, asynchronous=False), 4).summary)
     assert "diverges" in says["center"]
     assert (
-        "diverges" not in dict(make_plan(partial(easgd, period=every, beta=0.9, asynchronous=True), 4).summary)["center"]
+        "diverges"
+        not in dict(make_plan(partial(easgd, period=every, beta=0.9, asynchronous=True), 4).summary)["center"]
     )
 
 

@@ -66,7 +66,10 @@ class Memory:
         if self.resumed is None:
             return 0, shared, own
         held = [nest(each) for each in self.resumed.kept[rank, self.step]]
-        assert (find_state_mismatch(shared, held[0]), find_state_mismatch(own, held[1])) == (None, None)  # as a run checks its checkpoint
+        assert (find_state_mismatch(shared, held[0]), find_state_mismatch(own, held[1])) == (
+            None,
+            None,
+        )  # as a run checks its checkpoint
         return self.step, *held
 
     def should_checkpoint(self, step):

@@ -5,7 +5,12 @@ import torch
 
 from quorate.core.cluster import Cluster
 from quorate.core.trees import flatten, nest
-from quorate.programs._sync_statistics import LocalStepTimer, distances_between, measure_sync_statistics, squared_distance
+from quorate.programs._sync_statistics import (
+    LocalStepTimer,
+    distances_between,
+    measure_sync_statistics,
+    squared_distance,
+)
 from quorate.training.sync_periods import Statistics
 from tests.tiny import randn, simulate, training
 
@@ -41,7 +46,9 @@ def measured(needs, size=3, cluster=None, computing=(1.0, 2.0, 4.0)):
     async def program(node):
         before, after = made.initial() + node.rank + 1, made.initial().clone()
         samples = made.batch(node.rank, 0, 4)
-        return await measure_sync_statistics(node, made, needs, before, after, samples, timers[node.rank], PLAIN, 100, made.weights)
+        return await measure_sync_statistics(
+            node, made, needs, before, after, samples, timers[node.rank], PLAIN, 100, made.weights
+        )
 
     return made, timers, simulate(program, size, *([cluster] if cluster else []))
 

@@ -123,7 +123,9 @@ def test_noise_reaches_the_training_and_the_evaluation():
 
 def test_nopeek_compares_a_party_s_outputs_with_its_own_columns():
     weights, rate = {"shop": 0.5, "bank.0": 0.2}, 0.1
-    found = merge_party_parameters(ends(party_task(distance_correlation=weights), optimizer=Optimizer("sgd", {"lr": rate})))
+    found = merge_party_parameters(
+        ends(party_task(distance_correlation=weights), optimizer=Optimizer("sgd", {"lr": rate}))
+    )
     made = Training(party_task(), iid, 1, Rand(0))
     model, parameters = made.gradient.objective.model, made.initial().clone()
     made.gradient.adopt(parameters)

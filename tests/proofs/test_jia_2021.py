@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from quorate.core.prng import Rand
-from quorate.proofs.jia_2021 import THRESHOLDS, Distances, check, distances, initial_weights_fit, flatten_weights
+from quorate.proofs.jia_2021 import THRESHOLDS, Distances, check, distances, flatten_weights, initial_weights_fit
 
 
 def state(*numbers: float) -> dict[str, torch.Tensor]:

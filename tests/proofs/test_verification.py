@@ -19,7 +19,7 @@ from quorate.proofs.keys import Signer
 from quorate.proofs.loop import Loop, reset_weights
 from quorate.proofs.procedure import make_job
 from quorate.proofs.response import Proof, ReceivedResponse, respond
-from quorate.proofs.state import State, digest_of_state, checkpoint_leaf
+from quorate.proofs.state import State, checkpoint_leaf, digest_of_state
 from quorate.proofs.verification import Tolerance, Verdict, relative_distances, verify
 from quorate.tasks import Data
 from tests.proofs.loops import BATCH, EVERY, NONCE, SIGNER, STEPS, data, loop, sgd, step, train

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.proof_arguments import read_claim, load_procedure
+from quorate.cli.proof_arguments import load_procedure, read_claim
 from quorate.proofs import dispute, keys, verification
 from quorate.proofs.recorder import Recording, sign_proof
 from tests.commands import call

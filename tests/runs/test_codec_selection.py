@@ -165,7 +165,9 @@ def test_more_steps_between_meetings_are_more_computing(tmp_path):
     for tau in (1, 50):
         recipe = adaptive(tmp_path, ready="local_sgd", period={"name": "every", "tau": tau})
         training = recipe.training(3, None)
-        (choice,) = (Choice.from_facts(each) for each in codec_selection.choose_for_cluster(recipe, 3, training).values())
+        (choice,) = (
+            Choice.from_facts(each) for each in codec_selection.choose_for_cluster(recipe, 3, training).values()
+        )
         found[tau] = choice
     assert "32.0 µs of computation" in found[1].because
     assert "1.60 ms of computation" in found[50].because

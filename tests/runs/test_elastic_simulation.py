@@ -8,8 +8,8 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.runs import run as runs
 from quorate.runs import run_folder
 from quorate.runs.elastic_coordinator import read_events
-from quorate.runs.engines.simulator import restarts_on_member_change as in_epochs
 from quorate.runs.engines.simulator import resolve_fault_schedule
+from quorate.runs.engines.simulator import restarts_on_member_change as in_epochs
 from quorate.runs.recipe.recipe import load, parse
 from tests.commands import RECIPES, call, metrics, refusal, write_recipe, write_task
 

@@ -52,7 +52,10 @@ def test_a_site_says_what_was_sent_and_spent(site, identity):
 
 
 def test_a_site_without_its_server_is_not_well(site, identity):
-    assert json.loads(read(monitoring.watch_site(site, identity, lambda: True), "/health")) == {"ok": True, "problem": ""}
+    assert json.loads(read(monitoring.watch_site(site, identity, lambda: True), "/health")) == {
+        "ok": True,
+        "problem": "",
+    }
     with pytest.raises(HTTPError) as error:
         read(monitoring.watch_site(site, identity, lambda: False), "/health")
     assert error.value.code == 503

@@ -27,7 +27,10 @@ def test_the_best_attack_is_the_one_furthest_above_guessing():
 
 def test_a_run_that_was_not_audited_has_dashes_and_a_reason(tmp_path):
     folders = [write_run(tmp_path / name) for name in ("a", "b")]
-    records, found = [load(each) for each in folders], [Leakage.from_findings([IMAGE, MEMBER]), Leakage(refused="no <audit>")]
+    records, found = (
+        [load(each) for each in folders],
+        [Leakage.from_findings([IMAGE, MEMBER]), Leakage(refused="no <audit>")],
+    )
     first, second = build_table_cells(records, found)
     assert [cell.text for cell in first] == ["a", "46.4 dB", "17.4 dB", "server", "0.51", "0.5"]
     assert [title for title, cell in zip(TITLES, first, strict=True) if cell.best] == ["recovered"]

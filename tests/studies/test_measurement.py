@@ -10,7 +10,7 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.runs.recipe.cluster_file import load_cluster
 from quorate.runs.recipe.cluster_text import Machine
 from quorate.runs.recipe.recipe import load
-from quorate.studies.measurement import machines_to_json, measure, require_writable, format_cluster_file
+from quorate.studies.measurement import format_cluster_file, machines_to_json, measure, require_writable
 from tests.commands import write_recipe
 
 MACHINE = Machine(host="a", seconds_per_sample=1e-4, uplink=1e6, downlink=2e6, latency=0.01)

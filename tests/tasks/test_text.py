@@ -7,7 +7,7 @@ import pytest
 import quorate
 from examples.files.letters import write
 from quorate.core.errors import RecipeError
-from quorate.tasks.text import text, hash_words
+from quorate.tasks.text import hash_words, text
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 GOOD = ("a good day", "ein guter Tag", "une bonne journ\u00e9e")

@@ -95,7 +95,9 @@ def test_a_model_may_return_logits_and_loss_in_a_tuple():
 
 def test_an_output_may_be_an_object_that_is_no_mapping():
     found = on_cpu(SimpleNamespace(loss=torch.tensor(1.0), logits=torch.ones(2, 3), name="own"))
-    both = concatenate_outputs([found, on_cpu(SimpleNamespace(loss=torch.tensor(4.0), logits=torch.ones(1, 3), name="own"))], [2, 1])
+    both = concatenate_outputs(
+        [found, on_cpu(SimpleNamespace(loss=torch.tensor(4.0), logits=torch.ones(1, 3), name="own"))], [2, 1]
+    )
     assert (float(own_loss(both, None)), logits(both).shape) == (2.0, (3, 3))
 
 

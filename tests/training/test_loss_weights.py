@@ -87,7 +87,9 @@ def test_a_mask_that_the_model_draws_is_counted_as_it_is_drawn():
 def test_a_batch_without_labels_has_the_gradient_0(name):
     made = training(losses.task(name))
     with pytest.warns(QuorateWarning, match="all labels of a batch are ignored"):
-        (loss, gradient), _ = compute_vectorised(made.gradient, [(made.initial(), batch_of(each)) for each in ([1, 2], [0, 4])])
+        (loss, gradient), _ = compute_vectorised(
+            made.gradient, [(made.initial(), batch_of(each)) for each in ([1, 2], [0, 4])]
+        )
     assert loss == 0
     assert not gradient.any()
 

@@ -19,5 +19,9 @@ def test_no_address_has_more_events_within_the_span(most, steps):
 
 
 def test_a_household_is_one_address_and_ipv4_is_the_same_on_all_sockets():
-    assert rate_limit_key("2001:db8:1:2::1") == rate_limit_key("2001:db8:1:2:ffff::9%eth0") != rate_limit_key("2001:db8:1:3::1")
+    assert (
+        rate_limit_key("2001:db8:1:2::1")
+        == rate_limit_key("2001:db8:1:2:ffff::9%eth0")
+        != rate_limit_key("2001:db8:1:3::1")
+    )
     assert rate_limit_key("::ffff:192.0.2.1") == rate_limit_key("192.0.2.1") == "192.0.2.1"

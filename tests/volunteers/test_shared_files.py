@@ -13,7 +13,9 @@ def test_only_files_of_the_data_folder_are_offered(tmp_path):
     (tmp_path / "sub").mkdir()
     for name, content in (("train", b"0123456789"), ("sub/test", b""), ("private", b"secret")):
         (tmp_path / name).write_bytes(content)
-    files = shared_files.describe_files(tmp_path, [str(tmp_path / "train"), str(tmp_path / "sub" / "test"), "/etc/passwd"])
+    files = shared_files.describe_files(
+        tmp_path, [str(tmp_path / "train"), str(tmp_path / "sub" / "test"), "/etc/passwd"]
+    )
     assert [(file.path, file.bytes) for file in files] == [("sub/test", 0), ("train", 10)]
     assert shared_files.describe_files(None, [str(tmp_path / "train")]) == []
 

@@ -206,7 +206,9 @@ class ElasticNode(ProcessNode):
         if isinstance(error, EpochEnded):
             return error
         text = str(error).splitlines()[0][:160] if str(error) else type(error).__name__
-        reason = f"rank {self.rank} ({self.host}), step {step}: {what} failed {describe_wait(self.now() - start)} [{text}]"
+        reason = (
+            f"rank {self.rank} ({self.host}), step {step}: {what} failed {describe_wait(self.now() - start)} [{text}]"
+        )
         self._detector.end_epoch(reason)
         return EpochEnded(reason)
 

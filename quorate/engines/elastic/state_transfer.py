@@ -60,7 +60,9 @@ def _send_state(node: ElasticNode, rank: int, state: CommittedState) -> None:
     node.send(rank, (packed,)).wait()
 
 
-def _receive_state(node: ElasticNode, source: int, version: StateVersion, position: int, max_bytes: int) -> CommittedState:
+def _receive_state(
+    node: ElasticNode, source: int, version: StateVersion, position: int, max_bytes: int
+) -> CommittedState:
     """Receive a committed state of at most `max_bytes` from a rank, and adapt its own part to this newcomer."""
     _, (length,) = node.recv(source, (torch.empty(1, dtype=torch.int64),)).wait()
     if not 0 < int(length) <= max_bytes:

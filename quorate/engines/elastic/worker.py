@@ -184,7 +184,9 @@ class ElasticWorker:
         except (QuorumLost, Unreachable) as error:
             self._recorder.save(self.committed)
             step = self.committed.version.step
-            raise RunError(f"after step {step}: {error.problem}{self._describe_failed_members()}", error.hint) from error
+            raise RunError(
+                f"after step {step}: {error.problem}{self._describe_failed_members()}", error.hint
+            ) from error
         finally:
             self._detector.close()
             self._membership.close()
@@ -195,7 +197,9 @@ class ElasticWorker:
         """
         self._return_to_members()
         previous = self._view.epoch if self._view is not None else None
-        epoch = self._membership.rendezvous(self.committed.version.step, self._settings.patience, self._on_rendezvous_wait)
+        epoch = self._membership.rendezvous(
+            self.committed.version.step, self._settings.patience, self._on_rendezvous_wait
+        )
         self._view = self._make_view(epoch)
         self._detector.begin(self._view)
         if self._detector.disconnected:

@@ -99,7 +99,9 @@ class RequestSimulator:
         self._server, self._cluster, self._rand = size, cluster, rand
         self._availability, self._trace, self._cost, self._compute = availability, trace, cost, compute
         self._coding, self._encoding = coding, values_by_machine(cluster, size + 1, "encoding")
-        up, down, self._latency = (values_by_machine(cluster, size + 1, field) for field in ("uplink", "downlink", "latency"))
+        up, down, self._latency = (
+            values_by_machine(cluster, size + 1, field) for field in ("uplink", "downlink", "latency")
+        )
         self._network = Network(up, down)
         self._speeds: dict[int, Callable[[int, int], float]] = {}
         self.clock = 0.0
@@ -330,7 +332,9 @@ def requests_from_tree(tree: Tree) -> list[InFlightRequest]:
         result = None
         if "result" in one:
             held = branch(one, "result")
-            messages = {name: _message_from_tree(branch(branch(held, "messages"), name)) for name in branch(held, "messages")}
+            messages = {
+                name: _message_from_tree(branch(branch(held, "messages"), name)) for name in branch(held, "messages")
+            }
             reply = InMemoryReply(client, round, messages, _numbers_from_tree(branch(held, "numbers")), request.kind)
             result = branch(held, "memory"), reply
         pending = InFlightRequest(client, request, int(number), disconnection, since, Phase(phase), due, order, result)

@@ -33,7 +33,9 @@ def save_backlog(backlog: Backlog, undecided: Undecided) -> Tree:
         key = reply.client, reply.round, reply.kind
         memory, request = undecided.get(key, ({}, Request(reply.round, {}, {}, reply.kind)))
         never = Disconnection(inf, inf, "")
-        replies[str(place)] = requests_to_tree([InFlightRequest(reply.client, request, 1, never, 0.0, result=(memory, reply))])
+        replies[str(place)] = requests_to_tree(
+            [InFlightRequest(reply.client, request, 1, never, 0.0, result=(memory, reply))]
+        )
         entries.append({"undecided": key in undecided})
     facts = {"entries": entries, "settled": list(backlog.settled.items()), "uncertain": backlog.uncertain}
     return {"facts": encode_json(facts), "replies": replies}

@@ -22,8 +22,8 @@ from quorate.engines.flower.messages import (
     TaskHeader,
     read_record,
     read_tensors,
-    validate_tensors,
     to_record,
+    validate_tensors,
 )
 from quorate.engines.grpc.client_runtime import ClientRuntime, compute_reply
 from quorate.engines.grpc.client_storage import ClientStore

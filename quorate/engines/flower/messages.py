@@ -16,7 +16,7 @@ from pydantic import Field, ValidationError
 
 from quorate.core.messages import Message
 from quorate.network.frames import HEADER_BYTES, Count, Id, MalformedMessage, MessageHeader, Name, Numbers, Specs
-from quorate.network.serialization import byte_ranges, deserialize, describe_mismatch
+from quorate.network.serialization import byte_ranges, describe_mismatch, deserialize
 
 PROTOCOL = 1
 _HEADER, _TENSORS, _BYTES = "quorate", "quorate.tensors", "bytes"

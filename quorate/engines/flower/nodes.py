@@ -19,8 +19,8 @@ from quorate.engines.flower.messages import (
     IdentityRequest,
     TaskHeader,
     read_record,
-    validate_tensors,
     to_record,
+    validate_tensors,
 )
 from quorate.engines.grpc.admission import UNCHECKED_BASE, base_model_problem, is_base_unchecked, without_fingerprints
 from quorate.engines.grpc.protocol import Failed, ReplyHeader

@@ -49,7 +49,8 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
     both = (ours, theirs) if ours and theirs else (configuration, hello.configuration)
     limits, own = _select_by_prefix(fingerprints, LIMIT), _select_by_prefix(hello.facts, LIMIT)
     looser = [
-        f"`{name}` is {_format_limit(own[name])} there, but {'at least' if _is_minimum(name) else 'at most'} {limit:g} here"
+        f"`{name}` is {_format_limit(own[name])} there, but {'at least' if _is_minimum(name) else 'at most'} {limit:g}"
+        " here"
         for name, limit in limits.items()
         if name in own and (own[name] < limit if _is_minimum(name) else own[name] > limit)
     ]

@@ -16,7 +16,13 @@ from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.auditor_protocol import METHOD, AnnouncedTask, AuditChunk, AuditorHello, AuditRequest, Verdict
-from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, invalid_certificate_error, read_message, describe_connection_error
+from quorate.engines.grpc.connection import (
+    ClientRejected,
+    ServerUnreachable,
+    describe_connection_error,
+    invalid_certificate_error,
+    read_message,
+)
 from quorate.engines.grpc.protocol import SERVICE, End, Hello, Refusal, Welcome
 from quorate.engines.grpc.renewal import keep_valid
 from quorate.federated import InMemoryReply, Reply, Request
@@ -25,7 +31,7 @@ from quorate.network.channels import back_off, channel_options, is_certificate_m
 from quorate.network.frames import MalformedMessage, MessageHeader, Spec, frame
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog
-from quorate.network.serialization import byte_ranges, deserialize, describe_mismatch
+from quorate.network.serialization import byte_ranges, describe_mismatch, deserialize
 
 _LOST = (
     ServerUnreachable,

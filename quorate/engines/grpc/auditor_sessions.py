@@ -196,7 +196,9 @@ class AuditorSessions:
             return self._streams.get(auditor.name) is not context or self._closed
 
         while True:
-            await wait_until(sessions, lambda: self._finished or is_replaced() or find_pending_audit() is not None, float("inf"))
+            await wait_until(
+                sessions, lambda: self._finished or is_replaced() or find_pending_audit() is not None, float("inf")
+            )
             if self._closed:
                 return
             if self._finished or is_replaced():

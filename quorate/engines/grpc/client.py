@@ -26,7 +26,13 @@ from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.broadcast import CorruptedChunk, PartialRequest
 from quorate.engines.grpc.client_runtime import ClientRuntime, run_request
 from quorate.engines.grpc.client_storage import ClientStore
-from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, invalid_certificate_error, read_message, describe_connection_error
+from quorate.engines.grpc.connection import (
+    ClientRejected,
+    ServerUnreachable,
+    describe_connection_error,
+    invalid_certificate_error,
+    read_message,
+)
 from quorate.engines.grpc.data_comparison import await_welcome
 from quorate.engines.grpc.peers.exchange import PeerExchange
 from quorate.engines.grpc.protocol import (
@@ -56,7 +62,7 @@ from quorate.network.channels import FIXED_WINDOW, back_off, channel_options, is
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog, last_run_hint
-from quorate.network.serialization import byte_ranges, map_bytes, describe_mismatch
+from quorate.network.serialization import byte_ranges, describe_mismatch, map_bytes
 from quorate.privacy.secure_aggregation import Refused
 
 _CLOCK_SECONDS = 30.0  # between two clock reads; the clock may be adjusted, or pause while the machine sleeps
@@ -321,7 +327,9 @@ class FederationClient:
             return
         received, self._partial = self._partial, None
         self._request = received.header.id
-        self._processing = start_task(self._process_request(received.header, received.content), "request processing", self._log)
+        self._processing = start_task(
+            self._process_request(received.header, received.content), "request processing", self._log
+        )
 
     async def _process_request(self, header: RequestHeader, content: Tensor) -> None:
         """Compute the reply to a request in the worker thread and start its upload; report a failure to the server."""
@@ -340,7 +348,9 @@ class FederationClient:
             self._failures += not isinstance(error, Refused)  # a refusal is not this client's fault
             if self._request == header.id:
                 self._request = ""
-            await self._report_failure(header.id, problem, final=self._failures >= _FAILURES or not _is_transient(error))
+            await self._report_failure(
+                header.id, problem, final=self._failures >= _FAILURES or not _is_transient(error)
+            )
         finally:
             self._processing = None
             self._start_if_complete()

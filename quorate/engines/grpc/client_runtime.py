@@ -16,7 +16,7 @@ from quorate.engines.grpc.data_comparison import Compare
 from quorate.engines.grpc.protocol import ReplyHeader, RequestHeader
 from quorate.federated import InMemoryReply, Request
 from quorate.network.frames import Spec
-from quorate.network.serialization import Blob, deserialize, describe_mismatch
+from quorate.network.serialization import Blob, describe_mismatch, deserialize
 from quorate.proofs.commitments import accepted_reply
 
 

@@ -47,7 +47,9 @@ async def read_message(
     if data is grpc.aio.EOF:
         code, details = await call.code(), await call.details()
         raise ServerUnreachable(
-            "the server has ended the stream" if code == grpc.StatusCode.OK else explain_proxy_error(f"{code.name}: {details}")
+            "the server has ended the stream"
+            if code == grpc.StatusCode.OK
+            else explain_proxy_error(f"{code.name}: {details}")
         )
     return unframe(data, expected)
 

@@ -41,7 +41,7 @@ from quorate.engines.trace import Trace
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.participants import CONNECTIONS, PARTICIPANT
 from quorate.federated.round_log import RoundLog
-from quorate.federated.statistics import is_study_request, is_query
+from quorate.federated.statistics import is_query, is_study_request
 from quorate.network.background import start_task
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.serialization import Blob
@@ -324,7 +324,9 @@ class FederationServer(StoredRounds):
     def release(self, clients: Sequence[int], round: int) -> None:
         self._last_broadcast = None
         self._store.close_requests(clients, round, None, "over")
-        self._round_log.record_stragglers(self.on_loop(lambda: [client for client in clients if self._release_client(client, round)]))
+        self._round_log.record_stragglers(
+            self.on_loop(lambda: [client for client in clients if self._release_client(client, round)])
+        )
 
     def _release_client(self, client: int, round: int) -> bool:
         """Drop a client's open request of a round; return whether it counts as late (secure aggregation's don't)."""

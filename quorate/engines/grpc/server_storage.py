@@ -339,7 +339,9 @@ def newest_commit(folder: Path) -> Checkpoint | None:
         fields = row
         commit = json.loads(row[0])
         with suppress(RunError):  # the next commit has replaced it meanwhile
-            return ServerCheckpoint(commit["round"], load_tree(folder / commit["state"]), commit["facts"]).to_run_checkpoint()
+            return ServerCheckpoint(
+                commit["round"], load_tree(folder / commit["state"]), commit["facts"]
+            ).to_run_checkpoint()
     return None
 
 
@@ -559,7 +561,9 @@ class ServerStore:
     def open_requests(self) -> list[OpenRequest]:
         """Return the requests without a reply, at most one of each client."""
         query = "SELECT client, round, kind, id FROM asked WHERE state = 'open' ORDER BY client, round"
-        rows = self._key_by_client_number((client, request) for client, *request in self._flush_and_get_db().execute(query))
+        rows = self._key_by_client_number(
+            (client, request) for client, *request in self._flush_and_get_db().execute(query)
+        )
         return [OpenRequest(client, *request) for client, request in rows.items()]
 
     def requested_clients(self, round: int) -> list[int]:
@@ -632,7 +636,9 @@ class ServerStore:
     def accepted(self) -> list[StoredReply]:
         """Return the accepted replies that no commit has used, ordered by round and client."""
         replies = list[StoredReply]()
-        for key, round, kind, id, numbers, specs in self._flush_and_get_db().execute("SELECT * FROM replies ORDER BY client"):
+        for key, round, kind, id, numbers, specs in self._flush_and_get_db().execute(
+            "SELECT * FROM replies ORDER BY client"
+        ):
             client, predecessors = number_and_predecessors(key)
             sent, path = _SPECS.validate_json(specs), self._path(key, id)
             replies.append(StoredReply(client, round, kind, id, json.loads(numbers), sent, path, predecessors))

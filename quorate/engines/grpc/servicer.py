@@ -16,8 +16,8 @@ from quorate.core.log import Problem
 from quorate.engines.grpc.admission import (
     UNCHECKED_BASE,
     client_facts,
-    is_base_unchecked,
     differing_code_files,
+    is_base_unchecked,
     recipe_problem,
     version_problem,
 )
@@ -99,7 +99,9 @@ class Servicer:
             if number < len(self._sessions.clients):
                 self._sessions.record_violation(self._sessions.clients[number], error.problem, close=False)
             raise
-        problem = self._admission_problem(number, name, hello) if isinstance(hello, Hello) else "it has not sent `hello`"
+        problem = (
+            self._admission_problem(number, name, hello) if isinstance(hello, Hello) else "it has not sent `hello`"
+        )
         if problem is not None or not isinstance(hello, Hello):
             self._refuse(number, name, stream, str(problem))
             return None
@@ -256,7 +258,9 @@ class Servicer:
                 raise MalformedMessage("a reply that was not requested")
             stream.send(RequestState(id=header.id, state="dropped", why=_NOT_NEEDED))
         elif not request.replied:
-            problem = describe_mismatch(header.tensors, self._rules.limits(request.kind), complete=request.kind == "train")
+            problem = describe_mismatch(
+                header.tensors, self._rules.limits(request.kind), complete=request.kind == "train"
+            )
             if problem is None and (header.round, header.what) != (request.round, request.kind):
                 problem = f"it is for round {header.round + 1}, not {request.round + 1}"
             if problem is None and header.bytes != byte_ranges(header.tensors)[1]:

@@ -57,7 +57,9 @@ class StoredRounds:
 
     def restore(self, state: Tree, open_clients: Collection[int] = ()) -> tuple[int, Tree]:
         self._done, state, _ = self._recorder.restore(0, state, {})
-        self._round_log.record_request([client for client in self._store.requested_clients(self._done) if client not in open_clients], 0)
+        self._round_log.record_request(
+            [client for client in self._store.requested_clients(self._done) if client not in open_clients], 0
+        )
         self._round_log.record_missing_exclusions(self._store.excluded_clients())
         for reply in self._store.accepted():
             self._round_log.record_accepted(reply.client)

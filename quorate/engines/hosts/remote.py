@@ -119,7 +119,7 @@ class Machine:
         try:
             self._kept = KeptRun(name)
             self._send_message(**self._kept.describe())
-        except (OSError, ValueError, RuntimeError) as error:
+        except (OSError, ValueError, RuntimeError):
             self._send_message(problem=str(connection_error))
 
     def _start_relay(self, asked: dict[str, Any]) -> int:

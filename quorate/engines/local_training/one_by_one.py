@@ -26,7 +26,14 @@ class OneByOne:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle without the gradient's caches; the user's own files come first, since the model may need them."""
         own = self.gradient
-        return _rebuild_trainer, (OwnFiles(), own.objective, replace(own.layout), own.data, own.settings, own.buffer_factors)
+        return _rebuild_trainer, (
+            OwnFiles(),
+            own.objective,
+            replace(own.layout),
+            own.data,
+            own.settings,
+            own.buffer_factors,
+        )
 
     def train(self, works: Sequence[LocalWork]) -> list[Trained | None]:
         """Train each client in turn and return the results, with None for a client whose training has failed."""

@@ -133,7 +133,9 @@ class CohortTrainer:
         results: list[Trained | QuorateError] = [
             Trained(work.start if each else work.start.clone(), 0.0, 0) for work, each in zip(works, sizes, strict=True)
         ]
-        order = sorted((place for place, each in enumerate(sizes) if each), key=lambda place: _work_sort_key(sizes[place]))
+        order = sorted(
+            (place for place, each in enumerate(sizes) if each), key=lambda place: _work_sort_key(sizes[place])
+        )
         pool, chunks = self._get_or_start_pool(model), list[list[int]]()
         processes = pool.ready if pool else 1
         while order:

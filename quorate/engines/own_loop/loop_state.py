@@ -240,7 +240,9 @@ class SavedState:
         for parameter in frozen.values():  # the state has the earlier layout; they join at the next step
             parameter.requires_grad = False
         try:
-            loop.start(ProgramState(header["step"], nest(self._tensors_with_prefix("shared.")), own), header["parameters"])
+            loop.start(
+                ProgramState(header["step"], nest(self._tensors_with_prefix("shared.")), own), header["parameters"]
+            )
         finally:
             for parameter in frozen.values():
                 parameter.requires_grad = True

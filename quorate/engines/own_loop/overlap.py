@@ -102,7 +102,9 @@ class Overlap:
         self._handles = []
         for bucket in self.buckets:
             for position, parameter in enumerate(bucket.parameters):
-                self._handles.append(parameter.register_post_accumulate_grad_hook(self._make_gradient_hook(bucket, position)))
+                self._handles.append(
+                    parameter.register_post_accumulate_grad_hook(self._make_gradient_hook(bucket, position))
+                )
 
     def use(self, index: int, exchange: Exchange) -> None:
         """Replace the exchange of a bucket from the next backward pass on; all ranks must do so at the same step.
@@ -379,7 +381,8 @@ def overlapping_exchange(exchange: Exchange) -> Exchange:
     collective = overlapping(exchange.collective)
     if collective is None:
         raise QuorateError(
-            f"buckets are exchanged concurrently, but `{aggregator_name(exchange.collective)}` supports one sum at a time",
+            f"buckets are exchanged concurrently, but `{aggregator_name(exchange.collective)}` supports one sum at a"
+            " time",
             "use the collective `backend`, `direct` or `auto`",
         )
     return replace(exchange, collective=collective, is_scaled=cache(has_grad_scaler))
@@ -405,7 +408,9 @@ def broadcast_model(model: nn.Module) -> None:
         dist.broadcast(tensor.detach(), 0)
 
 
-def _partition_into_buckets(named: list[tuple[str, nn.Parameter]], sizes: tuple[int, int]) -> list[list[tuple[str, nn.Parameter]]]:
+def _partition_into_buckets(
+    named: list[tuple[str, nn.Parameter]], sizes: tuple[int, int]
+) -> list[list[tuple[str, nn.Parameter]]]:
     """Divide parameters among buckets in the order of their gradients; a bucket has one dtype and one device."""
     groups: list[list[tuple[str, nn.Parameter]]] = []
     filled = 0

@@ -184,7 +184,9 @@ class Tuning:
             f" of an all-gather: {units.seconds(link.all_gather)}"
         ]
         for plan, median in zip(self._plans, self._medians, strict=False):
-            lines.append(f"{self._describe_plan(plan)}: {units.seconds(median)} per step{', chosen' * (plan == self.plan)}")
+            lines.append(
+                f"{self._describe_plan(plan)}: {units.seconds(median)} per step{', chosen' * (plan == self.plan)}"
+            )
         return "\n".join(lines if self._medians else [*lines, f"{self._describe_plan(self.plan)}, not settled yet"])
 
     def _describe_plan(self, plan: BucketPlan) -> str:

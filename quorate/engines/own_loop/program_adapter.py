@@ -108,7 +108,8 @@ class LoopNode:
             return tensor.to(initial.device, copy=True)
 
         shared, own = (
-            map_tree(copy_unless_donated, {**defaults, **found}) for defaults, found in ((shared, saved.shared), (own, saved.own))
+            map_tree(copy_unless_donated, {**defaults, **found})
+            for defaults, found in ((shared, saved.shared), (own, saved.own))
         )
         self.state = ProgramState(saved.step, shared, own)
         return saved.step, shared, own

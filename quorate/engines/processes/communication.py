@@ -21,7 +21,7 @@ from torch.distributed.distributed_c10d import Store
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import no_such_rank
-from quorate.core.messages import Message, Ragged, as_ragged, validate_ragged, size_in_bytes
+from quorate.core.messages import Message, Ragged, as_ragged, size_in_bytes, validate_ragged
 from quorate.core.node import MAX_FULL_MESH, Departed, Node
 from quorate.engines import PeerError, make_stop_error
 from quorate.engines.processes import one_machine
@@ -30,8 +30,8 @@ from quorate.engines.processes.gpus import GpuCollective, to_cpu, to_device, to_
 from quorate.engines.processes.packing import (
     GroupReceive,
     GroupSend,
-    gather_ragged,
     concatenate_bytes,
+    gather_ragged,
     pack,
     split,
     type_signature,
@@ -178,7 +178,12 @@ class Communication:
         return worker.start_call(
             f"send to rank {peer}",
             lambda: GroupSend(
-                message, dst, self._unawaited, self._make_liveness_check(dst), self._process_group, worker.message_timeout
+                message,
+                dst,
+                self._unawaited,
+                self._make_liveness_check(dst),
+                self._process_group,
+                worker.message_timeout,
             ),
             lambda _: None,
             lambda start: worker.trace.record_send(worker.rank, peer, size_in_bytes(message), start, worker.now()),
@@ -207,7 +212,10 @@ class Communication:
                 *(expected, src, self._make_liveness_check(src), self._process_group, self._members),
                 self._worker.message_timeout,
             ),
-            lambda receive: (receive.src, to_expected_devices(receive.message(), like) if on_gpu else receive.message()),
+            lambda receive: (
+                receive.src,
+                to_expected_devices(receive.message(), like) if on_gpu else receive.message(),
+            ),
             members=self._members,
         )
 
@@ -362,7 +370,9 @@ class Communication:
         device = self._worker.device
         leaving = [0 if rank == self.rank else size_in_bytes(each) for rank, each in enumerate(messages)]
         coming = [0 if rank == self.rank else size_in_bytes(each) for rank, each in enumerate(like)]
-        sent = concatenate_bytes([each for rank, message in enumerate(messages) if rank != self.rank for each in message], device)
+        sent = concatenate_bytes(
+            [each for rank, message in enumerate(messages) if rank != self.rank for each in message], device
+        )
         received = torch.empty(sum(coming), dtype=torch.uint8, device=device)
         group = self._process_group(device)
 

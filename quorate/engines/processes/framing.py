@@ -251,4 +251,6 @@ def unexpected_message(src: int, message: Message | None, like: Message) -> Quor
 def too_many_rows(src: int, rows: Sequence[int], like: Message) -> QuorateError:
     """Return the error for a ragged message that has too many rows."""
     limits = [len(tensor) for tensor in like]
-    return QuorateError(f"rank {src} sent {describe_message(like)} with {list(rows)} rows, but at most {limits} are expected")
+    return QuorateError(
+        f"rank {src} sent {describe_message(like)} with {list(rows)} rows, but at most {limits} are expected"
+    )

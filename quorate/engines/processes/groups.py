@@ -117,7 +117,9 @@ class GroupBackends:
             return True
         late = [rank for place, rank in enumerate(self._ranks) if not store.check([str(place)])]
         if late and not self._closed.is_set():
-            raise TimeoutError(f"`among([{format_ranks(self._ranks)}])` was not called by rank {' and '.join(map(str, late))}")
+            raise TimeoutError(
+                f"`among([{format_ranks(self._ranks)}])` was not called by rank {' and '.join(map(str, late))}"
+            )
         return False
 
     def _create_gloo_backend(self, store: Store) -> Any:

@@ -148,7 +148,9 @@ class HeartbeatMonitor:
 
     def departed_ranks(self) -> dict[int, str]:
         """Return the ranks that have failed or whose programs have ended, each with the reason."""
-        return {rank: "its program has ended" for rank, each in self._read_heartbeats().items() if each.ended} | self.failed_ranks()
+        return {
+            rank: "its program has ended" for rank, each in self._read_heartbeats().items() if each.ended
+        } | self.failed_ranks()
 
     def is_ahead(self, rank: int, calls: int) -> bool:
         """Return whether a rank has started more than `calls` communication calls, and is waiting in one."""

@@ -69,13 +69,17 @@ def launch(
             if worker.poll() is None:
                 worker.kill()
                 worker.wait()
-    if any(code in EXIT_STATUSES for code in codes) and all(of_peer for _, of_peer in _read_reported_errors(len(codes), private)):
+    if any(code in EXIT_STATUSES for code in codes) and all(
+        of_peer for _, of_peer in _read_reported_errors(len(codes), private)
+    ):
         raise KeyboardInterrupt
     if any(codes):
         raise _root_cause(codes, private)
 
 
-def _start_worker(command: Sequence[str], environment: dict[str, str], objects: bytes | None) -> subprocess.Popen[bytes]:
+def _start_worker(
+    command: Sequence[str], environment: dict[str, str], objects: bytes | None
+) -> subprocess.Popen[bytes]:
     """Start a worker process, and send it `objects` through a pipe if they are given."""
     if objects is None:
         return subprocess.Popen(command, env=environment)

@@ -283,7 +283,10 @@ def _list_tcp_connections() -> list[tuple[str, str, float]]:
                 facts = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
                 (microseconds,) = struct.unpack_from("=I", facts, _MIN_RTT)
                 if 0 < microseconds < 2**32 - 1:
-                    names = (_format_socket_address(connection.getsockname()), _format_socket_address(connection.getpeername()))
+                    names = (
+                        _format_socket_address(connection.getsockname()),
+                        _format_socket_address(connection.getpeername()),
+                    )
                     found.append((*names, microseconds / 1e6))
     return found
 

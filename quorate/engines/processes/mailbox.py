@@ -276,7 +276,11 @@ class Mailbox:
                         return sender, message
                 for (peer, its_tag), waiting in self._unexpected.items():
                     signature, rows = waiting[0].signature, waiting[0].rows
-                    if its_tag == tag and src in (None, peer) and self._find_template(peer, tag, signature, rows) is None:
+                    if (
+                        its_tag == tag
+                        and src in (None, peer)
+                        and self._find_template(peer, tag, signature, rows) is None
+                    ):
                         if (peer, tag, signature) in self._expected or (None, tag, signature) in self._expected:
                             raise framing.too_many_rows(peer, rows[: len(like)], like)
                         raise framing.unexpected_message(peer, None, like)

@@ -157,7 +157,9 @@ class GroupReceive:
             self.src = self._first._source_rank()
         if not torch.equal(self._signature, signature_tensor(self._like)):
             rank = self.src if self._ranks is None else self._ranks[self.src]
-            raise QuorateError(f"expected {describe_message(self._like)} from rank {rank}, but received another message")
+            raise QuorateError(
+                f"expected {describe_message(self._like)} from rank {rank}, but received another message"
+            )
         if self._bytes is None:
             self._bytes = self._receive(self._buffer, self.src)
         if self._buffer.nbytes <= SENT_AT_ONCE:

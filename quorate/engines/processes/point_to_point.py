@@ -148,7 +148,10 @@ class PeerConnections:
         low, high = sorted((self._rank, peer))
         try:
             pair = dist.ProcessGroupGloo(
-                PrefixStore(f"pair-{low}-{high}", wrap_store_for_relays(store)), int(self._rank > peer), 2, self._timeout
+                PrefixStore(f"pair-{low}-{high}", wrap_store_for_relays(store)),
+                int(self._rank > peer),
+                2,
+                self._timeout,
             )
         except (RuntimeError, ValueError) as error:
             self.disconnect(peer, f"it never connected [{str(error).splitlines()[0][:120]}]")
@@ -249,7 +252,9 @@ class _Receiver:
         with self._posting:
             for (tag, signature), like in expected.items():
                 if (tag, signature) not in self._recent:
-                    fixed = () if isinstance(like, Ragged) else framing.fixed_framing(framing.message_shapes(like)).payloads
+                    fixed = (
+                        () if isinstance(like, Ragged) else framing.fixed_framing(framing.message_shapes(like)).payloads
+                    )
                     self._recent[tag, signature] = deque([_payload_keys(tag, signature, fixed)], _RECENT)
                 for keys in self._recent[tag, signature]:
                     for key in keys:
@@ -294,7 +299,9 @@ class _Receiver:
         keys = _payload_keys(tag, signature, payloads)
         with self._posting:
             self._recent.setdefault((tag, signature), deque(maxlen=_RECENT)).append(keys)
-        received = [(payload, self._receive_payload(key, payload.size)) for payload, key in zip(payloads, keys, strict=True)]
+        received = [
+            (payload, self._receive_payload(key, payload.size)) for payload, key in zip(payloads, keys, strict=True)
+        ]
         return type(like)(framing.decode(header, received, in_header, shapes))
 
     def _receive_payload(self, key: _PayloadKey, size: int) -> Tensor:

@@ -162,7 +162,9 @@ class SharedMemory:
         """Return the error message for this rank's failure to use shared memory."""
         return f"rank {self.rank} can't use shared memory ({error}); set QUORATE_SHARED_MEMORY=0 to run without it"
 
-    def _record_progress(self, rank: int, kind: int, current: SharedSum, buffer: Tensor | None = None, size: int = 0) -> bool:
+    def _record_progress(
+        self, rank: int, kind: int, current: SharedSum, buffer: Tensor | None = None, size: int = 0
+    ) -> bool:
         """Record a rank's progress in an all-reduce; return whether this rank should sum its chunk now."""
         with self._lock:
             return current.record_progress(rank, kind == _ADDED, buffer, size)
@@ -195,7 +197,9 @@ class SharedMemory:
                         if not isinstance(error, ConnectionError | EOFError):
                             self._abort(self._describe_failure(error))
                         selector.unregister(key.fileobj)
-                        self._mark_departed(key.data, self._broken or f"rank {key.data} has closed the connection ({error})")
+                        self._mark_departed(
+                            key.data, self._broken or f"rank {key.data} has closed the connection ({error})"
+                        )
         if self._broken:
             self._mark_departed(self.rank, self._broken)
 

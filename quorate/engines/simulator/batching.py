@@ -85,7 +85,9 @@ class Batching:
             return _run_updates(update, [request.args[:3] for request in requests], *first[3:])
         if kind == "gradient" and len(requests) > 1:
             try:
-                return self._compute_gradients(cast(Gradient, requests[0].function), [request.args for request in requests])
+                return self._compute_gradients(
+                    cast(Gradient, requests[0].function), [request.args for request in requests]
+                )
             except QuorateError as error:
                 return [error] * len(requests)
         return [_run(request) for request in requests]
@@ -184,7 +186,9 @@ def _run_updates(update: Update, requests: list[Any], factor: float = 1.0) -> li
     return results
 
 
-def _step_stacked(update: Update, requests: list[tuple[Tensor, Tensor, Tree]], factor: float) -> list[tuple[Tensor, Tree]]:
+def _step_stacked(
+    update: Update, requests: list[tuple[Tensor, Tensor, Tree]], factor: float
+) -> list[tuple[Tensor, Tree]]:
     """Apply the optimizer to copies of several (parameters, gradient, state) triples, stacked into one call."""
     if len(requests) == 1:
         parameters, gradient, state = requests[0]

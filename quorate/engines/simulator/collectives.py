@@ -181,7 +181,9 @@ class CollectiveScheduler:
         first = collective.futures[collective.first]
         assert first is not None
         alike = first.method == future.method
-        called = _describe_call(first.method, collective.inputs[collective.first], alike or first.method == "all_reduce")
+        called = _describe_call(
+            first.method, collective.inputs[collective.first], alike or first.method == "all_reduce"
+        )
         calls = _describe_call(future.method, given, alike or future.method == "all_reduce")
         group = "" if self._group is None else f" of the group of ranks {format_ranks(self._group)}"
         return RunError(

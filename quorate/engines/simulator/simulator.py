@@ -21,8 +21,8 @@ from quorate.engines.simulator.collectives import CollectiveScheduler
 from quorate.engines.simulator.event_loop import (
     EventLoop,
     Future,
-    collecting_less_garbage,
     collect_unawaited_warnings,
+    collecting_less_garbage,
     suspended_at,
 )
 from quorate.engines.simulator.network import TRANSPORTS, Network
@@ -74,7 +74,8 @@ class Simulator:
         self.size, self.trace, self.crashed = size, trace or Trace(size), dict[int, Absence]()
         machines = range(size) if epoch is None else epoch.members
         uplinks, downlinks, latencies = (
-            [cluster.machine_value(machine, field) for machine in machines] for field in ("uplink", "downlink", "latency")
+            [cluster.machine_value(machine, field) for machine in machines]
+            for field in ("uplink", "downlink", "latency")
         )
         transport, sites = TRANSPORTS[cluster.transport], sites_among(cluster, machines)
         loop, network = EventLoop(), Network(uplinks, downlinks, latencies, transport, sites)

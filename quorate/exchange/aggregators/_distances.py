@@ -117,7 +117,9 @@ def compute_rescaled_geometry(updates: Tensor, rows: list[int], f: int) -> Geome
     center = sorted(range(len(rows)), key=peaks.__getitem__)[(len(rows) - 1) // 2]
     gram = inner_products(updates, rows, rows[center], torch.float64, factors.tolist())
     found = Geometry(rows, f, gram, squared_distances(gram), center, torch.float64, factors, unit)
-    return found if found.clipped else recenter_geometry(updates, found, int(found.squares.median(dim=1).values.argmin()))
+    return (
+        found if found.clipped else recenter_geometry(updates, found, int(found.squares.median(dim=1).values.argmin()))
+    )
 
 
 def recenter_geometry(updates: Tensor, found: Geometry, center: int) -> Geometry:

@@ -93,7 +93,9 @@ def check_f(rule: Any, n: int, f: int) -> None:
         return
     if max_f < 0:
         enough = next(more for more in range(n, 100 * (n + 1)) if rule.max_f(more) >= max(0, f))
-        raise RunError(f"{aggregator_name(rule)} needs more than {n} updates", f"use at least {enough} workers for f = {f}")
+        raise RunError(
+            f"{aggregator_name(rule)} needs more than {n} updates", f"use at least {enough} workers for f = {f}"
+        )
     raise RunError(
         f"{aggregator_name(rule)} withstands f = 0 .. {max_f} Byzantine updates of {n}, not f = {f}", f"set f = {max_f}"
     )

@@ -13,7 +13,7 @@ from torch import Tensor
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
 from quorate.exchange.aggregators._distances import geometry, mean_of_selected
-from quorate.exchange.aggregators.krum import rank_by_score, neighbor_count
+from quorate.exchange.aggregators.krum import neighbor_count, rank_by_score
 
 
 @needs(Visibility.INDIVIDUAL)

@@ -119,7 +119,9 @@ class CountSketch(CollectiveCodecBase):
         return update, state
 
 
-def _hash_to_cells(indices: Tensor | None, tables: Tensor, numel: int, rand: Rand) -> Iterator[tuple[Tensor, slice, Tensor]]:
+def _hash_to_cells(
+    indices: Tensor | None, tables: Tensor, numel: int, rand: Rand
+) -> Iterator[tuple[Tensor, slice, Tensor]]:
     """Yield (sketch row, slice of entries, each entry's cell in that row), for all rows of one chunk at a time.
 
     The cell is the highest bits of a * index + b modulo 2**64, for random a and b: any two entries' cells are

@@ -181,7 +181,12 @@ class ErrorFeedback:
         """
         residual, codec = leaf(state, "residual"), self._codec_at_step(at.step)
         # A subclass may encode in another way than the method that it would inherit.
-        if "take_sum" not in vars(type(codec)) or self.momentum or self.decay != 1 or _contraction_scale(codec, len(x)) != 1:
+        if (
+            "take_sum" not in vars(type(codec))
+            or self.momentum
+            or self.decay != 1
+            or _contraction_scale(codec, len(x)) != 1
+        ):
             return None
         if not all(each.is_cpu and each.dtype == torch.float32 and each.is_contiguous() for each in (x, residual)):
             return None
@@ -239,7 +244,9 @@ def find_quantizer(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
     """Return the quantiser that decodes a codec's messages of d entries, and their scale; None if there is none."""
     from quorate.exchange.codecs._quantizer import Quantizer  # which a run without codecs does not load
 
-    inner, scale = (codec.codec, _contraction_scale(codec.codec, d)) if isinstance(codec, ErrorFeedback) else (codec, 1.0)
+    inner, scale = (
+        (codec.codec, _contraction_scale(codec.codec, d)) if isinstance(codec, ErrorFeedback) else (codec, 1.0)
+    )
     return (inner, scale) if isinstance(inner, Quantizer) and type(inner).add is Quantizer.add else None
 
 

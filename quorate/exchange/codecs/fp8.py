@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from quorate.exchange.codecs._quantizer import Block, Quantizer, largest, clamp_steps, decode_minifloats
+from quorate.exchange.codecs._quantizer import Block, Quantizer, clamp_steps, decode_minifloats, largest
 
 _LARGEST = 448.0
 _SUBNORMAL = 2.0**-10  # half of the distance between subnormal numbers

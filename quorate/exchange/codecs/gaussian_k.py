@@ -68,7 +68,9 @@ class GaussianK(Sparsifier):
         d, k = len(x), count(self.ratio, len(x))
         if not d:
             return torch.empty(0, dtype=torch.int64, device=x.device)
-        sample = x if d < 2 * self.sample else top_k.strided_sample(x, self.sample, at.own.fold("gaussian_k", d).seed, 1)
+        sample = (
+            x if d < 2 * self.sample else top_k.strided_sample(x, self.sample, at.own.fold("gaussian_k", d).seed, 1)
+        )
         mean, deviation = top_k.moments(sample)
         lowest = threshold = abs(mean) + deviation * NormalDist().inv_cdf(1 - k / (2 * d))
         find = top_k.plain_largest if d < _SHORT else top_k.at_least

@@ -119,7 +119,9 @@ class PowerSgd(CollectiveCodecBase):
     def plan(self, d: int) -> _Plan:
         """Plan how an update of shape (d,) is factorised: as one matrix that is as square as possible."""
         rows = math.isqrt(d)
-        return _plan_factorisation([(torch.Size((rows, d // rows)), 0), (torch.Size((d % rows,)), d - d % rows)], self.rank)
+        return _plan_factorisation(
+            [(torch.Size((rows, d // rows)), 0), (torch.Size((d % rows,)), d - d % rows)], self.rank
+        )
 
     def init(self, like: Tensor) -> State:
         """Return a residual of zeros, and random factors, the same on all workers."""
@@ -244,7 +246,9 @@ def _evenly_spaced(offsets: Sequence[int]) -> Iterator[tuple[int, int, int]]:
         offsets = offsets[count:]
 
 
-def _project_onto_bases(plan: _Plan, x: Tensor, bases: Sequence[Tensor], right: bool, whole: Sequence[Tensor] = ()) -> Tensor:
+def _project_onto_bases(
+    plan: _Plan, x: Tensor, bases: Sequence[Tensor], right: bool, whole: Sequence[Tensor] = ()
+) -> Tensor:
     """Build a flat message of each matrix's projection, M B^T for right bases or B M for left, followed by `whole`."""
     rank = bases[0].shape[1] if bases else 0
     length = rank * plan.length(not right)

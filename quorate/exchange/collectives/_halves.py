@@ -85,7 +85,9 @@ def all_to_all(node: Node, messages: Sequence[Message]) -> Awaitable[list[Messag
             sent.
     """
     own = messages[node.rank]
-    if any(between_gpus(node, each) for message in messages for each in message) and (at_once := _native_all_to_all(node)):
+    if any(between_gpus(node, each) for message in messages for each in message) and (
+        at_once := _native_all_to_all(node)
+    ):
         return at_once(messages, [own] * node.size)
     others = [rank for rank in range(node.size) if rank != node.rank]
     coming = {rank: node.recv(rank, own) for rank in others if _count_elements(own)}

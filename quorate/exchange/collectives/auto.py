@@ -74,7 +74,9 @@ def auto(
     return collective(node, tensor, scale)
 
 
-def choose_algorithm(n: int, bytes: float, latency: float = 100e-6, rate: float = 125e6, overlapping: bool = False) -> str:
+def choose_algorithm(
+    n: int, bytes: float, latency: float = 100e-6, rate: float = 125e6, overlapping: bool = False
+) -> str:
     """Return the name of the fastest algorithm on real processes: `backend`, unless another saves a fifth of its time.
 
     `tree` is never the best: `halving_doubling` has its latencies and fewer bytes. `direct` is `naive` without waiting

@@ -15,7 +15,14 @@ from math import inf
 import torch
 from torch import Tensor
 
-from quorate.exchange.aggregators._cache_blocks import SMALL, compute_dtype, in_blocks, norms, one_thread_each, scale_into
+from quorate.exchange.aggregators._cache_blocks import (
+    SMALL,
+    compute_dtype,
+    in_blocks,
+    norms,
+    one_thread_each,
+    scale_into,
+)
 from quorate.exchange.aggregators._finite_rows import check_updates
 
 

@@ -171,7 +171,9 @@ def _rank_by_subspace(power: Tensor, columns: Tensor, most: int) -> Tensor:
     return torch.stack(outside).argsort(dim=1, stable=True)
 
 
-def _search_by_enumeration(power: Tensor, columns: Tensor, order: Tensor, size: int, limit: float) -> list[tuple[int, ...]]:
+def _search_by_enumeration(
+    power: Tensor, columns: Tensor, order: Tensor, size: int, limit: float
+) -> list[tuple[int, ...]]:
     """Try all sets of `size` among the first workers in `order`; return the best if it leaves at most `limit` power."""
     first = size
     while first < len(order) and comb(first + 1, size) <= _TRIALS:

@@ -67,7 +67,9 @@ class Cyclic:
         real, like = self._validate_and_is_real(n), gradients[0]
         weights = _roots_of_unity.weights(n, self.s, real)[_circle_position(n, rank), list(self.batches(n, rank))]
         dtype = self._dtype if real else self._dtype.to_complex()
-        result = _row_sums.weighted_sum_into(gradients, weights, torch.empty(len(like), dtype=dtype, device=like.device))
+        result = _row_sums.weighted_sum_into(
+            gradients, weights, torch.empty(len(like), dtype=dtype, device=like.device)
+        )
         return result if real else torch.view_as_real(result).view(-1)
 
     def decode(self, results: Sequence[Tensor | None], like: Tensor) -> Decoded:
@@ -85,7 +87,9 @@ class Cyclic:
             if result.dtype != self._dtype or result.shape != (len(like) * (1 if real else 2),):
                 malformed.add(_circle_position(n, rank))
             else:
-                rows[_circle_position(n, rank)] = result if real else torch.view_as_complex(result.contiguous().view(-1, 2))
+                rows[_circle_position(n, rank)] = (
+                    result if real else torch.view_as_complex(result.contiguous().view(-1, 2))
+                )
         located = _error_locator.locate_errors(rows, n, self.s, real, self._rounding)
         if located is None:
             raise RunError(

@@ -28,7 +28,13 @@ from quorate.exchange import collectives
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs._sparsifier import Sparsifier, count
 from quorate.exchange.codecs.chain import Chain
-from quorate.exchange.codecs.error_feedback import ErrorFeedback, entries, find_quantizer, unwrap_codecs, find_sparsifier
+from quorate.exchange.codecs.error_feedback import (
+    ErrorFeedback,
+    entries,
+    find_quantizer,
+    find_sparsifier,
+    unwrap_codecs,
+)
 from quorate.exchange.encoding import index_coding
 
 F = TypeVar("F", bound=Callable[..., Any])

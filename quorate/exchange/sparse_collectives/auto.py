@@ -45,11 +45,15 @@ def auto(node: Node, mine: SparseMessage, *, latency: Seconds = 100e-6, rate: Ra
         latency: seconds one way between two workers.
         rate: bytes per second that a worker can send, and receive at the same time.
     """
-    algorithm, _ = _ALGORITHMS[choose_algorithm(node.size, mine.load(), latency, rate, tree_too=mine.has_error_feedback)]
+    algorithm, _ = _ALGORITHMS[
+        choose_algorithm(node.size, mine.load(), latency, rate, tree_too=mine.has_error_feedback)
+    ]
     return algorithm(node, mine)
 
 
-def choose_algorithm(n: int, load: Load, latency: float = 100e-6, rate: float = 125e6, *, tree_too: bool = False) -> str:
+def choose_algorithm(
+    n: int, load: Load, latency: float = 100e-6, rate: float = 125e6, *, tree_too: bool = False
+) -> str:
     """Return the name of the fastest algorithm on real processes: `gather`, unless another saves a fifth of its time.
 
     Args:

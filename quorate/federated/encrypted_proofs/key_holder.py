@@ -130,7 +130,10 @@ def open_sum(uploads: Message, own: Participant) -> Mapping[str, Message]:
     if [each.seconds for each in receipts] != [compute_digest(each) for each in seconds]:
         raise Refused("the ciphertexts of the sum are not those that the clients have signed")
     round, names = receipts[0].round, sorted(each.name for each in receipts)
-    verdicts, summed = _read_vault_json(own, f"verdicts of round {round}"), _read_vault_json(own, f"sums of round {round}")
+    verdicts, summed = (
+        _read_vault_json(own, f"verdicts of round {round}"),
+        _read_vault_json(own, f"sums of round {round}"),
+    )
     if not all(verdicts.get(name, True) for name in names):
         raise Refused("the sum holds an upload that has failed its check")
     label, last = hashlib.sha256(" ".join(names).encode()).digest(), own.vault.read(_OPENING) or b""

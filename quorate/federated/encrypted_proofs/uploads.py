@@ -93,7 +93,8 @@ class ProvenUpdates(ProtectedUpdates):
     def request_like(self, kind: str) -> Mapping[str, Message]:
         if kind == VERDICTS:
             queries = (
-                _meta_tensor(MOST_QUERIES, *each.shape, dtype=each.dtype) for each in make_empty_query(self.network.size)
+                _meta_tensor(MOST_QUERIES, *each.shape, dtype=each.dtype)
+                for each in make_empty_query(self.network.size)
             )
             return {"queries": Ragged((_meta_tensor(MOST_QUERIES, RECEIPT_BYTES, dtype=torch.uint8), *queries))}
         if kind == "sum":

@@ -13,7 +13,7 @@ from torch import Tensor
 from quorate.core.messages import Message
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.member_cards import MemberCards
-from quorate.federated.statistics import MASKS, is_study_request, is_query
+from quorate.federated.statistics import MASKS, is_query, is_study_request
 from quorate.federated.statistics.messages import CLEAR, MASKED, MAY_LEAVE, OWN, REASONS, SITES, WITHHELD, Format, Sums
 from quorate.privacy.secure_aggregation import (
     KINDS,
@@ -97,7 +97,9 @@ class Attempts:
         if has_sum and protocol is not None:
             await self._run_protocol(self._cards.introduce(), sites)
             able, _ = await self._run_protocol(protocol.prepare(self._round, sites, size), sites)
-            _require_none_missing({site: Missing("error", "its shares are invalid") for site in sites if site not in able})
+            _require_none_missing(
+                {site: Missing("error", "its shares are invalid") for site in sites if site not in able}
+            )
         numbers = {SITES: float(len(sites) if has_sum else 0), MAY_LEAVE: float(may_leave)}
         replies, missing = await self._exchange(
             format.kind, dict.fromkeys(sites, arguments), numbers, format.describe_reply(has_sum)
@@ -129,7 +131,9 @@ class Attempts:
                 phase = steps.send(replies)  # type: ignore[arg-type]
                 like = self._sums.describe_reply(phase.kind)
                 replies, missing = await self._exchange(f"{MASKS}{phase.kind}", phase.requests, {}, like)
-                _require_none_missing({} if phase.kind == MEMBERS else missing)  # cards also go to clients that are no sites
+                _require_none_missing(
+                    {} if phase.kind == MEMBERS else missing
+                )  # cards also go to clients that are no sites
         except StopIteration as end:
             result: T = end.value
             return result

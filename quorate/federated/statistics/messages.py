@@ -227,4 +227,8 @@ def _count_elements(shapes: Shapes) -> int:
 
 def _message_template(name: str, shapes: Shapes) -> dict[str, Message]:
     """Return a meta tensor, under `name`, with as many elements as all `shapes`; {} if there are none."""
-    return {name: (torch.empty(_count_elements(shapes), dtype=torch.float64, device="meta"),)} if _count_elements(shapes) else {}
+    return (
+        {name: (torch.empty(_count_elements(shapes), dtype=torch.float64, device="meta"),)}
+        if _count_elements(shapes)
+        else {}
+    )

@@ -204,7 +204,8 @@ class StatisticsRounds:
             errors, refusals = errors + ("error" in causes), refusals + ("refusal" in causes)
             if "withheld" in causes or errors >= _MOST_ERRORS or refusals >= _MOST_REFUSALS:
                 raise StatisticsUnavailable(
-                    f"not all sites of the study have answered a query for `{format.statistic.name}`: {_format_missing(missing)}",
+                    f"not all sites of the study have answered a query for `{format.statistic.name}`:"
+                    f" {_format_missing(missing)}",
                     "the sites' logs have the details; `quorate resume` continues the run",
                 )
             if "refusal" in causes:  # a server that is restored from a backup repeats numbers that sites have used

@@ -30,7 +30,9 @@ def load_answers(server: Server, digest: str, format: Format) -> Answers | None:
     if text is None:
         return None
     noted, statistic = json.loads(text), format.statistic
-    by_site = {int(site): split_arrays(_from_base64(each), statistic.own_shapes) for site, each in noted["by_site"].items()}
+    by_site = {
+        int(site): split_arrays(_from_base64(each), statistic.own_shapes) for site, each in noted["by_site"].items()
+    }
     return Answers(split_arrays(_from_base64(noted["total"]), statistic.summed_shapes), by_site)
 
 

@@ -17,7 +17,7 @@ from typing import Annotated, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from quorate.core.errors import DataError
-from quorate.core.files import read_bounded, require_private, quote_path, write_atomically
+from quorate.core.files import quote_path, read_bounded, require_private, write_atomically
 from quorate.network.identity import x509
 from quorate.network.identity.client_registry import require_name
 from quorate.network.identity.x509 import KeyPair

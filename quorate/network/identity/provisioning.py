@@ -246,7 +246,9 @@ def _issue_server_certificates(folder: Path, registry: Registry, days: float) ->
     """Write the certificates of both ports, and the operator's bundle; return the registry with the new operator."""
     own_hosts = [parse_address(address)[0] for address in registry.addresses]
     hosts = list(dict.fromkeys([*own_hosts, "localhost", _LOCAL, "::1"]))
-    _write_key_pair(folder, "server", x509.issue(_load_authority(folder, "ca"), registry.federation, "server", days, hosts))
+    _write_key_pair(
+        folder, "server", x509.issue(_load_authority(folder, "ca"), registry.federation, "server", days, hosts)
+    )
     control = _load_authority(folder, "control-ca")
     _write_key_pair(folder, "control", x509.issue(control, registry.federation, "server", days, hosts))
     pair = x509.issue(control, "operator", "client", days)

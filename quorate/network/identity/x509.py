@@ -54,7 +54,9 @@ def authority(name: str, days: float) -> KeyPair:
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
     )
-    return KeyPair(_private_key_to_pem(key), builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    return KeyPair(
+        _private_key_to_pem(key), builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+    )
 
 
 def issue(
@@ -282,7 +284,9 @@ def client_that_signed(own: bytes, authority: bytes, content: bytes, signature: 
     return str(signer.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value)
 
 
-def _certificate_builder(name: str, issuer: str, public: ec.EllipticCurvePublicKey, days: float) -> x509.CertificateBuilder:
+def _certificate_builder(
+    name: str, issuer: str, public: ec.EllipticCurvePublicKey, days: float
+) -> x509.CertificateBuilder:
     """Start a certificate with subject, issuer, public key, a random serial number and a validity of `days`."""
     issued = now()
     return (

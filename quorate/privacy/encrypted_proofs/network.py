@@ -172,7 +172,9 @@ def _find_layers(model: nn.Module) -> list[nn.Linear]:
     if not all(each.requires_grad for each in model.parameters()):
         raise _unsupported_error("some of its parameters are frozen")
     if len(layers) == 2 and layers[0].out_features != layers[1].in_features:
-        raise _unsupported_error("its second layer does not follow the first; define them in the order in which they are applied")
+        raise _unsupported_error(
+            "its second layer does not follow the first; define them in the order in which they are applied"
+        )
     if layers[-1].out_features > 2:
         raise _unsupported_error(f"it has {layers[-1].out_features} outputs")
     return layers

@@ -87,7 +87,9 @@ def make_query(statement: Statement, rows: Tensor, proof: Proof, public_keys: Te
             _weigh(each, block, SCALE) for each, block in zip(update, coefficients.update, strict=True)
         )
         results = _evaluate(coefficients, table, witness), of_update
-        main, other = (_rerandomize_and_rescale(each, encryptor, 1) for each, encryptor in zip(results, encryptors, strict=True))
+        main, other = (
+            _rerandomize_and_rescale(each, encryptor, 1) for each, encryptor in zip(results, encryptors, strict=True)
+        )
         sizes = [_reduce_to_size(_combine([*table, *witness]), encryptors[ROWS_KEY])]
         sizes += [_reduce_to_size(each, encryptors[UPDATES_KEY]) for each in update]
     except RuntimeError as error:  # e.g. ciphertexts that cancel each other, and so hide nothing

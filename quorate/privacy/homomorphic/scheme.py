@@ -85,7 +85,9 @@ class Scheme:
     def open(self, seconds: Tensor, secrets: Sequence[Tensor]) -> Tensor:
         """Partially decrypt ciphertexts with some secret keys, given only their second polynomials."""
         keys = [_validated_bytes(key, SECRET_KEY) for key in secrets]
-        return torch.stack([_tensor_from_bytes(self._call("open", _validated_bytes(each, PART), *keys)[0], PART) for each in seconds])
+        return torch.stack(
+            [_tensor_from_bytes(self._call("open", _validated_bytes(each, PART), *keys)[0], PART) for each in seconds]
+        )
 
     def combine(self, sums: Tensor, parts: Sequence[Tensor]) -> Tensor:
         """Recover the integers of ciphertexts from their partial decryptions by all secret keys."""

@@ -19,7 +19,7 @@ from torch import Tensor
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import Finding, Knowledge, View
-from quorate.privacy.leakage.membership import evaluate_membership_scores, concatenate_samples, moments
+from quorate.privacy.leakage.membership import concatenate_samples, evaluate_membership_scores, moments
 from quorate.privacy.leakage.sample_losses import adversary_training, confidence, per_sample_losses
 from quorate.tasks import Data
 
@@ -59,7 +59,10 @@ def attacks_on_updates(
             f"no view has an update of {', '.join(f'`{name}`' for name in members) or 'any client'}",
             f"visible: {', '.join(f'`{name}`' for name in sorted(seen)) or 'none'}",
         )
-    samples, inside = concatenate_samples(*(members[name] for name in names), others), sum(len(members[name]) for name in names)
+    samples, inside = (
+        concatenate_samples(*(members[name] for name in names), others),
+        sum(len(members[name]) for name in names),
+    )
     training = adversary_training(knowledge, samples, rand)
     owners = torch.arange(len(names)).repeat_interleave(torch.tensor([len(members[name]) for name in names]))
     owners = torch.cat([owners, _clients_with_label(samples.y[:inside], owners, others.y, rand)])

@@ -14,7 +14,7 @@ from quorate.core.errors import RecipeError, suggestion
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import Finding, Knowledge, View
 from quorate.privacy.leakage.comparison import chance_quality, compare, is_exact, quality_metric
-from quorate.privacy.leakage.embeddings import token_f1_score, recover_tokens
+from quorate.privacy.leakage.embeddings import recover_tokens, token_f1_score
 from quorate.privacy.leakage.feature_inversion import invert_features
 from quorate.privacy.leakage.first_layer import recover_inputs
 from quorate.privacy.leakage.gradient_inversion import deep_leakage, inverting_gradients
@@ -129,7 +129,9 @@ def _attack_labels(target: _Target, true: Tensor) -> tuple[Tensor, list[Finding]
     labels = recover_labels(models, target.gradient(bias), count, _take_first(target.x, few), target.y[:few])
     value = percent_correct(torch.bincount(labels, minlength=classes))
     name = "iDLG" if count == 1 else "label counts from the last bias"
-    return labels.view_as(true), [target.make_finding(name, "labels", "correct labels, %", value, percent_correct(frequent))]
+    return labels.view_as(true), [
+        target.make_finding(name, "labels", "correct labels, %", value, percent_correct(frequent))
+    ]
 
 
 def _attack_tokens(target: _Target, x: Any) -> Iterator[Finding]:
@@ -203,7 +205,9 @@ def _first_linear(target: _Target, x: Tensor) -> tuple[str, str, bool] | None:
     return None
 
 
-def _recover_in_closed_form(target: _Target, prior: Prior, count: int, weight: str, bias: str, direct: bool) -> tuple[str, Tensor]:
+def _recover_in_closed_form(
+    target: _Target, prior: Prior, count: int, weight: str, bias: str, direct: bool
+) -> tuple[str, Tensor]:
     """Recover samples from a linear layer's gradient, inverting earlier layers if needed; also return the attack's
     name.
     """

@@ -57,7 +57,9 @@ def per_sample_losses(training: Training, parameters: Tensor, data: Data) -> Ten
         try:
             return vmap(single_sample_loss)(*exact).double()
         except RuntimeError:  # the loss has branches on values, or weights in float32
-            return torch.stack([single_sample_loss(output, target) for output, target in zip(outputs, y, strict=True)]).double()
+            return torch.stack(
+                [single_sample_loss(output, target) for output, target in zip(outputs, y, strict=True)]
+            ).double()
     except Exception as error:
         raise TaskError(f"the loss of a single sample failed: {describe_exception(error)}") from error
 

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from quorate.privacy.leakage import Finding
 from quorate.privacy.leakage.activation_inversion import invert_activations
-from quorate.privacy.leakage.comparison import quality_metric, pairwise_quality
+from quorate.privacy.leakage.comparison import pairwise_quality, quality_metric
 from quorate.privacy.leakage.label_inference import cluster_labels, direction_scores, match_labels, norm_scores
 from quorate.privacy.leakage.prior import Prior
 from quorate.privacy.leakage.roc import area_under_curve
@@ -111,7 +111,9 @@ def run_inversion_attacks(
 
     public = prior.x.reshape(-1, *form)
     recovered = invert_activations(apply_layers, view.activations[:count], public, steps=steps)
-    return found + score_reconstructions("search with total variation", party, when, recovered.view(-1, *shape), true, prior)
+    return found + score_reconstructions(
+        "search with total variation", party, when, recovered.view(-1, *shape), true, prior
+    )
 
 
 def run_label_attacks(

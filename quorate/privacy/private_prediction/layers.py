@@ -145,7 +145,9 @@ class MaxPool:
         windows = self.window.unfold_input(masked)
         candidates, shape = _candidates(windows), windows.shape[:4]
         chosen = yield from comparisons.largest(holder, candidates)
-        outputs = yield from comparisons.sum_selected(holder, candidates, _candidates(self.window.unfold_input(share)), chosen)
+        outputs = yield from comparisons.sum_selected(
+            holder, candidates, _candidates(self.window.unfold_input(share)), chosen
+        )
         return outputs[: shape.numel()].view(shape)
 
 
@@ -161,7 +163,9 @@ class AvgPool:
     def evaluate(self, holder: Holder, masked: Tensor, share: Tensor) -> Rounds:
         own = (masked if holder.server == 0 else 0) - share
         height, width = self.window[:2]
-        return truncate_share(self.window.unfold_input(own).sum((4, 5)) * round(2**FRACTION / (height * width)), holder.server)
+        return truncate_share(
+            self.window.unfold_input(own).sum((4, 5)) * round(2**FRACTION / (height * width)), holder.server
+        )
         yield  # a generator without rounds
 
 

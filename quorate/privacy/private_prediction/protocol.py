@@ -41,7 +41,9 @@ def share_weights(dealer: Dealer, layers: Sequence[Plain]) -> Prepared:
 def take_weights(holder: Holder, layers: Sequence[Plain]) -> Prepared:
     """Take a server's shares of the weights; return the layers for `evaluate`."""
     return [
-        Weighted(layer, Factor.from_matrix(holder.take((layer.depth, layer.width)))) if isinstance(layer, Weights) else layer
+        Weighted(layer, Factor.from_matrix(holder.take((layer.depth, layer.width))))
+        if isinstance(layer, Weights)
+        else layer
         for layer in layers
     ]
 

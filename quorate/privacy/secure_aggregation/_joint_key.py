@@ -131,7 +131,11 @@ def make_card(own: Participant) -> Mapping[str, Message]:
     unsealer = Unsealer(own.random(KEY_BYTES))
     own.vault.write("homomorphic unsealer", unsealer.private)
     return {
-        "card": (_bytes_to_tensor(own.signer.public + unsealer.public + own.signer.sign(_signing_payload(b"card", unsealer.public))),)
+        "card": (
+            _bytes_to_tensor(
+                own.signer.public + unsealer.public + own.signer.sign(_signing_payload(b"card", unsealer.public))
+            ),
+        )
     }
 
 

@@ -76,7 +76,11 @@ class KeyHolders:
     def check(self, clients: int, cohort: int, minimum: int) -> None:
         """Validate `holders` and `threshold`: the server must not obtain two sums, and masks must not be too many."""
         n, t = self._holders_and_threshold(clients)
-        if not 1 <= n <= clients or {*self._holder_numbers(clients)} - {*range(clients)} or len({*self._holder_numbers(clients)}) < n:
+        if (
+            not 1 <= n <= clients
+            or {*self._holder_numbers(clients)} - {*range(clients)}
+            or len({*self._holder_numbers(clients)}) < n
+        ):
             raise RecipeError(
                 f"`holders` must be a count of up to {clients} clients, or a list of distinct client numbers counted"
                 f" from 0; got {self.holders}",

@@ -44,7 +44,10 @@ def minimise_step_time(times: Tensor, passing: Tensor, micro_batches: int) -> li
         return sum(division_times(passing, ends)) + (micro_batches - 1) * max(division_times(times, ends))
 
     # A slower slowest part must be outweighed by the others. Each round finds the best division below a limit.
-    least, gain = max(division_times(times, best)), sum(division_times(passing, best)) - sum(division_times(passing, soonest))
+    least, gain = (
+        max(division_times(times, best)),
+        sum(division_times(passing, best)) - sum(division_times(passing, soonest)),
+    )
     limit = least + gain / (micro_batches - 1) if micro_batches > 1 else inf
     while True:
         found = _best_division(passing.masked_fill(times > limit, inf), torch.add)

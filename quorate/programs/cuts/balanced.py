@@ -16,7 +16,7 @@ from torch import Tensor
 
 from quorate.core import units as quantities
 from quorate.programs.cuts import Machine, Machines, Pipeline, TooLargeError, UnitCosts, require_enough
-from quorate.programs.cuts._division import minimise_slowest_part, minimise_step_time, division_times, range_sums
+from quorate.programs.cuts._division import division_times, minimise_slowest_part, minimise_step_time, range_sums
 
 Measure = Literal["multiplications", "measured"]
 
@@ -61,9 +61,13 @@ def _best_ends(units: tuple[UnitCosts, ...], holders: tuple[int, ...], pipeline:
     if ends is None:
         return None
     slowest = max(division_times(times, ends))
-    even = minimise_slowest_part(computing.masked_fill(times > slowest, inf))  # if links decide, several cuts are equally good
+    even = minimise_slowest_part(
+        computing.masked_fill(times > slowest, inf)
+    )  # if links decide, several cuts are equally good
     assert even is not None
-    return tuple(even if sum(division_times(passing, even)) <= sum(division_times(passing, ends)) * (1 + 1e-9) else ends)
+    return tuple(
+        even if sum(division_times(passing, even)) <= sum(division_times(passing, ends)) * (1 + 1e-9) else ends
+    )
 
 
 def part_times(units: Sequence[UnitCosts], holders: Sequence[int], pipeline: Pipeline) -> tuple[Tensor, Tensor]:
@@ -72,7 +76,10 @@ def part_times(units: Sequence[UnitCosts], holders: Sequence[int], pipeline: Pip
     A machine computes while it sends and receives. If it holds several parts, each gets an equal share of its memory.
     """
     machines, several = pipeline.machines, len(holders) // len(pipeline.machines)
-    work, parameters = range_sums([max(unit.work, 1e-9) for unit in units]), range_sums([unit.parameters for unit in units])
+    work, parameters = (
+        range_sums([max(unit.work, 1e-9) for unit in units]),
+        range_sums([unit.parameters for unit in units]),
+    )
     keeps, total = range_sums([unit.keeps for unit in units]), sum(max(unit.work, 1e-9) for unit in units)
     sends, fastest = (
         torch.tensor([0.0, *(unit.sends for unit in units)], dtype=torch.float64),

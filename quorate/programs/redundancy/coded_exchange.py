@@ -47,7 +47,8 @@ def require_plain(exchange: Exchange, *, excludes: bool, without: str, instead: 
         )
     if exchange.aggregator is not mean:
         raise RecipeError(
-            f"faulty gradients are found by comparison, and {aggregator_name(exchange.aggregator)} has nothing to aggregate",
+            f"faulty gradients are found by comparison, and {aggregator_name(exchange.aggregator)} has nothing to"
+            " aggregate",
             instead,
         )
     if exchange.collective is not backend:
@@ -131,7 +132,9 @@ async def vote_and_decode(
     for attempt in range(attempts):
         requests = _assign_missing_pieces(outcome.majorities, pieces, received, attempt)
         uploads = await node.all_gather(*as_message(_select_pieces(upload, requests.get(node.rank, ()), bounds), emits))
-        collect = partial(_verify_pieces, code, received, uploads, requests, votes, bounds, groups, attempt == attempts - 1)
+        collect = partial(
+            _verify_pieces, code, received, uploads, requests, votes, bounds, groups, attempt == attempts - 1
+        )
         received, mean = await node.compute(once_in_simulation, uploads, collect, code)
         faulty |= {rank for rank, requested in requests.items() if any(piece not in received for piece in requested)}
         if mean is not None:

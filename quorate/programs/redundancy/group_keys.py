@@ -79,5 +79,7 @@ async def _gather_optional(node: Node, own: Tensor | None, like: Tensor) -> list
 async def _gather_bytes(node: Node, own: bytes | None, length: int) -> list[bytes]:
     """All-gather `length` bytes from each rank; zeros for ranks that sent none, or the wrong length."""
     like = torch.empty(length, dtype=torch.uint8)
-    gathered = await _gather_optional(node, None if own is None else torch.frombuffer(bytearray(own), dtype=torch.uint8), like)
+    gathered = await _gather_optional(
+        node, None if own is None else torch.frombuffer(bytearray(own), dtype=torch.uint8), like
+    )
     return [bytes(each.tolist()) if len(each) == length else bytes(length) for (each,) in gathered]

@@ -33,7 +33,7 @@ from quorate.core.prng import Rand, StepContext
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.outlier_scores import verdict
 from quorate.exchange.replica_votes import digest, same_bits
-from quorate.programs.redundancy.coded_exchange import as_message, shape_placeholder, require_plain
+from quorate.programs.redundancy.coded_exchange import as_message, require_plain, shape_placeholder
 from quorate.training.training import Training
 
 T = TypeVar("T")
@@ -233,14 +233,18 @@ async def agree(
         recomputed = ahead if requests is None else await compute(mine)
         primaries = [gradients.get(batch) for batch in mine]
         votes = None if recomputed is None else await node.compute(_votes, recomputed, primaries)
-        polled, malformed = await _gather_rows_by_batch(node, assignment, assignment.checkers, checked, votes, _VOTE, _pass_through)
+        polled, malformed = await _gather_rows_by_batch(
+            node, assignment, assignment.checkers, checked, votes, _VOTE, _pass_through
+        )
         against = {batch for batch, by_rank in polled.items() if any(bool(vote.any()) for vote in by_rank.values())}
         disputed = [batch for batch in checked if batch in against or batch not in gradients]
         faulty = faulty | malformed
     if disputed:
         recomputed = await compute(assignment.batches(node.rank, assignment.arbiters, disputed))
         settle = partial(_settle_disputes, s, disputed, first, polled)
-        settled, outvoted = await _gather_rows_by_batch(node, assignment, assignment.arbiters, disputed, recomputed, like, settle)
+        settled, outvoted = await _gather_rows_by_batch(
+            node, assignment, assignment.arbiters, disputed, recomputed, like, settle
+        )
         gradients, faulty = gradients | settled, faulty | outvoted
     missing = [batch for batch in every if batch not in gradients]
     if missing:
@@ -272,7 +276,9 @@ async def _gather_rows_by_batch(
     whole = None if not rows else rows[0] if len(rows) == 1 else torch.cat(rows)
     gathered = await node.all_gather(*as_message(whole, emits))
     return await node.compute(
-        once_in_simulation, gathered, lambda: make(*_group_rows_by_batch(gathered, assignment, positions, among, len(like)))
+        once_in_simulation,
+        gathered,
+        lambda: make(*_group_rows_by_batch(gathered, assignment, positions, among, len(like))),
     )
 
 

@@ -24,7 +24,9 @@ def interleaved(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) ->
             f"schedule `interleaved` needs at least 2 parts of the model on each rank, got parts = {parts}",
             'parts = 2, or name = "one_f_one_b" in [schedule]',
         )
-    forwards, backwards = interleaved_pass_order("interleaved", rank, ranks, micro_batches, parts, 'name = "one_f_one_b"')
+    forwards, backwards = interleaved_pass_order(
+        "interleaved", rank, ranks, micro_batches, parts, 'name = "one_f_one_b"'
+    )
     warm_up = min((parts - 1) * ranks + 2 * (ranks - 1 - rank), len(forwards))
     order = [(Kind.FORWARD, part) for part in forwards[:warm_up]]
     for forward, backward in zip(forwards[warm_up:], backwards, strict=False):

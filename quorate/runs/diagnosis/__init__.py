@@ -107,7 +107,9 @@ def find_obstacle(evidence: Evidence) -> str | None:
     return None
 
 
-def _approve_experiments(evidence: Evidence, experiments: Experiments, confirm: Callable[[str], bool] | None) -> tuple[bool, str]:
+def _approve_experiments(
+    evidence: Evidence, experiments: Experiments, confirm: Callable[[str], bool] | None
+) -> tuple[bool, str]:
     """Decide, by asking the user or by cost, whether to run the experiments; return that and a note for the user."""
     total, once, privacy = experiments.count_total_cost(), experiments.count_cost(), evidence.recipe.privacy
     cost = f"The experiments take about {total / once:.0f} times the run's computation ({total:.0e} multiplications)."

@@ -27,7 +27,7 @@ from quorate.runs import run_folder
 from quorate.runs.diagnosis.evidence import Evidence
 from quorate.runs.diagnosis.suspects import Change, Suspect, list_suspects, set_value
 from quorate.runs.engines.simulator import simulate_recipe
-from quorate.runs.open_run import is_divergence, build_program
+from quorate.runs.open_run import build_program, is_divergence
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.schema import DEFAULTS
 from quorate.runs.recorder import IntervalRecorder
@@ -184,7 +184,9 @@ class Experiments:
             return [], unchanged
         for other, outcome in others[:1]:
             is_close = outcome.beats(unchanged, _LEAST_GAIN)
-            if is_close and not _clearly_outperforms(suspect, again, other, self.run(outcome.change, 1), unchanged_again):
+            if is_close and not _clearly_outperforms(
+                suspect, again, other, self.run(outcome.change, 1), unchanged_again
+            ):
                 return [helping[0], (other, outcome)], unchanged
         return helping[:1], unchanged
 
@@ -285,7 +287,7 @@ def _simulate_federation(recipe: Recipe, size: int, training: Training) -> Tenso
     """Simulate a federation, whose noise is charged to a temporary ledger, and return its parameters (d,)."""
     from quorate.engines.local_training.trainer import CohortTrainer
     from quorate.federated.client import make_client
-    from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
+    from quorate.runs.federation.simulation import build_federation_simulator, build_simulated_exchange
     from quorate.runs.privacy_ledger import with_trial_budget
 
     recipe = _without_encryption(recipe)

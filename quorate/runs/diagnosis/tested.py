@@ -130,7 +130,9 @@ class Tested:
         model.
         """
         shape, train = (len(y), *outputs.shape[1:]), self.training.task.train
-        targets = train.y[:_KNOWN_TARGETS] if train.in_memory or y.dim() == 1 else Tested.from_training_data(self.training).y
+        targets = (
+            train.y[:_KNOWN_TARGETS] if train.in_memory or y.dim() == 1 else Tested.from_training_data(self.training).y
+        )
         function, _ = unwrap_loss(self.training.task.loss) or (None, None)
         if targets.is_floating_point() or outputs.numel() == self.y.numel():
             mean = targets.double().mean(dim=0 if targets.shape[1:] == y.shape[1:] else None)

@@ -143,7 +143,11 @@ class Engine:
             training = self.load(recipe, size, data)
         kind.require_possible(recipe, training)
         check_parameters(recipe, training)
-        for note in (*training.task.notes, *kind.describe_expected_effects(recipe, training), *describe_loss(recipe, training)):
+        for note in (
+            *training.task.notes,
+            *kind.describe_expected_effects(recipe, training),
+            *describe_loss(recipe, training),
+        ):
             log(note)
         for note in (*describe_selection(recipe, training), *check_study(recipe, training)):
             log(note)

@@ -12,7 +12,7 @@ from quorate.core.settings import EarlyStoppingSettings
 from quorate.runs import run_folder
 from quorate.runs.elastic_coordinator import Options as Options
 from quorate.runs.elastic_coordinator import coordinate, resolve_quorum
-from quorate.runs.elastic_worker import require_elastic, load_elastic_training
+from quorate.runs.elastic_worker import load_elastic_training, require_elastic
 from quorate.runs.engines import Engine, Prepared
 from quorate.runs.engines.simulator import choose_adaptive_codec
 from quorate.runs.open_run import Log, OpenRun
@@ -61,7 +61,11 @@ class Elastic(Engine):
     def facts(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
         options = self.options
         found = {"token": token_hex(8), "minimum": resolve_quorum(size, options.minimum)}
-        return found | {"host": options.host, "respawn": options.respawn, **choose_adaptive_codec(recipe, size, training, log)}
+        return found | {
+            "host": options.host,
+            "respawn": options.respawn,
+            **choose_adaptive_codec(recipe, size, training, log),
+        }
 
     def resize(self, where: Path, size: int, log: Log) -> None:
         """Change the initial number of workers, and with it the quorum."""

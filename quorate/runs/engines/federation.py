@@ -36,7 +36,7 @@ class Federation(Engine):
         """Load the task as the server does; each client loads its own shard."""
         _require_installed()
         from quorate.runs.federation.encryption_library import describe_fallback, require_library
-        from quorate.runs.federation.handshake import require_federated, load_federated_training
+        from quorate.runs.federation.handshake import load_federated_training, require_federated
 
         require_federated(recipe)
         require_library(recipe)
@@ -55,7 +55,9 @@ class Federation(Engine):
         findings.log(log)
         facts = {"batching": "exact", "parameters": training.layout.numel, "here": True}
         facts |= run_folder.base_model_facts(training) | findings.as_facts()
-        return Prepared(recipe.with_task(training.task.settled), training, facts | run_folder.skipped_sample_facts(training))
+        return Prepared(
+            recipe.with_task(training.task.settled), training, facts | run_folder.skipped_sample_facts(training)
+        )
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
         _require_installed()

@@ -21,7 +21,7 @@ from quorate.programs import find_ending
 from quorate.runs import run_folder
 from quorate.runs.devices import choose_shared_device, move_training, with_settings
 from quorate.runs.engines import Engine
-from quorate.runs.open_run import Log, OpenRun, build_run_exchange, build_program
+from quorate.runs.open_run import Log, OpenRun, build_program, build_run_exchange
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.stop_checkpoint import stop_checkpoint
 from quorate.tasks.partitions.iid import iid
@@ -144,7 +144,9 @@ def simulate_recipe(
 
         assert isinstance(training, ElasticTraining)
         epochs = elastic_simulation.RecordedEpochs(recorder or NullRecorder(), training.layout)
-        return elastic_simulation.simulate_program(recipe, schedule, training, program, epochs, trace, batching, cluster=cluster)
+        return elastic_simulation.simulate_program(
+            recipe, schedule, training, program, epochs, trace, batching, cluster=cluster
+        )
     return simulators.Simulator(
         size,
         cluster or recipe.cluster,

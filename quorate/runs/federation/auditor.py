@@ -13,7 +13,7 @@ import torch
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from quorate.core.errors import DataError, Forbidden, RecipeError
-from quorate.core.files import parse_toml, read_text, quote_path
+from quorate.core.files import parse_toml, quote_path, read_text
 from quorate.core.keys import Unsealer
 from quorate.core.log import Problem
 from quorate.core.prng import Rand
@@ -24,17 +24,22 @@ from quorate.federated import Reply, Request
 from quorate.federated.client import make_client
 from quorate.federated.upload_auditor import UploadAuditor
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.runs.federation.agreement import base_model_fingerprints, configuration_hashes, fingerprints, buffer_protection_facts
+from quorate.runs.federation.agreement import (
+    base_model_fingerprints,
+    buffer_protection_facts,
+    configuration_hashes,
+    fingerprints,
+)
 from quorate.runs.federation.auditor_keys import address_openings, has_auditors, list_auditors, load_auditor_key
 from quorate.runs.federation.client import parse_part
-from quorate.runs.federation.common_task import is_settled, agreed_task_settings
+from quorate.runs.federation.common_task import agreed_task_settings, is_settled
 from quorate.runs.federation.handshake import (
     Log,
+    load_federated_training,
     log_to_stderr,
     reply_limits,
     request_limits,
     require_federated,
-    load_federated_training,
 )
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
@@ -122,7 +127,9 @@ async def run_auditor(
         change.
         """
         whole = recipe.with_task(json.loads(settled))
-        if others := sorted(json.loads(settled).keys() - agreed_task_settings(whole).keys()):  # such as other files, or code
+        if others := sorted(
+            json.loads(settled).keys() - agreed_task_settings(whole).keys()
+        ):  # such as other files, or code
             raise Forbidden(f"the server has changed `{others[0][:40]}` of [task]")
         return _load_runtime(whole, key, clients, log)
 
@@ -135,7 +142,9 @@ async def run_auditor(
     await AuditorClient(identity, load, recipe.federation, log).run(give_up)
 
 
-def _require_listed_auditor(recipe: Recipe, name: str, key: Unsealer, home: Path, clients: Sequence[AuditedClient]) -> None:
+def _require_listed_auditor(
+    recipe: Recipe, name: str, key: Unsealer, home: Path, clients: Sequence[AuditedClient]
+) -> None:
     """Reject a recipe that does not list this auditor with its public key and exactly its clients."""
     if not has_auditors(recipe):
         raise RecipeError(

@@ -34,11 +34,11 @@ from quorate.runs.devices import move_training, require_mps_support, require_rep
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     base_model_fingerprints,
+    buffer_protection_facts,
     column_fingerprints,
-    make_data_comparison,
     configuration_hashes,
     fingerprints_and_limits,
-    buffer_protection_facts,
+    make_data_comparison,
     require_common_scale,
 )
 from quorate.runs.federation.auditor_keys import address_openings
@@ -48,10 +48,10 @@ from quorate.runs.federation.encryption_handshake import add_library
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
 from quorate.runs.federation.handshake import (
     Log,
+    load_federated_training,
     log_to_stderr,
     request_limits,
     require_federated,
-    load_federated_training,
 )
 from quorate.runs.federation.home import private_home
 from quorate.runs.federation.repeated_rounds import with_last_round
@@ -62,7 +62,7 @@ from quorate.runs.privacy_ledger import with_own_budget
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check import run_self_check
 from quorate.tasks.data import readable
-from quorate.tasks.data.damaged import skipped_facts, format_skipped
+from quorate.tasks.data.damaged import format_skipped, skipped_facts
 from quorate.tasks.data.finite import first_not_finite
 from quorate.training.gradient import Batch, TaskError
 from quorate.training.training import Training
@@ -307,7 +307,12 @@ async def run_with_task(
     known, compare = make_data_comparison(training.task, shard, recipe) if compares else NOT_COMPARED
     known = known | buffer_protection_facts(clients) | base_model_fingerprints(training.base_model) | {STATISTICS: 1.0}
     problem = _too_few_samples_error(samples, recipe) or _non_finite_sample_error(training, shard)
-    facts = {"samples": float(samples), **fingerprints_and_limits(recipe), **column_fingerprints(training.task), **known}
+    facts = {
+        "samples": float(samples),
+        **fingerprints_and_limits(recipe),
+        **column_fingerprints(training.task),
+        **known,
+    }
     limits, hashes = request_limits(clients), configuration_hashes(recipe)
     runtime = ClientRuntime(handle, limits, hashes, facts, problem, enter, accepted, compare, sends, gate.release_error)
     if secrets is not None:

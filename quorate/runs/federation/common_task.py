@@ -33,7 +33,7 @@ from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
-from quorate.runs.federation.private_counts import count_privacy_charges, count_noise_std, describe_shared_columns
+from quorate.runs.federation.private_counts import count_noise_std, count_privacy_charges, describe_shared_columns
 from quorate.runs.privacy_ledger import LEDGER, charge_before, ledger_path
 from quorate.runs.recipe.recipe import Recipe, resolve
 
@@ -266,7 +266,9 @@ class _Sites:
 
     def listening(self, address: str) -> AbstractAsyncContextManager[int]:
         """Return a context in which the server answers the clients' questions; it yields the port."""
-        return listening(_refuse_training_stream, self._recipe.workers, self._identity, self._recipe.federation, address, self._reply)
+        return listening(
+            _refuse_training_stream, self._recipe.workers, self._identity, self._recipe.federation, address, self._reply
+        )
 
     def _reply(self, number: int, question: Question) -> Answer:
         """Record the columns or comparison result that a client reports, and return the server's current answer."""
@@ -309,7 +311,9 @@ class _Sites:
             task, owners = self._recipe.tables["task"], [self._columns[number] for number in sorted(self._columns)]
             has_classes = normalize_name(task.get("target", "")) in map(normalize_name, task.get("categories") or ())
             event = None if task.get("event") is None else format_value(task["event"])
-            return merge_schemas(owners, count_noise_std(self._recipe, 1) > 0, has_classes, task.get("predictors") or (), event)
+            return merge_schemas(
+                owners, count_noise_std(self._recipe, 1) > 0, has_classes, task.get("predictors") or (), event
+            )
         except QuorateError as error:
             await self.refuse(error)
             raise
@@ -326,7 +330,11 @@ class _Sites:
         self.comparison += 1
         self._compared.clear()
         self._asked.clear()
-        task = {"comparison": self.comparison, "mixed": find_mixed_kind_columns(self._columns.values()), **suppress_small_counts(columns, total)}
+        task = {
+            "comparison": self.comparison,
+            "mixed": find_mixed_kind_columns(self._columns.values()),
+            **suppress_small_counts(columns, total),
+        }
         self._answer = Answer(state="wait", task=task)
         await self._wait_for_clients(self._compared, wanted)
         ended = [number for number, each in self._compared.items() if each is not None and each.ends]
@@ -402,7 +410,9 @@ async def agree_as_client(
             if left_out:
                 log(Problem(f'{left_out}; if yours has another heading, write from = "..." in {site}'))
             if recipe.federation.compare_data and not question.comparison:
-                report_differences(list_suspect_columns(columns, _read_features(columns, answer), site), "the others'", log)
+                report_differences(
+                    list_suspect_columns(columns, _read_features(columns, answer), site), "the others'", log
+                )
             for note in list_merged_categories(columns, _read_features(columns, answer)[:-1]):
                 log(Problem(note))
             *used, target = (each["name"] for each in answer.task["features"])
@@ -421,7 +431,9 @@ async def agree_as_client(
             counted, short = answer, make_counting_recipe(recipe, answer.task["columns"])
             charge()
             with suppress(ClientRejected):  # the others have gone on meanwhile
-                await run(identity, short, home / "columns", data=data, give_up=give_up, log=_discard_log, saves_model=False)
+                await run(
+                    identity, short, home / "columns", data=data, give_up=give_up, log=_discard_log, saves_model=False
+                )
             last = time.monotonic()
         else:
             await asyncio.sleep(_PAUSE)

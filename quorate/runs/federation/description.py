@@ -39,7 +39,10 @@ def describe_federation(recipe: Recipe, about: str) -> list[tuple[str, str]]:
 
 def collect_warnings(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
     """Return the (label, text) lines of `quorate check` on the effects of noise, privacy, proofs and late clients."""
-    lines = [("warning" if isinstance(each, Problem) else "model", each) for each in describe_expected_effects(recipe, training)]
+    lines = [
+        ("warning" if isinstance(each, Problem) else "model", each)
+        for each in describe_expected_effects(recipe, training)
+    ]
     if recipe.privacy.example_noise_multiplier:
         lines.append(("epsilon of an example", describe_example_epsilon(recipe, training)))
     lines += describe_scope(recipe, training) + describe_proofs(recipe, training)

@@ -73,7 +73,11 @@ def inform_clients(where: Path, log: Log = log_to_stderr) -> None:
     identity = facts.get("identity")
     if facts.get("here") or identity is None or not Path(identity).is_dir():
         return
-    server, ports, recipe = ServerIdentity.load(Path(identity)), Ports(**facts["ports"]), run_folder.read_run_recipe(where)
+    server, ports, recipe = (
+        ServerIdentity.load(Path(identity)),
+        Ports(**facts["ports"]),
+        run_folder.read_run_recipe(where),
+    )
     address = ports.resolve_addresses(server)[0]
     with run_folder.lock_folder(where):
         if recipe.plan(recipe.workers).federated:

@@ -20,7 +20,7 @@ from quorate.federated.local import LocalWork, Trained
 from quorate.federated.own_work import train_by_own_code
 from quorate.federated.private_updates import find_privacy
 from quorate.federated.rounding_monitor import ignore_rounding
-from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
+from quorate.runs.federation.simulation import build_federation_simulator, build_simulated_exchange
 from quorate.runs.open_run import build_program
 from quorate.runs.privacy_ledger import with_trial_budget
 from quorate.runs.recipe.recipe import Recipe

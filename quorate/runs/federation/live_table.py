@@ -88,7 +88,9 @@ def clients_table(status: Status, limit: int = _CLIENTS) -> Table:
     table = Table(box=None, pad_edge=False)
     for name in ("client", "name", "state", "last message", "rounds", "up", "down", "violations", "valid"):
         table.add_column(name, justify="left" if name in ("name", "state") else "right")
-    clients = sorted(status.clients, key=lambda client: (_state_sort_key(client.state), client.seen or 0.0, client.number))
+    clients = sorted(
+        status.clients, key=lambda client: (_state_sort_key(client.state), client.seen or 0.0, client.number)
+    )
     for client in clients[:limit]:
         seen = "never" if client.seen is None else f"{format_duration(client.seen)} ago"
         row = (str(client.rounds), size(client.bytes_up), size(client.bytes_down), str(client.violations or ""))

@@ -66,7 +66,10 @@ def _describe_client_noise(recipe: Recipe, training: Training) -> str:
             " `example_noise_multiplier = 1.0` in [privacy], without `clip_norm` and `noise_multiplier`",
         )
     more = ratio**power
-    remedy = f"about {_format_two_digits(recipe.workers * more)} clients, {_format_two_digits(clients * more)} of them in a round"
+    remedy = (
+        f"about {_format_two_digits(recipe.workers * more)} clients, {_format_two_digits(clients * more)} of them in a"
+        " round"
+    )
     less = settings.noise_multiplier / ratio
     if less > _LEAST_NOISE and (cost := epsilon(expected_releases(recipe, less), settings.delta)) <= limit:
         remedy = f"`noise_multiplier = {less:.2g}`, with an epsilon of {cost:.2g}, or {remedy}"
@@ -86,7 +89,8 @@ def _describe_example_noise(recipe: Recipe, training: Training) -> str:
         return text
     more = ratio / _LONG_FOR_EXAMPLES
     return Problem(
-        f"{text}; about {_format_two_digits(samples * more)} examples per client, in batches of {_format_two_digits(batch * more)}, or a"
+        f"{text}; about {_format_two_digits(samples * more)} examples per client, in batches of"
+        f" {_format_two_digits(batch * more)}, or a"
         " model with fewer trained parameters, would make up for it",
     )
 
@@ -106,7 +110,8 @@ def _describe_noise_ratio(ratio: float, long: float, what: str, numel: int) -> s
     """Describe a ratio of noise to signal in words; above the threshold `long`, the noise hides the signal."""
     means = "hides" if ratio > long else "blurs" if ratio > _SMALL else "is small compared with"
     return (
-        f"noise {means} {what}: over all rounds, its norm is {_format_two_digits(ratio)} times that of the largest possible"
+        f"noise {means} {what}: over all rounds, its norm is {_format_two_digits(ratio)} times that of the largest"
+        " possible"
         f" update, with {numel:,} parameters"
     )
 

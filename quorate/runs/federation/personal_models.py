@@ -17,7 +17,9 @@ from quorate.training.training import Training
 PERSONAL = "personal"
 
 
-def save_personal_models(where: Path, step: int, clients: Client, parameters: Tensor, memory: Callable[[int], Tree]) -> None:
+def save_personal_models(
+    where: Path, step: int, clients: Client, parameters: Tensor, memory: Callable[[int], Tree]
+) -> None:
     """Save the state of each client whose personal parameters differ from the server's `parameters` (d,)."""
     own = {}
     for client in range(clients.size):

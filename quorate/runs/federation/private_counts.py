@@ -60,7 +60,9 @@ def count_privacy_charges(recipe: Recipe, clients: Sequence[str], times: int = R
     return [Charge(Release(recipe.privacy.count_noise_multiplier), tuple(clients), times, unit="example")]
 
 
-def describe_shared_columns(recipe: Recipe, columns: ByName[Column], target: str, rows_per_person: int = 1) -> list[SharedColumn]:
+def describe_shared_columns(
+    recipe: Recipe, columns: ByName[Column], target: str, rows_per_person: int = 1
+) -> list[SharedColumn]:
     """Return the description of its columns that a site shares; see `quorate.tasks.columns.shared.shared`.
 
     Args:
@@ -77,7 +79,9 @@ def describe_shared_columns(recipe: Recipe, columns: ByName[Column], target: str
         """Return the smallest noisy count at which a category may be named, given the number of columns."""
         return rows_per_person - NormalDist().inv_cdf(_UNLIKELY) * count_noise_std(recipe, count)
 
-    return disclose_columns(columns, target, known, least, lambda counts, count: add_count_noise(counts, count_noise_std(recipe, count)))
+    return disclose_columns(
+        columns, target, known, least, lambda counts, count: add_count_noise(counts, count_noise_std(recipe, count))
+    )
 
 
 def add_count_noise(counts: np.ndarray, deviation: float) -> np.ndarray:

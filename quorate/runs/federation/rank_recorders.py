@@ -21,7 +21,7 @@ from quorate.engines.grpc.relay.client import Participation
 from quorate.engines.grpc.relay.protocol import Checkpoints, Commit
 from quorate.engines.trace import Trace
 from quorate.runs.open_run import OpenRun
-from quorate.runs.recorder import RunRecorder, is_due, committed_parameters, restore_rank_state
+from quorate.runs.recorder import RunRecorder, committed_parameters, is_due, restore_rank_state
 from quorate.training.training import Training
 
 _MOST_STEPS = 64  # that a client names

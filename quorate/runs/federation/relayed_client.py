@@ -27,9 +27,9 @@ from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     base_model_fingerprints,
     column_fingerprints,
-    make_data_comparison,
     configuration_hashes,
     fingerprints,
+    make_data_comparison,
     require_common_scale,
 )
 from quorate.runs.federation.common_task import require_settled

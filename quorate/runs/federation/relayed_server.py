@@ -154,7 +154,11 @@ async def run_server(
         run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts | run_folder.base_model_facts(training))
     with run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None}):
         name = run_folder.read(where)["id"]
-        agreed = fingerprints(recipe) | column_fingerprints(task) | base_model_fingerprints(training.base_model, of_server=True)
+        agreed = (
+            fingerprints(recipe)
+            | column_fingerprints(task)
+            | base_model_fingerprints(training.base_model, of_server=True)
+        )
         data_of, settings = describe_test_data(task, recipe), recipe.federation
         rules = SessionRules(name, configuration_hashes(recipe), lambda kind: {}, settings, log, agreed, data_of)
         trace, run = Trace(ranks.size), OpenRun(where, recipe, ranks.size, lambda: training, progress, log)

@@ -36,19 +36,25 @@ from quorate.runs import run_folder, workloads
 from quorate.runs.federation.agreement import (
     WAITING,
     base_model_fingerprints,
+    buffer_protection_facts,
     column_fingerprints,
     configuration_hashes,
     describe_test_data,
     fingerprints_and_limits,
-    buffer_protection_facts,
     require_common_scale,
 )
 from quorate.runs.federation.auditor_keys import has_auditors, list_auditors
-from quorate.runs.federation.common_task import agree_as_server, make_settled_answer, is_settled, agreed_task_settings
+from quorate.runs.federation.common_task import agree_as_server, agreed_task_settings, is_settled, make_settled_answer
 from quorate.runs.federation.description import describe_weak_settings
 from quorate.runs.federation.encryption_handshake import describe_library
 from quorate.runs.federation.encryption_library import require_library
-from quorate.runs.federation.handshake import Log, log_to_stderr, reply_limits, require_federated, load_federated_training
+from quorate.runs.federation.handshake import (
+    Log,
+    load_federated_training,
+    log_to_stderr,
+    reply_limits,
+    require_federated,
+)
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.federation.rounds import open_round_records
 from quorate.runs.federation.site_names import name_sites_in_errors
@@ -232,7 +238,10 @@ async def run_server(
     require_common_scale(training.task, recipe)
     require_client_measure(recipe, training)
     kind = workloads.workload_for_recipe(recipe, recipe.workers)
-    for line in (*kind.describe_expected_effects(recipe, training), *warn_of_shortage(recipe, recipe.workers, training, "server")):
+    for line in (
+        *kind.describe_expected_effects(recipe, training),
+        *warn_of_shortage(recipe, recipe.workers, training, "server"),
+    ):
         log(line)
     for line in check_study(recipe, training, has_all_rows=False):
         log(line)
@@ -245,7 +254,9 @@ async def run_server(
     with run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None}):
         run = OpenRun(where, recipe, recipe.workers, lambda: training, progress, log)
         initial = InitialParameters(training, where)
-        return await _serve(run, identity, address, companion, on_listening, answer or make_settled_answer(recipe), initial)
+        return await _serve(
+            run, identity, address, companion, on_listening, answer or make_settled_answer(recipe), initial
+        )
 
 
 def _ignore_port(port: int) -> None:
@@ -292,7 +303,10 @@ def require_same_recipe(where: Path, recipe: Recipe) -> None:
     facts = run_folder.read(where)
     if facts["engine"] != ENGINE:
         raise RunError(f"`{where}` holds a run of another kind (`{facts['engine']}`)", "name another folder with --out")
-    stored, given = configuration_hashes(_without_timeouts(run_folder.read_run_recipe(where))), configuration_hashes(_without_timeouts(recipe))
+    stored, given = (
+        configuration_hashes(_without_timeouts(run_folder.read_run_recipe(where))),
+        configuration_hashes(_without_timeouts(recipe)),
+    )
     differ = differing_keys(stored, given)
     if differ:
         raise RunError(
@@ -334,12 +348,19 @@ async def _serve(
         run_folder.update(where, {"id": store.run})
         checkpoint = store.checkpoint()
         facts: Mapping[str, Any] = {} if checkpoint is None else checkpoint.facts
-        exchange, resumed = recipe.attacked(recipe.exchange, size), None if checkpoint is None else checkpoint.to_run_checkpoint()
+        exchange, resumed = (
+            recipe.attacked(recipe.exchange, size),
+            None if checkpoint is None else checkpoint.to_run_checkpoint(),
+        )
         settings = recipe.record.model_copy(update={"checkpoint": 0})  # the store has them
         more: dict[str, Any] = {"progress": report_evaluation, "settings": settings, "initial": initial}
         with open_round_records(run, exchange, trace, resumed, ledger, **more) as rounds:
             clients, records = rounds.clients, rounds.records
-            agreed = fingerprints_and_limits(recipe) | column_fingerprints(run.training.task) | buffer_protection_facts(clients)
+            agreed = (
+                fingerprints_and_limits(recipe)
+                | column_fingerprints(run.training.task)
+                | buffer_protection_facts(clients)
+            )
             agreed |= base_model_fingerprints(clients.training.base_model, of_server=True) | describe_library(recipe)
             data = describe_test_data(run.training.task, recipe)
             rules = SessionRules(

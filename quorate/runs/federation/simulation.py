@@ -48,7 +48,9 @@ def simulate(run: OpenRun) -> dict[str, Any]:
     exchange, progress = build_simulated_exchange(recipe, size, training), _add_traffic_to_progress(run.progress, trace)
     with (
         closing(trainer),
-        open_round_records(run, exchange, trace, resumed, measure=comparison_during_training, progress=progress) as rounds,
+        open_round_records(
+            run, exchange, trace, resumed, measure=comparison_during_training, progress=progress
+        ) as rounds,
         collecting_less_garbage(10_000),
     ):
         clients = rounds.clients

@@ -101,7 +101,9 @@ async def conduct_study(
         elif validation is not None and recipe.comparison.local_only:
             gains = compare_with_own_models(schema, parameters, validation)
             validation = await attempt("the comparison with the sites' own models", gains) or validation
-            sample = sample_clients(clients.size, recipe.comparison.clients, clients.training.rand)  # others have not trained
+            sample = sample_clients(
+                clients.size, recipe.comparison.clients, clients.training.rand
+            )  # others have not trained
             validation = validation.model_copy(
                 update={"gains": {site: each for site, each in validation.gains.items() if site in sample}}
             )

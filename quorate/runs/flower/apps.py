@@ -40,11 +40,11 @@ from quorate.runs.federation.encryption_handshake import add_library
 from quorate.runs.federation.encryption_library import describe_fallback, require_library
 from quorate.runs.federation.handshake import (
     configuration_hashes,
+    load_federated_training,
     log_to_stderr,
     reply_limits,
     request_limits,
     require_federated,
-    load_federated_training,
 )
 from quorate.runs.federation.rounds import open_round_records
 from quorate.runs.open_run import OpenRun
@@ -94,7 +94,9 @@ def client_app(recipe: Path) -> Any:
 
     @app.query()  # type: ignore[untyped-decorator]
     def identify(message: Any, context: Any) -> Any:
-        return Message(build_flower_client(load(recipe), context.node_config).identify(message.content), reply_to=message)
+        return Message(
+            build_flower_client(load(recipe), context.node_config).identify(message.content), reply_to=message
+        )
 
     @app.train()  # type: ignore[untyped-decorator]
     def handle(message: Any, context: Any) -> Any:

@@ -278,7 +278,8 @@ def _float_arrays(arrays: Any) -> dict[str, Any]:
 def flatten_floats(arrays: Any) -> Tensor:
     """Return all floats of an ArrayRecord as one vector (d,) of float32, in the order of their names."""
     parts = [
-        torch.from_numpy(np.array(held, dtype=np.float32)).reshape(-1) for _, held in sorted(_float_arrays(arrays).items())
+        torch.from_numpy(np.array(held, dtype=np.float32)).reshape(-1)
+        for _, held in sorted(_float_arrays(arrays).items())
     ]
     return torch.cat(parts) if parts else torch.zeros(0)
 

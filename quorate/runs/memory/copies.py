@@ -232,7 +232,7 @@ def _simulate_rounds(recipe: Recipe, size: int, training: Training, real: _RealR
     """Simulate a federation, and return the bytes of state that a client keeps between rounds."""
     from quorate.engines.local_training.trainer import CohortTrainer
     from quorate.federated.client import make_client
-    from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
+    from quorate.runs.federation.simulation import build_federation_simulator, build_simulated_exchange
     from quorate.runs.open_run import build_program
 
     exchange = build_simulated_exchange(recipe, size, training)

@@ -111,7 +111,10 @@ class _MemoryForecaster:
             every = Copies(*(size * each for each in worker))
             simulation, roles = self._estimate_peak(every), {"worker": self._estimate_peak(worker, size)}
         else:
-            simulation, roles = self._estimate_peak(self._count_simulated_copies(size)), {"worker": self._estimate_peak(self._count_worker(), size)}
+            simulation, roles = (
+                self._estimate_peak(self._count_simulated_copies(size)),
+                {"worker": self._estimate_peak(self._count_worker(), size)},
+            )
         return self._build_forecast(simulation, roles)
 
     def forecast_pipeline(self, training: DividedTraining) -> MemoryForecast:

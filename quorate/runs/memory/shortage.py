@@ -51,7 +51,9 @@ def find_shortages(recipe: Recipe, found: MemoryForecast, where: str, device: st
         one = found.trainer if where == "one_machine" or is_federated else estimate
         if is_federated and where == "one_machine":  # the clients share one
             one = Estimate({name: size * one.processes for name, size in one.parts.items()})
-        moved = (estimates.ACTIVATIONS, estimates.EVALUATION) if is_federated else _without_python_and_data(estimate).parts
+        moved = (
+            (estimates.ACTIVATIONS, estimates.EVALUATION) if is_federated else _without_python_and_data(estimate).parts
+        )
         on_host = {name: size for name, size in estimate.parts.items() if name not in moved}
         needs = [
             (subject, Estimate(on_host), limits.machine_memory(), "this machine allows"),

@@ -78,7 +78,9 @@ def forecast(
         [seconds / period for seconds, _ in exchange],
         settings["optimizer"].clip_norm is not None,
     )
-    simulator = Simulator(len(found.stages), _single_replica_cluster(recipe.cluster, [stage.ranks for stage in found.stages]))
+    simulator = Simulator(
+        len(found.stages), _single_replica_cluster(recipe.cluster, [stage.ranks for stage in found.stages])
+    )
     ends = simulator.run(lambda node: model.simulate(node, _STEPS))[0]
     return Forecast(
         (ends[-1] - ends[0]) / (_STEPS - 1),
@@ -108,7 +110,10 @@ def forecast_evaluation(
     stages.
     """
     samples, division = len(training.task.test), found.division
-    lasts, outputs = _make_action_timer(recipe, size, training, division, times), _activation_bytes(recipe, training, division)
+    lasts, outputs = (
+        _make_action_timer(recipe, size, training, division, times),
+        _activation_bytes(recipe, training, division),
+    )
     cluster = _single_replica_cluster(recipe.cluster, [stage.ranks for stage in division.stages])
     taken, sent, holders = list[float](), 0.0, division.holders
     for part, holder in enumerate(holders):

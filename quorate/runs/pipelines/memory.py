@@ -60,7 +60,9 @@ def _variants(recipe: Recipe, size: int, most: int) -> Iterator[tuple[Recipe, in
         others.append((override_tables(recipe, cut={"name": "balanced"}), ['name = "balanced" in [cut]']))
     if recipe.tables["schedule"]["name"] == "gpipe":
         name = 'name = "one_f_one_b" in [schedule]'
-        others += [(override_tables(other, schedule={"name": "one_f_one_b"}), [*hints, name]) for other, hints in others]
+        others += [
+            (override_tables(other, schedule={"name": "one_f_one_b"}), [*hints, name]) for other, hints in others
+        ]
     stages, workers = mesh.shape(size).stage, size
     while stages <= most:
         for other, hints in others:

@@ -15,7 +15,7 @@ import torch
 
 from quorate.core.errors import RecipeError
 from quorate.programs.cuts._unit_costs import unit_costs
-from quorate.runs.pipelines import override_tables, is_pipeline
+from quorate.runs.pipelines import is_pipeline, override_tables
 from quorate.runs.pipelines.division import division
 from quorate.runs.pipelines.forecast import forecast
 from quorate.runs.pipelines.memory import require_memory
@@ -94,7 +94,9 @@ def _with_micro_batches(
             best, least = candidate, found.seconds
     if best is not None:
         return best
-    require_memory(override_tables(recipe, program={"micro_batches": recipe.tables["program"]["batch"]}), size, training)
+    require_memory(
+        override_tables(recipe, program={"micro_batches": recipe.tables["program"]["batch"]}), size, training
+    )
     raise problem
 
 

@@ -14,7 +14,7 @@ from quorate.programs.cuts._unit_costs import unit_costs
 from quorate.runs.pipelines import override_tables
 from quorate.runs.pipelines.division import Stage
 from quorate.runs.pipelines.forecast import Forecast, forecast
-from quorate.runs.pipelines.planning import resolve_pipeline, recorded_times
+from quorate.runs.pipelines.planning import recorded_times, resolve_pipeline
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.divided_training import DividedTraining
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from quorate.runs.pipelines import forecast as pipelines
 from quorate.runs.pipelines import is_pipeline
-from quorate.runs.pipelines.planning import resolve_pipeline, recorded_times
+from quorate.runs.pipelines.planning import recorded_times, resolve_pipeline
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast, early_stopping_assumption
 from quorate.training.divided_training import DividedTraining
@@ -31,5 +31,8 @@ def forecast_pipeline_run(recipe: Recipe, size: int, training: PreparedTask) -> 
     found = replace(found, seconds=found.seconds + evaluations * seconds, between_stages=between_stages)
     used = pipelines.forecast_energy(recipe, size, found, steps)
     return Forecast(
-        steps * found.seconds, steps * (copies * between_stages + found.between_copies), used, early_stopping_assumption(recipe)
+        steps * found.seconds,
+        steps * (copies * between_stages + found.between_copies),
+        used,
+        early_stopping_assumption(recipe),
     )

@@ -31,7 +31,7 @@ from quorate.proofs.procedure import data_root
 from quorate.proofs.state import REST, WEIGHTS, State, digest_of_state
 from quorate.proofs.store import read_tensors
 from quorate.runs import workloads
-from quorate.runs.engines.simulator import simulate_recipe, restarts_on_member_change, resolve_fault_schedule
+from quorate.runs.engines.simulator import resolve_fault_schedule, restarts_on_member_change, simulate_recipe
 from quorate.runs.proofs.corrections import explain_correction
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task
@@ -287,11 +287,15 @@ class RecipeProcedure:
         training = self.training(rand)
         recipe = replace(self._recipe, seed=rand.seed)
         schedule = resolve_fault_schedule(recipe, self._size)
-        if schedule.changes_members and not restarts_on_member_change(recipe, schedule):  # no worker has left if the proof is complete
+        if schedule.changes_members and not restarts_on_member_change(
+            recipe, schedule
+        ):  # no worker has left if the proof is complete
             recipe = replace(recipe, cluster=recipe.cluster.model_copy(update={"event": ()}))
         with suppress(ReplayEnded):
             exact = Batching(exact=True)
-            return simulate_recipe(recipe, self._size, training, recorder=window, batching=exact, old_rules=self.old_rules)
+            return simulate_recipe(
+                recipe, self._size, training, recorder=window, batching=exact, old_rules=self.old_rules
+            )
         return ()
 
     def drawn(self, first: int, last: int, rand: Rand) -> bytes:

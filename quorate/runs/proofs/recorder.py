@@ -104,7 +104,13 @@ def with_proof_recording(record: Recorder, where: Path, ranks: Sequence[int], si
     recording = Recording(where / FOLDER, job, current_determinism(), entry["room"], entry["differences"])
     try:
         yield ProofRecorder(
-            record, job, size, True, lambda number, state: _add_checkpoint(recording, number, state), recording.flush, omitted
+            record,
+            job,
+            size,
+            True,
+            lambda number, state: _add_checkpoint(recording, number, state),
+            recording.flush,
+            omitted,
         )
     finally:
         recording.close()
@@ -146,7 +152,9 @@ def _merge_rank_checkpoints(where: Path, size: int, threads: int) -> None:
     )
     try:
         for number in range(recording.done, recording.job.checkpoints):
-            _add_checkpoint(recording, number, {name: each for store in stores for name, each in store.read(number).items()})
+            _add_checkpoint(
+                recording, number, {name: each for store in stores for name, each in store.read(number).items()}
+            )
     finally:
         recording.close()
     for rank in range(size):
@@ -166,7 +174,9 @@ def _add_checkpoint(recording: Recording, number: int, state: dict[str, Tensor])
         )
     if number == recording.done:
         job = recording.job
-        recording.add(state, digest_random_choices(job.checkpoint_step(number), job.checkpoint_step(number + 1), job.rand))
+        recording.add(
+            state, digest_random_choices(job.checkpoint_step(number), job.checkpoint_step(number + 1), job.rand)
+        )
 
 
 class ProofRecorder:

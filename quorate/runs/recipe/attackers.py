@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorate.exchange.aggregators import configured_f, aggregator_name
+from quorate.exchange.aggregators import aggregator_name, configured_f
 from quorate.runs.recipe.recipe import Recipe
 
 
@@ -16,4 +16,7 @@ def too_many_attackers(recipe: Recipe, size: int) -> str:
         return outvoted
     if "code" in recipe.tables or adversary.f <= configured_f(aggregator):
         return ""
-    return f"{adversary.f} Byzantine workers attack, and `{aggregator_name(aggregator)}` withstands {configured_f(aggregator)}"
+    return (
+        f"{adversary.f} Byzantine workers attack, and `{aggregator_name(aggregator)}` withstands"
+        f" {configured_f(aggregator)}"
+    )

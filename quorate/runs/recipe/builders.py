@@ -18,7 +18,7 @@ from quorate.core.settings import (
     PrivacySettings,
 )
 from quorate.exchange.adversary import Adversary
-from quorate.exchange.aggregators import Aggregator, configured_f, max_byzantine, aggregator_name, runtime_arguments
+from quorate.exchange.aggregators import Aggregator, aggregator_name, configured_f, max_byzantine, runtime_arguments
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives import Collective
@@ -315,7 +315,9 @@ def select_library(privacy: PrivacySettings, library: str | None) -> PrivacySett
 def build_aggregator(tables: Mapping[str, Any], folder: Path) -> Aggregator:
     """Build a recipe's aggregator, preceded by its pre-aggregators if it has any."""
     aggregator: Aggregator = _build_aggregation_component("aggregator", tables["aggregator"], folder)
-    before = tuple(_build_aggregation_component("pre_aggregator", each, folder) for each in tables.get("pre_aggregator", ()))
+    before = tuple(
+        _build_aggregation_component("pre_aggregator", each, folder) for each in tables.get("pre_aggregator", ())
+    )
     if not before:
         return aggregator
     from quorate.exchange.aggregation import PreAggregatedRule
@@ -356,7 +358,9 @@ def _chain_codecs(codecs: Sequence[Codec]) -> Codec:
         from quorate.exchange.codecs.chain import Chain
 
         return Chain(tuple(codecs))
-    disabled = any(registry.component_name(codec) == "adaptive" and not getattr(codec, "enabled", True) for codec in codecs)
+    disabled = any(
+        registry.component_name(codec) == "adaptive" and not getattr(codec, "enabled", True) for codec in codecs
+    )
     return codecs[0] if codecs and not disabled else Identity()
 
 
@@ -386,11 +390,15 @@ def build_optimizer(table: Mapping[str, Any], folder: Path | None = None) -> Opt
     if not isinstance(table.get("name"), str):
         raise RecipeError("[optimizer] needs `name`, a class of torch.optim", 'name = "sgd"')
     settings = {key: value for key, value in table.items() if key != "name"}
-    clip = registry.convert_value("[optimizer] `clip_norm`", float | None, settings.pop("clip_norm", None), "clip_norm = 1.0")
+    clip = registry.convert_value(
+        "[optimizer] `clip_norm`", float | None, settings.pop("clip_norm", None), "clip_norm = 1.0"
+    )
     if ":" in table["name"]:
         from quorate.training.own_optimizer import OwnOptimizer
 
-        interval = registry.convert_value("[optimizer] `scheduler_interval`", int, settings.pop("scheduler_interval", 1))
+        interval = registry.convert_value(
+            "[optimizer] `scheduler_interval`", int, settings.pop("scheduler_interval", 1)
+        )
         make = registry.find("optimizer", table["name"], folder)
         return OwnOptimizer(table["name"], settings, clip, make, interval)
     optimizer = optimizer_class(table["name"])
@@ -442,5 +450,6 @@ def require_within_tolerance(aggregator: Aggregator, n: int) -> None:
     f, most = configured_f(aggregator), max_byzantine(aggregator, n)
     if f > most:
         raise RecipeError(
-            f"{aggregator_name(aggregator)} tolerates at most {most} Byzantine updates of {n}, not f = {f}", f"f = {most}"
+            f"{aggregator_name(aggregator)} tolerates at most {most} Byzantine updates of {n}, not f = {f}",
+            f"f = {most}",
         )

@@ -58,7 +58,9 @@ def cluster_text(machines: Sequence[Machine], comment: str, transport: Literal["
     shared: dict[str, str] = {}
     exceptions: dict[int, dict[str, str]] = {rank: {} for rank in range(len(machines))}
     for key, write in _WRITERS.items():
-        written = _format_grouped_values([getattr(machine, key) for machine in machines], write, _NEGLIGIBLE.get(key, 0.0))
+        written = _format_grouped_values(
+            [getattr(machine, key) for machine in machines], write, _NEGLIGIBLE.get(key, 0.0)
+        )
         known = [value for value in written if value is not None]
         if len(known) == len(machines):
             shared[key] = max(known, key=known.count)

@@ -228,7 +228,9 @@ def _component_tables(kind: str, part: Any) -> list[Any]:
         raise RecipeError(f"[{kind}] is a `{type(part).__name__}`, which is not a valid {kind}", f'{kind}="NAME"')
     for name in [name for name, value in settings.items() if kind in OF_LISTS and _is_codec(value)]:
         held = settings.pop(name)
-        inner += [table for each in (held if isinstance(held, tuple) else (held,)) for table in _component_tables(kind, each)]
+        inner += [
+            table for each in (held if isinstance(held, tuple) else (held,)) for table in _component_tables(kind, each)
+        ]
     for name, value in settings.items():
         if callable(value):
             raise RecipeError(f"[{kind}] `{name}` is an object, which a recipe can't hold", "a number or a name")

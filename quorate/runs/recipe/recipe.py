@@ -39,9 +39,9 @@ from quorate.core.settings import (
     StudySettings,
     TrainingSettings,
     UnfreezeSettings,
-    validate_settings,
     old_keys,
     table_name,
+    validate_settings,
 )
 from quorate.core.user_modules import forget_changed
 from quorate.exchange.adversary import Adversary
@@ -54,8 +54,8 @@ from quorate.runs.recipe.schema import (
     OF_LISTS,
     OF_PROGRAM,
     PARTS,
-    fill_defaults,
     component_arguments,
+    fill_defaults,
     refuse_misplaced,
     without_none,
 )
@@ -181,7 +181,9 @@ class Recipe:
         """Build the model of a task that `load_any_task` has returned, and partition its data; see `training`."""
         plan = self.plan(size)
         kind = task.workload or ("replicated" if plan.divided and not divided else plan.workload)
-        prepared: PreparedTask = registry.load_component("quorate.runs.workloads", kind)().load(self, task, size, device)
+        prepared: PreparedTask = registry.load_component("quorate.runs.workloads", kind)().load(
+            self, task, size, device
+        )
         return prepared
 
     @property
@@ -294,7 +296,11 @@ class Recipe:
         """The function that partitions the data among the workers."""
         table = dict(self.tables["partition"])
         has_own = "seed" in registry.settings(registry.find("partition", table["name"], self.folder))
-        seed = None if has_own or "seed" not in table else registry.convert_value("[partition] `seed`", Seed, table.pop("seed"))
+        seed = (
+            None
+            if has_own or "seed" not in table
+            else registry.convert_value("[partition] `seed`", Seed, table.pop("seed"))
+        )
         found: Partition = registry.build("partition", table, folder=self.folder)
         if table["name"] == "natural" and self.tables["program"]["name"] == "regression":
             found = partial(regression_recipe.divide_into_sites, found, self.tables["task"]["owner"])

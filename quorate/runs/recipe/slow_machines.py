@@ -19,7 +19,12 @@ def slowest(cluster: Cluster, size: int, rand: Rand) -> list[tuple[int, ...]]:
     A set never has more than half of all machines.
     """
     computing = _outliers(mean_speeds(cluster, size, rand))
-    links = _outliers([1 / min(cluster.machine_value(rank, "uplink"), cluster.machine_value(rank, "downlink")) for rank in range(size)])
+    links = _outliers(
+        [
+            1 / min(cluster.machine_value(rank, "uplink"), cluster.machine_value(rank, "downlink"))
+            for rank in range(size)
+        ]
+    )
     sets = dict.fromkeys(tuple(sorted(each)) for each in (computing, links, computing | links))
     return [each for each in sets if 0 < len(each) <= size / 2]
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from quorate.core.cluster import find_missing_units
-from quorate.exchange.aggregators import configured_f, is_robust, aggregator_name
+from quorate.exchange.aggregators import aggregator_name, configured_f, is_robust
 from quorate.exchange.cost_model import describe_route
 from quorate.runs import workloads
 from quorate.runs.recipe.recipe import Recipe
@@ -32,7 +32,11 @@ def essential_lines(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
 
 def summary(recipe: Recipe) -> list[tuple[str, str]]:
     """Return the (label, text) lines with which `quorate check` describes a recipe."""
-    exchange, plan, kind = recipe.exchange, recipe.plan(recipe.workers), workloads.workload_for_recipe(recipe, recipe.workers)
+    exchange, plan, kind = (
+        recipe.exchange,
+        recipe.plan(recipe.workers),
+        workloads.workload_for_recipe(recipe, recipe.workers),
+    )
     properties, name = exchange.properties, recipe.tables["program"]["name"]
     steps = f", {recipe.steps} steps" if recipe.steps is not None else ""
     steps = f", {recipe.epochs} epochs" if recipe.epochs is not None else steps
@@ -101,7 +105,7 @@ def _describe_faults(recipe: Recipe) -> list[tuple[str, str]]:
     """Return (label, text) lines on the scheduled faults, and on what happens when a worker leaves."""
     if not recipe.cluster.event:
         return []
-    from quorate.runs.engines.simulator import restarts_on_member_change, resolve_fault_schedule
+    from quorate.runs.engines.simulator import resolve_fault_schedule, restarts_on_member_change
 
     schedule = resolve_fault_schedule(recipe, recipe.workers)
     lines = [("faults", schedule.describe())] if schedule.events else []

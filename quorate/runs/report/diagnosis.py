@@ -39,7 +39,9 @@ def baselines(record: RunRecord) -> str:
         return ""
     measure = str(found.get("measure")).replace("test_", "").replace("_", " ").replace("auc", "AUC")
     bars, who = _bars(values, is_share=measure == "accuracy"), "client" if record.federated else "worker"
-    return str(macros(_TEMPLATE).baselines(bars, _baselines_caption(found, measure), who, *_class_count_table(found, who)))
+    return str(
+        macros(_TEMPLATE).baselines(bars, _baselines_caption(found, measure), who, *_class_count_table(found, who))
+    )
 
 
 def _baselines_caption(found: Mapping[str, Any], measure: str) -> str:

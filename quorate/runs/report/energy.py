@@ -9,7 +9,7 @@ from rich.table import Table
 
 from quorate.core import units
 from quorate.runs.report.run_record import RunRecord
-from quorate.runs.report.table import Cell, Column, build_terminal_table, build_ranked_rows
+from quorate.runs.report.table import Cell, Column, build_ranked_rows, build_terminal_table
 
 
 def _energy_column(title: str, full: str, key: str, write: Callable[[float | None], str]) -> Column:
@@ -43,7 +43,9 @@ def cells(records: Sequence[RunRecord]) -> list[list[Cell]]:
     currencies = {record.result.currency for record in records if "money" in record.result.energy}
     alike = {column.title: len({source for source in sources if source}) == 1 for column in COLUMNS}
     alike["money"] &= len(currencies) == 1
-    rows = build_ranked_rows(records, [column if alike[column.title] else replace(column, best=None) for column in COLUMNS])
+    rows = build_ranked_rows(
+        records, [column if alike[column.title] else replace(column, best=None) for column in COLUMNS]
+    )
     money = TITLES.index("money")
     for row, record in zip(rows, records, strict=True):
         if record.result.currency and "money" in record.result.energy:

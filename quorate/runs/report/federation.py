@@ -9,7 +9,15 @@ import numpy as np
 
 from quorate.core.units import count, plain, size, unit_of_bytes
 from quorate.runs.report.figures import COLOURS, Picture, empty_figure
-from quorate.runs.report.rounds import FATES, MODELS, Clients, Round, read_client_results, count_outcomes, read_run_rounds
+from quorate.runs.report.rounds import (
+    FATES,
+    MODELS,
+    Clients,
+    Round,
+    count_outcomes,
+    read_client_results,
+    read_run_rounds,
+)
 from quorate.runs.report.run_record import Floats, RunRecord
 
 COLUMNS = 200  # at most so many bars: more rounds, or clients, are added up

@@ -19,7 +19,7 @@ from markupsafe import Markup
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, suggestion
 from quorate.core.extras import require
 from quorate.runs.report.figures import COLOURS, COSTS, metric_curve
-from quorate.runs.report.lines import LABELS, spread_labels, band
+from quorate.runs.report.lines import LABELS, band, spread_labels
 from quorate.runs.report.run_record import RunRecord, load, name_methods
 
 SIZE = (3.4, 2.2)  # inches: a column of most conferences
@@ -155,7 +155,9 @@ def _label_lines(axes: Any, ends: Sequence[tuple[float, str, str]]) -> None:
         )  # fmt: skip
 
 
-def _accessible_description(methods: Mapping[str, Sequence[RunRecord]], measure: str, title: str, cost: str) -> tuple[str, str]:
+def _accessible_description(
+    methods: Mapping[str, Sequence[RunRecord]], measure: str, title: str, cost: str
+) -> tuple[str, str]:
     """Return a title and a description for readers who can't see the figure."""
     told = []
     for name, runs in methods.items():

@@ -118,7 +118,9 @@ def curves(records: Sequence[RunRecord], names: Sequence[str]) -> Picture:
         largest = max((point[cost.key] for record in records for point in record.metrics), default=0.0)
         unit = cost.unit(largest)
         for row, (name, parts) in enumerate(rows.items(), start=1):
-            lines = list(_chart_traces(methods, parts, rows, cost, unit.worth)) + _baseline_line(records, name, largest / unit.worth)
+            lines = list(_chart_traces(methods, parts, rows, cost, unit.worth)) + _baseline_line(
+                records, name, largest / unit.worth
+            )
             for line in lines:
                 shown = line.hoverinfo != "skip" and column == 1 and not _is_in_legend(figure, line.name)
                 figure.add_trace(line.update(showlegend=shown), row=row, col=column)
@@ -201,7 +203,10 @@ def _curves_as_table(
     parts = [part for each in rows.values() for part in each]
     if sum(map(len, methods.values())) > 1:
         heads = ["run", *(part.title for part in parts)]
-        return [heads, *([name, *(_format_final_value(runs, part.key) for part in parts)] for name, runs in methods.items())]
+        return [
+            heads,
+            *([name, *(_format_final_value(runs, part.key) for part in parts)] for name, runs in methods.items()),
+        ]
     (record,) = next(iter(methods.values()))
     evaluated = [point for point in record.metrics if "test_loss" in point or "accuracy" in point] or record.metrics
     chosen = [evaluated[i] for i in sorted({*np.linspace(0, len(evaluated) - 1, ROWS).round().astype(int).tolist()})]
@@ -311,7 +316,12 @@ PAINT = {"computing": "#0072b2", "sending": "#e69f00", "waiting": "#c9ced6"}
 
 def pictures(trace: Trace, *, virtual: bool, federated: bool = False) -> list[Picture]:
     """Draw the timeline, times and traffic of a trace's workers; in a federation, the last one is the server."""
-    drawn = [draw_timeline(trace, virtual=virtual), draw_worker_times(trace), draw_worker_traffic(trace), draw_traffic_matrix(trace)]
+    drawn = [
+        draw_timeline(trace, virtual=virtual),
+        draw_worker_times(trace),
+        draw_worker_traffic(trace),
+        draw_traffic_matrix(trace),
+    ]
     return [_relabel_as_clients(picture, trace.size - 1) for picture in drawn] if federated else drawn
 
 
@@ -366,13 +376,17 @@ def draw_timeline(trace: Trace, *, virtual: bool) -> Picture:
         )
     ticks = [f"{rank:.0f}" for rank in shown]
     clock = "virtual time" if virtual else "wall time"
-    figure.update_xaxes(title_text=f"{clock} ({unit.sign})", range=[0, _initial_zoom_end(trace, shown, end) / unit.worth])
+    figure.update_xaxes(
+        title_text=f"{clock} ({unit.sign})", range=[0, _initial_zoom_end(trace, shown, end) / unit.worth]
+    )
     figure.update_yaxes(
         title_text="rank", range=[len(shown) - 0.5, -0.5], fixedrange=True, showgrid=False, zeroline=False
     )
     figure.update_yaxes(tickmode="array", tickvals=list(range(len(shown))), ticktext=ticks, tickfont_size=10)
     figure.update_layout(hovermode="closest")
-    return Picture(title, figure, _timeline_caption(trace, len(known), len(shown), end, _initial_zoom_end(trace, shown, end)))
+    return Picture(
+        title, figure, _timeline_caption(trace, len(known), len(shown), end, _initial_zoom_end(trace, shown, end))
+    )
 
 
 def draw_worker_times(trace: Trace) -> Picture:
@@ -382,7 +396,9 @@ def draw_worker_times(trace: Trace) -> Picture:
         return Picture(title, None, "There is nothing to draw: the trace holds no workers.")
     measures = {kind: [getattr(worker, f"{kind}_seconds") for worker in trace.workers] for kind in KINDS}
     unit = unit_of_seconds(max(map(sum, zip(*measures.values(), strict=True))))
-    figure = _worker_bar_chart(trace, {kind: (values, PAINT[kind]) for kind, values in measures.items()}, unit.worth, unit.sign)
+    figure = _worker_bar_chart(
+        trace, {kind: (values, PAINT[kind]) for kind, values in measures.items()}, unit.worth, unit.sign
+    )
     figure.update_layout(barmode="stack")
     figure.update_yaxes(title_text=f"time ({unit.sign})")
     reading = (
@@ -399,7 +415,9 @@ def draw_worker_traffic(trace: Trace) -> Picture:
         return Picture(title, None, "There is nothing to draw: no worker sent or received anything.")
     sent, received = ([getattr(w, f"{way}_bytes") for w in trace.workers] for way in ("sent", "received"))
     unit = unit_of_bytes(max(sent + received))
-    figure = _worker_bar_chart(trace, {"sent": (sent, "#d55e00"), "received": (received, "#56b4e9")}, unit.worth, unit.sign)
+    figure = _worker_bar_chart(
+        trace, {"sent": (sent, "#d55e00"), "received": (received, "#56b4e9")}, unit.worth, unit.sign
+    )
     figure.update_layout(barmode="group")
     figure.update_yaxes(title_text=f"bytes ({unit.sign})")
     reading = "Two bars per worker over the whole run. A bar far above the others is a bottleneck of the network."

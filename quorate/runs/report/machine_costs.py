@@ -9,7 +9,7 @@ from rich.table import Table
 
 from quorate.core import units
 from quorate.runs.report.run_record import RunRecord
-from quorate.runs.report.table import Cell, Column, build_terminal_table, build_ranked_rows
+from quorate.runs.report.table import Cell, Column, build_ranked_rows, build_terminal_table
 
 
 def cost(record: RunRecord, role: str, measure: str) -> float | None:

@@ -137,7 +137,10 @@ def _list_costs(record: RunRecord) -> dict[str, str]:
 def _summary(record: RunRecord) -> str:
     """Describe a run in a few words: its program, number of workers and engine."""
     number, who = _format_fact(record, "workers"), "client" if record.federated else "worker"
-    return f"{_format_fact(record, 'program')} with {number} {who}{'' if number == '1' else 's'} on {_format_fact(record, 'engine')}"
+    return (
+        f"{_format_fact(record, 'program')} with {number} {who}{'' if number == '1' else 's'} on"
+        f" {_format_fact(record, 'engine')}"
+    )
 
 
 def _cards(record: RunRecord) -> list[tuple[str, str]]:

@@ -98,10 +98,15 @@ def _parse_round(raw: Mapping[str, Any]) -> Round:
     for fate in FATES:
         entries = raw[fate]
         if fate in ("refused", "gone"):
-            why += [(_parse_client_number(each["client"]), str(each["why"])[:200], each.get("hostile") is True) for each in entries]
+            why += [
+                (_parse_client_number(each["client"]), str(each["why"])[:200], each.get("hostile") is True)
+                for each in entries
+            ]
             entries = [each["client"] for each in entries]
         fates[fate] = tuple(_parse_client_number(each) for each in entries)
-    excluded = tuple((_parse_client_number(each["client"]), str(each["why"])[:200]) for each in raw["refused"] if each.get("final"))
+    excluded = tuple(
+        (_parse_client_number(each["client"]), str(each["why"])[:200]) for each in raw["refused"] if each.get("final")
+    )
     up, down = _parse_non_negative(raw["bytes_up"]), _parse_non_negative(raw["bytes_down"])
     return Round(_parse_non_negative(raw["round"]), fates, tuple(why), up, down, excluded)
 

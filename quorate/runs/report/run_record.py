@@ -163,7 +163,9 @@ def load(folder: Path) -> RunRecord:
     return RunRecord(
         folder=folder.resolve(),
         facts=facts,
-        result=_result_from_metrics(points) if outcome is None else _parse_result(_require_object(outcome, folder / "run.json"), folder),
+        result=_result_from_metrics(points)
+        if outcome is None
+        else _parse_result(_require_object(outcome, folder / "run.json"), folder),
         recipe=read_text_leniently(recipe) if recipe.is_file() else "",
         metrics=points,
         trace=_read_trace(trace) if trace.is_file() else None,
@@ -320,7 +322,9 @@ def _read_trace(path: Path) -> Trace:
     passes: dict[str, list[Any]] = {}
     for entry in _require_list(timeline.get("passes"), path):
         if not isinstance(entry, list) or len(entry) != 6:
-            raise _damaged_file_error(path, f"a pass must be [rank, kind, part, micro-batch, start, end], got {str(entry)[:80]}")
+            raise _damaged_file_error(
+                path, f"a pass must be [rank, kind, part, micro-batch, start, end], got {str(entry)[:80]}"
+            )
         if isinstance(entry[1], str) and entry[1] in PASSES:
             passes.setdefault(entry[1], []).append((entry[0], *entry[2:]))
     links = _parse_number_rows(_require_list(raw.get("links"), path), 4, path)

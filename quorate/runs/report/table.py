@@ -194,7 +194,11 @@ def _notes(
         yield "a range means the target was reached between two evaluations; a smaller `evaluate` narrows it"
     objectives = [record.facts.get("objective") for record in records]
     if {"samples", "workers"} <= {*objectives}:
-        alike = [name for name, objective in zip(unique_run_names(records), objectives, strict=True) if objective == "workers"]
+        alike = [
+            name
+            for name, objective in zip(unique_run_names(records), objectives, strict=True)
+            if objective == "workers"
+        ]
         yield f"{', '.join(alike)}: all workers count equally; in the other runs, by their numbers of samples"
 
 

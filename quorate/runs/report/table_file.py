@@ -90,7 +90,9 @@ def latex(heads: Sequence[str], rows: Sequence[Sequence[Cell]], notes: Sequence[
     lines = [" & ".join(_escape_text(head, _LATEX) for head in heads)]
     lines += [" & ".join(_format_cell(cell, _LATEX, r"\textbf{{{}}}") for cell in row) for row in rows]
     body = " \\\\\n".join([f"{lines[0]} \\\\ \\hline\n{lines[1]}", *lines[2:]])
-    comments = "".join(f"% {_escape_text(note, {'^': _LATEX['^']})}\n" for note in notes)  # TeX reads ^^M as a line's end
+    comments = "".join(
+        f"% {_escape_text(note, {'^': _LATEX['^']})}\n" for note in notes
+    )  # TeX reads ^^M as a line's end
     return f"\\begin{{tabular}}{{l{'r' * (len(heads) - 1)}}}\n{body}\n\\end{{tabular}}\n{comments}"
 
 

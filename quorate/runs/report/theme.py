@@ -55,7 +55,9 @@ STYLE = (
     f"\n{use_theme_colours(_STYLE)}"
 )
 STUDY_STYLE = use_theme_colours(_STUDY_STYLE) + "".join(
-    f'.study [{paint}="{colour}"] {{ {paint}: {use_theme_colours(colour)}; }}\n' for colour in DARK for paint in ("fill", "stroke")
+    f'.study [{paint}="{colour}"] {{ {paint}: {use_theme_colours(colour)}; }}\n'
+    for colour in DARK
+    for paint in ("fill", "stroke")
 )
 """The additional style of a page with a study. Its figures keep light colours in attributes, for the saved files."""
 SCRIPT = f"const DARK = {json.dumps(DARK)};\n{_SCRIPT}"

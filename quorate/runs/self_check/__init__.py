@@ -222,7 +222,9 @@ class _Comparison:
         if all(isinstance(each, Difference) and not each.problem for each in known.values() if each is not None):
             outer = next(each for each in known.values() if each is not None)
             return self._record_results([(each, known.get(each, outer)) for each in paths], recipe)
-        return self._record_results([(each, known[each] if each in known else self._compare(each)) for each in paths], recipe)
+        return self._record_results(
+            [(each, known[each] if each in known else self._compare(each)) for each in paths], recipe
+        )
 
     def _compare(self, path: Path) -> Difference | str | None:
         """Return how a path differs, or why it could not be computed; None if the run does not take it."""
@@ -277,7 +279,9 @@ class _Comparison:
             self.findings.warnings += [] if warning in self.findings.warnings else [warning]
             return
         if is_coupled:
-            raise SelfCheckError(f"{_describe_difference(path, found)}: {_COUPLED}", f"{path.hint}; {_DECLARE}; {_ANYWAY}")
+            raise SelfCheckError(
+                f"{_describe_difference(path, found)}: {_COUPLED}", f"{path.hint}; {_DECLARE}; {_ANYWAY}"
+            )
         raise SelfCheckError(_describe_difference(path, found), "; ".join(filter(None, [path.hint, _ANYWAY])))
 
     @cached_property

@@ -171,7 +171,9 @@ def step_privately(trial: Trial) -> Step:
     with trial.isolate():
         training = trial.prepare()
         private = PrivateGradient(training.gradient, 1e30, 0.0, len(trial.samples), system_randomness())
-        _, gradient = private.compute_for_examples(training.initial(), *trial.samples.take(trial.batch.indices, trial.rand))
+        _, gradient = private.compute_for_examples(
+            training.initial(), *trial.samples.take(trial.batch.indices, trial.rand)
+        )
         return Step(None, project_flat(training.layout, training.initial() - trial.lr * gradient), True)
 
 
@@ -195,7 +197,9 @@ def step_program(trial: Trial, recipe: Recipe, size: int) -> Step:
         )
         simulator = Simulator(setup.ranks, rand=training.rand, recorder=recorder)
         returned = simulator.run(lambda node: program(node, training, exchange))
-        parameters = project_all(_join_model_parts(returned)) if plan.divided else project_flat(training.layout, returned[0])
+        parameters = (
+            project_all(_join_model_parts(returned)) if plan.divided else project_flat(training.layout, returned[0])
+        )
     has_server = setup.ranks > trainers and not plan.divided  # which knows only a part of the loss
     return Step(fmean(recorder.losses) if recorder.losses and not has_server else None, parameters)
 

@@ -29,7 +29,11 @@ def select_samples(data: Data, among: Tensor, count: int, rand: Rand) -> Data:
     batch = data.take(positions, rand, _STREAM)
     if not (_has_rows(batch, count) and _has_rows(data.take(positions[:1], rand, _STREAM), 1)):
         return _ReadAgain(data, positions, rand)
-    return _Collated(*_index_nested(batch, _pick_varied_targets(batch[1], count))) if isinstance(batch[1], Tensor) else _Collated(*batch)
+    return (
+        _Collated(*_index_nested(batch, _pick_varied_targets(batch[1], count)))
+        if isinstance(batch[1], Tensor)
+        else _Collated(*batch)
+    )
 
 
 class _Collated(Data):

@@ -118,7 +118,11 @@ class Follower:
         """Warn that the tracker has a problem, at most once per run."""
         if not self._has_warned:
             self._has_warned = True
-            later = "the same command" if self._group else f"`quorate resume {quote_path(self._given)} --track {self._name}`"
+            later = (
+                "the same command"
+                if self._group
+                else f"`quorate resume {quote_path(self._given)} --track {self._name}`"
+            )
             warn(
                 f"the tracker `{self._name}` {problem}. Training is not affected; later, {later} sends what is missing"
             )

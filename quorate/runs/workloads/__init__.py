@@ -164,7 +164,9 @@ class Workload:
             whole: whether these are all ranks.
         """
 
-    def join_saved_parameters(self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool) -> Any:
+    def join_saved_parameters(
+        self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool
+    ) -> Any:
         """Return the parameters of the whole model, or their digest, after all processes have saved their parts.
 
         Args:
@@ -177,7 +179,9 @@ class Workload:
         """Return the completed steps and the latest parameters (d,) of an unfinished run; None if they are unknown."""
         return None
 
-    def trained_parameters(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
+    def trained_parameters(
+        self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None
+    ) -> Tensor:
         """Return the parameters (d,) of a finished run's model, or of a client's personal model.
 
         Args:

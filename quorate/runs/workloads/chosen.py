@@ -86,7 +86,10 @@ def _equivalent_fixed_recipe(recipe: Recipe, size: int, training: PreparedTask) 
     """Return a recipe equivalent to the initially chosen strategy, with its number of workers and prepared task."""
     assert isinstance(training, Training)
     way, given = initial_strategy(recipe, size, training), recipe.tables["program"]
-    tables, program = minimal_tables(recipe), {"name": "synchronous_sgd", "steps": recipe.steps, "batch": given["batch"]}
+    tables, program = (
+        minimal_tables(recipe),
+        {"name": "synchronous_sgd", "steps": recipe.steps, "batch": given["batch"]},
+    )
     if not way.uses_all:
         members = way.members(size)
         others = [rank for rank in range(size) if rank not in members]

@@ -36,9 +36,13 @@ class Columns(Replicated):
         """Merge the layers of this process's parties into one parameter vector (d,)."""
         return merge_party_parameters(returned)
 
-    def trained_parameters(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
+    def trained_parameters(
+        self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None
+    ) -> Tensor:
         """Return the run's parameters, completed with the other parties' layers from their files in the run folder."""
-        return load_all_party_layers(run, training, super().trained_parameters(run, recipe, training, parameters, client))
+        return load_all_party_layers(
+            run, training, super().trained_parameters(run, recipe, training, parameters, client)
+        )
 
     def save(
         self, where: Path, ranks: Sequence[int], returned: Sequence[Any], training: PreparedTask, whole: bool
@@ -47,7 +51,9 @@ class Columns(Replicated):
         if not whole and ranks[0]:
             run_folder.save_parameters(where, returned[0], training.layout, rank=ranks[0])
 
-    def join_saved_parameters(self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool) -> Any:
+    def join_saved_parameters(
+        self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool
+    ) -> Any:
         """Add the layers of the parties that have written to the same folder."""
         return parameters if whole else join_parameters(where, parameters, training.layout, size)
 

@@ -65,7 +65,9 @@ class Divided(Replicated):
         for rank, part in zip(ranks, returned, strict=True):
             model_parts.save_part(where, rank, part)
 
-    def join_saved_parameters(self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool) -> str:
+    def join_saved_parameters(
+        self, where: Path, size: int, parameters: Any, training: PreparedTask, whole: bool
+    ) -> str:
         """Join the files of all ranks, and return the digest of the model."""
         assert isinstance(training, DividedTraining)
         return model_parts.join_parts(where, training.layout, training.tied)

@@ -126,7 +126,9 @@ class Federated(Replicated):
         parameters = None if found is None else found.shared.get("parameters")
         return (found.step, parameters) if found is not None and isinstance(parameters, Tensor) else None
 
-    def trained_parameters(self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None) -> Tensor:
+    def trained_parameters(
+        self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None
+    ) -> Tensor:
         if client is None:
             return parameters
         from quorate.runs.federation.personal_models import load_personal_parameters

@@ -42,10 +42,15 @@ class Regression(Federated):
     def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
         if about != "readers":
             return []
-        return description.describe_federation(recipe, about) + [("warning", each) for each in description.describe_weak_settings(recipe)]
+        return description.describe_federation(recipe, about) + [
+            ("warning", each) for each in description.describe_weak_settings(recipe)
+        ]
 
     def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
-        return [("warning" if isinstance(each, Problem) else "model", each) for each in self.describe_expected_effects(recipe, training)]
+        return [
+            ("warning" if isinstance(each, Problem) else "model", each)
+            for each in self.describe_expected_effects(recipe, training)
+        ]
 
     def describe_expected_effects(self, recipe: Recipe, training: PreparedTask) -> list[str]:
         """Return a description of the regression model, and a warning if the sites are not real ones."""
@@ -90,7 +95,9 @@ class Regression(Federated):
         if training.task.train.absent:
             raise NotForecast("the number of rounds depends on the rows, which are not here")
         trace, clients = Trace(size + 1), make_client(recipe.program, training, recipe.exchange, size)
-        found = build_federation_simulator(recipe, clients, trace=trace).run(build_program(recipe, size, training, recipe.exchange))
+        found = build_federation_simulator(recipe, clients, trace=trace).run(
+            build_program(recipe, size, training, recipe.exchange)
+        )
         return forecast_from_trace(recipe, trace.summary(), (f"the fit takes {found.fit.rounds} rounds",))
 
     def forecast_memory(self, recipe: Recipe, size: int, training: PreparedTask) -> None:

@@ -137,7 +137,9 @@ class Handler(RequestHandler):
         if (rows := request_body.find_rows(body)) is not None:
             answer, more = endpoint.service.predict_rows(rows)
             return prediction_to_json(answer) | more
-        return prediction_to_json(endpoint.service.predict(request_body.read(body, MAX_BODY, endpoint.service.floating)))
+        return prediction_to_json(
+            endpoint.service.predict(request_body.read(body, MAX_BODY, endpoint.service.floating))
+        )
 
     def refuse(self, refused: Refused) -> None:
         """Send a JSON error response for a refused request, and close the connection."""

@@ -165,7 +165,15 @@ def serve_device_tier(
     with _open_tier("device", final, following, log) as tier:
         service = Service(final, lambda x: tier.compute(x, 0, len(x)), settings._replace(workers=_UNDER_WAY))
         try:
-            yield Running("device", run, _model_digest(final), service.latencies, service.waiting, service, link=_next_tier_link(tier))
+            yield Running(
+                "device",
+                run,
+                _model_digest(final),
+                service.latencies,
+                service.waiting,
+                service,
+                link=_next_tier_link(tier),
+            )
         finally:
             service.close()
 

@@ -27,9 +27,9 @@ from quorate.serving.generation.protocol import (
     Hello,
     Hold,
     channel_options,
+    count_rows,
     frame_hidden_states,
     parse_hidden_states,
-    count_rows,
 )
 from quorate.tasks.language.generation import OneMachine
 from quorate.tasks.language.model import LanguageModel

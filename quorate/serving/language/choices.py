@@ -101,7 +101,9 @@ class TextChoices:
         given = tokens.spell(prompt.tokens) if prompt.text is None else prompt.text
         decoder, offset, done = Decoder(tokens.decode, prompt.tokens), len(given), 0
         echoes = self.request.echo
-        for piece in _merge_pieces(generate_text(self._model, prompt.tokens, sampling, stream), not self.request.stream):
+        for piece in _merge_pieces(
+            generate_text(self._model, prompt.tokens, sampling, stream), not self.request.stream
+        ):
             logprobs: Json | None = None
             if sampling.logprobs is not None:
                 logprobs = {"tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": []}

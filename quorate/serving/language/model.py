@@ -49,7 +49,9 @@ def load_part(run: Path, held: Held) -> LanguageModel:
         QuorateError: if the run has not finished, or its parameters don't fit the model.
     """
     if run_folder.read(run)["status"] != "finished":
-        raise RunError(f"`{run}` has not finished, so its model can't be divided yet", f"quorate resume {quote_path(run)}")
+        raise RunError(
+            f"`{run}` has not finished, so its model can't be divided yet", f"quorate resume {quote_path(run)}"
+        )
     build: Any = run_folder.read_run_recipe(run).task(None).model
     model: LanguageModel = build(held=held)
     state, path = model.state_dict(), run / PARAMETERS

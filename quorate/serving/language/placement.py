@@ -76,7 +76,9 @@ def measure_costs(run: Path, timed: bool) -> Costs:
     """
     part = model.load_part(run, Held(frozenset([0]), ends=True))
     model.require_divisible(run, part)
-    one, none = (_count_parameters_and_bytes(model.load_part(run, Held(frozenset(each), ends=False))) for each in ([0], []))
+    one, none = (
+        _count_parameters_and_bytes(model.load_part(run, Held(frozenset(each), ends=False))) for each in ([0], [])
+    )
     block, block_bytes = one[0] - none[0], one[1] - none[1]
     whole = _count_parameters_and_bytes(part)
     ends, read = whole[0] - block, (block_bytes, whole[1] - block_bytes)
@@ -137,7 +139,11 @@ def _fastest_division(costs: Costs, tiers: Sequence[Tier], most: Sequence[int], 
         found = dict[int, tuple[float, tuple[int, ...]]]()
         for given, (seconds, before) in best.items():
             for its in range(min(most[number], costs.blocks - given), -1, -1):
-                total = seconds + its * costs.block.seconds_on(tier) + (_round_trip_seconds(costs, tiers, number) if its else 0.0)
+                total = (
+                    seconds
+                    + its * costs.block.seconds_on(tier)
+                    + (_round_trip_seconds(costs, tiers, number) if its else 0.0)
+                )
                 if total < found.get(given + its, (inf, ()))[0]:
                     found[given + its] = total, (*before, its)
         best = found
@@ -209,7 +215,9 @@ def placed(run: Path, tiers: Sequence[Tier]) -> Placed:
     placement = to_placement(division, tiers)
     rows = dict[str, float]()
     if _block_capacity(costs, tiers, 0) == costs.blocks:
-        rows[f"all on {tiers[0].name}"] = 1 / (costs.ends.seconds_on(tiers[0]) + costs.blocks * costs.block.seconds_on(tiers[0]))
+        rows[f"all on {tiers[0].name}"] = 1 / (
+            costs.ends.seconds_on(tiers[0]) + costs.blocks * costs.block.seconds_on(tiers[0])
+        )
     rows["this plan"] = 1 / division.seconds
     facts = {"placement": placement.model_dump(mode="json"), "tokens_per_second": rows}
     return Placed(plan.write(run, placement), rows, _describe_placement(placement), facts)

@@ -73,7 +73,9 @@ def _batches(data: Data, indices: Tensor) -> Iterator[tuple[Any, Tensor]]:
 
 
 @torch.no_grad()
-def _forward_units(units: ModelUnits, x: Any, exchange: Exchange, sent: Collection[int]) -> Iterator[tuple[int, Activations]]:
+def _forward_units(
+    units: ModelUnits, x: Any, exchange: Exchange, sent: Collection[int]
+) -> Iterator[tuple[int, Activations]]:
     """Run a batch through the units, yielding each unit's number and output; inputs of `sent` units pass the codec."""
     for number, unit in enumerate(units.modules.values()):
         if number in sent:

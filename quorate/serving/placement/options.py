@@ -67,7 +67,9 @@ class Plan:
             objective=self.objective,
             tiers=tuple(TierUnits(name=tier.name, units=its) for tier, its in zip(self.tiers, names, strict=True)),
             codec=best.codec if best.sent else None,
-            exits=tuple(Exit(after=name, threshold=best.threshold, weights=exits.exit_file_name(name)) for name in best.exits),
+            exits=tuple(
+                Exit(after=name, threshold=best.threshold, weights=exits.exit_file_name(name)) for name in best.exits
+            ),
             seconds=best.forecast.seconds,
         )
 

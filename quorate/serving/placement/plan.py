@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from quorate.core.errors import DataError
-from quorate.core.files import read_bounded, quote_path, write_json
+from quorate.core.files import quote_path, read_bounded, write_json
 
 FILE = "placement.json"
 _MOST = 1 << 24  # bytes

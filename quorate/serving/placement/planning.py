@@ -27,13 +27,13 @@ from quorate.exchange.exchange import Exchange
 from quorate.runs.final_model import Final
 from quorate.serving.placement import exits
 from quorate.serving.placement.activation_messages import build_activation_exchange, encode_and_decode, sent_bytes
-from quorate.serving.placement.answers import Answers, activations, answer, least_threshold, accuracy_loss_bound
+from quorate.serving.placement.answers import Answers, accuracy_loss_bound, activations, answer, least_threshold
 from quorate.serving.placement.exits import ExitHead
 from quorate.serving.placement.forecast import Costs
-from quorate.serving.placement.model_units import ModelUnits, Work, time_function, split_into_units
+from quorate.serving.placement.model_units import ModelUnits, Work, split_into_units, time_function
 from quorate.serving.placement.options import Option, Plan
 from quorate.serving.placement.plan import Objective
-from quorate.training.activations import activation_tensors, activation_bytes
+from quorate.training.activations import activation_bytes, activation_tensors
 from quorate.training.gradient import apply
 
 _SAMPLES = 2_000  # of the test data for the choice, and as many for the report, at most
@@ -273,7 +273,9 @@ def _exit_candidates(units: ModelUnits, seconds: Sequence[float]) -> list[int]:
     for unit, its in enumerate(seconds[:-1]):
         passed += its
         output, part = units.shapes[unit + 1], int(_EXITS * passed / total) if total else 0
-        if exits.can_attach_exit(output) and (part not in found or activation_bytes(output) <= activation_bytes(units.shapes[found[part] + 1])):
+        if exits.can_attach_exit(output) and (
+            part not in found or activation_bytes(output) <= activation_bytes(units.shapes[found[part] + 1])
+        ):
             found[part] = unit
     return sorted(found.values())
 

@@ -95,7 +95,9 @@ def simulate(final: Final, x: Tensor, cluster: Cluster | None = None) -> Simulat
     for part in x.split(offered.batch):  # the servers can't notice values out of range
         batch_size(final.module, part.to(next(final.module.parameters(), part).dtype))
     trace = Trace(RANKS)
-    simulator = Simulator(RANKS, _with_measured_speed(cluster or run_folder.read_run_recipe(final.run).cluster), trace=trace)
+    simulator = Simulator(
+        RANKS, _with_measured_speed(cluster or run_folder.read_run_recipe(final.run).cluster), trace=trace
+    )
     given: dict[int, Tensor | Offer] = {CLIENT: x, OWNER: offered}
     outcomes: list[Outcome] = simulator.run(lambda node: private_prediction(node, given.get(node.rank)))
     classes = outcomes[CLIENT].classes

@@ -34,9 +34,9 @@ from quorate.serving.tiers.protocol import (
     AnswerHeader,
     Description,
     channel_options,
+    model_mismatch,
     output_message,
     pack,
-    model_mismatch,
     unpack,
 )
 

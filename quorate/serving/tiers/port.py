@@ -36,9 +36,9 @@ from quorate.serving.tiers.protocol import (
     Description,
     activation_limit,
     channel_options,
+    model_mismatch,
     output_message,
     pack,
-    model_mismatch,
     unpack,
 )
 from quorate.serving.tiers.tier import Tier
@@ -174,7 +174,9 @@ class TierPort:
         start, codec = units.index(header.start), self._codec(header.codec)
         like = units.like(header.samples, start)
         if activation_bytes(like) > self._limit:
-            raise RunError(f"{header.samples} samples are too many: their activations have {activation_bytes(like)} bytes")
+            raise RunError(
+                f"{header.samples} samples are too many: their activations have {activation_bytes(like)} bytes"
+            )
         messages = unpack(header.tensors, content, codec.emits(like, header.samples))
         activations = codec.decode(messages, like, header.samples)
         return self.batcher.submit(_Task(activations, start, header.samples))

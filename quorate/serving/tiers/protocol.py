@@ -16,7 +16,7 @@ from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
 from quorate.network import channels
 from quorate.network.frames import MAX_CHUNK, Digest, Id, MalformedMessage, MessageHeader, Name, Specs, frame
-from quorate.network.serialization import Blob, byte_ranges, deserialize, describe_mismatch
+from quorate.network.serialization import Blob, byte_ranges, describe_mismatch, deserialize
 from quorate.training.activations import activation_bytes
 from quorate.training.inference_units import InferenceUnits
 

@@ -138,7 +138,12 @@ def page(title: str, lead: str, parts: Sequence[str], annex: str = "") -> str:
     foot = f"Written by Quorate {VERSION} on {day(now.isoformat())} at {now:%H:%M}, from what this site has recorded."
     foot += " All times are in UTC (coordinated universal time). This page is not legal advice."
     lead += ". Technical terms are explained at the end."
-    values = {"heading": _to_markup(title), "lead": _to_markup(lead), "content": Markup(body + terms(body)), "foot": foot}
+    values = {
+        "heading": _to_markup(title),
+        "lead": _to_markup(lead),
+        "content": Markup(body + terms(body)),
+        "foot": foot,
+    }
     return render_page(title, "sites/officer/templates/page.html", charts=False, annex=Markup(annex), **values)
 
 

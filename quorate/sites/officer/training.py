@@ -135,7 +135,10 @@ def _has_features(found: Processing) -> bool:
 
 def _readers_section(found: Processing) -> str:
     """Render the section "Who could read what"."""
-    rows = [(_PARTIES.get(who, who.capitalize()), page.strip_recipe_details(what)) for who, what in found.training.readers.items()]
+    rows = [
+        (_PARTIES.get(who, who.capitalize()), page.strip_recipe_details(what))
+        for who, what in found.training.readers.items()
+    ]
     note = "Here, a client is a site that takes part, and a sample is a row."
     return page.section("Who could read what", page.table(("Who", "What"), rows), page.paragraph(note))
 
@@ -146,7 +149,11 @@ def _protection_section(subject: Subject, found: Processing) -> str:
     decided = training.approver or "the site's rules"
     rows = [
         ("Encrypted connections", "Yes. Nobody on the way can read or change a message (TLS with certificates)."),
-        *(_update_protection_rows(found, subject.compute_epsilon(training.id)) if found.updates or not found.statistics else ()),
+        *(
+            _update_protection_rows(found, subject.compute_epsilon(training.id))
+            if found.updates or not found.statistics
+            else ()
+        ),
         *_statistics_protection_rows(found),
         ("Control by this site", f"Accepted by {decided} on {page.day_and_time(training.decided)}."),
         ("Software", f"Quorate {training.quorate}" if training.quorate else "Quorate; the version was not recorded"),
@@ -234,7 +241,10 @@ def _audit_results(data: str, found: Processing) -> Iterator[str]:
         if found.model is not None and found.folder is not None:
             given = f" --data {quote_path(data)}" if data else ""
             yield page.commands(
-                [f"quorate audit {quote_path(found.model.absolute())}{given} --out {quote_path(found.folder.absolute() / AUDIT)}"]
+                [
+                    f"quorate audit {quote_path(found.model.absolute())}{given} --out"
+                    f" {quote_path(found.folder.absolute() / AUDIT)}"
+                ]
             )
         return
     rows = [("By guessing", _percent(_GUESSING))]

@@ -52,7 +52,9 @@ def write(home: Path, day: str, person: str = "", to: Path | None = None) -> Pat
     parts = [
         page.section("In short", page.paragraph(_summary(learnt, withdrawn))),
         page.section(
-            "1. Which trainings used the data", *_trainings_section(found, withdrawn, person), subject.render_unrecorded_runs(_UNRECORDED)
+            "1. Which trainings used the data",
+            *_trainings_section(found, withdrawn, person),
+            subject.render_unrecorded_runs(_UNRECORDED),
         ),
         page.section("2. Stop the use", *_stop_use_section(site, affected, rows, person)),
         page.section("3. Delete", *_deletion_section(site, affected)),
@@ -88,7 +90,9 @@ def _find_person_in_file(path: Path, person: str, column: str) -> list[str]:
 def _was_person_included(found: Processing, rows: Mapping[str, Sequence[str]]) -> str:
     """Return whether a training run used a person's rows: "yes", "no" or "unknown"."""
     files = found.training.files
-    unchanged = [name for name, digest in files.items() if name in rows and digest and file_sha256(Path(name)) == digest]
+    unchanged = [
+        name for name, digest in files.items() if name in rows and digest and file_sha256(Path(name)) == digest
+    ]
     if any(rows[name] for name in unchanged):
         return "yes"
     return "no" if files and len(unchanged) == len(files) else "unknown"
@@ -126,7 +130,9 @@ def _trainings_section(found: Sequence[tuple[Processing, str]], withdrawn: date,
     return [page.table(("Training", "When", "Used the data", "Before or after"), rows), page.paragraph(note)]
 
 
-def _stop_use_section(site: Site, affected: Sequence[Processing], rows: Mapping[str, Sequence[str]], person: str) -> list[str]:
+def _stop_use_section(
+    site: Site, affected: Sequence[Processing], rows: Mapping[str, Sequence[str]], person: str
+) -> list[str]:
     """Render the HTML steps that stop further use of the data."""
     files = dict.fromkeys(name for each in affected for name in each.training.files)
     where = [(name, _describe_rows_to_delete(rows.get(name), person)) for name in files]

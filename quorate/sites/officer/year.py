@@ -10,7 +10,7 @@ from quorate.core import units
 from quorate.core.files import quote_path
 from quorate.sites.officer import page
 from quorate.sites.officer.page import Cell, number
-from quorate.sites.officer.processing import Processing, total_bytes, is_sent_in_year, parse_timestamp
+from quorate.sites.officer.processing import Processing, is_sent_in_year, parse_timestamp, total_bytes
 from quorate.sites.officer.site_sections import Subject, render_message_summary, who_refused
 from quorate.sites.site.exit_gate import ENCRYPTED_ROWS
 
@@ -42,7 +42,9 @@ def year_page(subject: Subject, chosen: Sequence[Processing], year: int, referen
         page.section("Trainings that used this site's data", *_register(subject, took_part)),
         page.section("Trainings that did not use this site's data", _unused_trainings_table(others)),
         page.section("Epsilon by month", _epsilon_by_month(subject, took_part, year), subject.limits()),
-        page.section("What left this site", render_message_summary(messages), page.paragraph(reference if messages else "")),
+        page.section(
+            "What left this site", render_message_summary(messages), page.paragraph(reference if messages else "")
+        ),
     ]
     return page.page(f"Register of trainings in {year}", f"Records of processing at {subject.name}", parts)
 

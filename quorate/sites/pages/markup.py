@@ -49,7 +49,9 @@ def document(title: str, content: Markup, said: str = "") -> str:
         said: the result message of the last submitted form, or a `Problem`.
     """
     more = {"style": _STYLE, "script": _SCRIPT, "zone": time.strftime("%Z, UTC%z")}
-    return render_template("frame.html", title=title, content=content, said=said, problem=isinstance(said, Problem), **more)
+    return render_template(
+        "frame.html", title=title, content=content, said=said, problem=isinstance(said, Problem), **more
+    )
 
 
 def alert(text: str) -> Markup:

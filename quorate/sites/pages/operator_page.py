@@ -13,7 +13,7 @@ from typing import Any
 from markupsafe import Markup
 
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.core.files import parse_toml, read_text, quote_path
+from quorate.core.files import parse_toml, quote_path, read_text
 from quorate.core.jsonl import read_lines
 from quorate.core.version import VERSION
 from quorate.federated.round_log import FILE as ROUNDS
@@ -24,7 +24,7 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.report.study.summary import describe_quality
 from quorate.sites.pages import markup
-from quorate.sites.pages.alerts import SOON, expiry, is_recent, recent_problems, join_names
+from quorate.sites.pages.alerts import SOON, expiry, is_recent, join_names, recent_problems
 from quorate.sites.pages.followed import Events
 from quorate.sites.pages.server import Page, require_field
 from quorate.sites.queue.entries import OVER, Entry, Queue

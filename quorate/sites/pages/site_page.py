@@ -179,7 +179,9 @@ class _View:
         for each in trainings:
             if each.state == "failed" and is_recent(each.ended):
                 yield f"This site's part in {each.name} has failed: {each.details or each.why}"
-        yield from recent_problems(problems, {each.name: each.started for each in trainings if each.state == "training"})
+        yield from recent_problems(
+            problems, {each.name: each.started for each in trainings if each.state == "training"}
+        )
         for budget in budgets:
             if budget.limit is not None and budget.spent >= _NEARLY * budget.limit:
                 left = f"{budget.left:.2g} of {budget.limit:g}"

@@ -29,7 +29,7 @@ from pydantic import BaseModel, ConfigDict
 
 from quorate.core import locks
 from quorate.core.errors import DataError, QuorateWarning, RecipeError, RunError, suggestion
-from quorate.core.files import parse_toml, read_bounded, read_text, to_json, quote_path, write_atomically
+from quorate.core.files import parse_toml, quote_path, read_bounded, read_text, to_json, write_atomically
 from quorate.core.jsonl import append_line, read_lines
 from quorate.core.log import Problem
 

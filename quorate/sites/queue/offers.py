@@ -14,7 +14,12 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.protocol import LONGEST_NAME, MOST_OFFERED, Offer
 from quorate.sites.queue.board import Board
 from quorate.sites.queue.entries import OVER, Entry, Queue, now
-from quorate.sites.queue.recipes import compute_training_id, min_clients_to_start, min_clients_per_round, load_queued_recipe
+from quorate.sites.queue.recipes import (
+    compute_training_id,
+    load_queued_recipe,
+    min_clients_per_round,
+    min_clients_to_start,
+)
 
 _SETTLING = 2.0  # seconds for which a recipe has to stay unchanged: half of a file may be valid, and lack [privacy]
 
@@ -55,12 +60,18 @@ def open_training(queue: Queue, entry: Entry, clients: int) -> OpenTraining:
         raise RecipeError(f"a training's name has at most {LONGEST_NAME} characters", "rename the file")
     if queue.has_begun(entry.name):
         recipe = run_folder.read_run_recipe(queue.run(entry.name))
-        needed = min_clients_to_start(path, recipe) if queue.digests.get(entry.recipe) == entry.digest else min_clients_per_round(recipe)
+        needed = (
+            min_clients_to_start(path, recipe)
+            if queue.digests.get(entry.recipe) == entry.digest
+            else min_clients_per_round(recipe)
+        )
     else:
         recipe = load_queued_recipe(path, entry.name, clients)
         needed = min_clients_to_start(path, recipe)
     offer = Offer(
-        id=compute_training_id(entry.name, entry.digest + entry.salt, recipe.workers), name=entry.name, recipe=recipe.to_toml()
+        id=compute_training_id(entry.name, entry.digest + entry.salt, recipe.workers),
+        name=entry.name,
+        recipe=recipe.to_toml(),
     )
     return OpenTraining(entry, recipe, offer, needed, clients)
 

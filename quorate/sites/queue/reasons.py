@@ -26,7 +26,9 @@ def describe_left_out(tally: Tally, names: Sequence[str]) -> str:
     """Describe which clients don't take part in a training run, and why; "" if all do."""
     parts = _format_groups(names, ("away", tally.absent)) + _describe_pending_decisions(tally, names)
     if tally.ended:
-        parts.append(f"it has already ended at {_format_client_names(tally.ended, names)}, as after the restoration of a backup")
+        parts.append(
+            f"it has already ended at {_format_client_names(tally.ended, names)}, as after the restoration of a backup"
+        )
     parts += [f"refused by {why[:_REASON]}" for why in list(tally.refusing.values())[:_SHOWN]]
     if len(tally.refusing) > _SHOWN:
         parts.append(f"{len(tally.refusing) - _SHOWN} others refuse, too")

@@ -10,7 +10,7 @@ from typing import Any
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.files import parse_toml
-from quorate.runs.federation.common_task import make_counting_recipe, is_settled
+from quorate.runs.federation.common_task import is_settled, make_counting_recipe
 from quorate.runs.federation.handshake import require_federated
 from quorate.runs.recipe import recipe as recipes
 from quorate.runs.recipe.recipe import Recipe

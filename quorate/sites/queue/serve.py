@@ -208,7 +208,9 @@ class QueueServer:
 
     def _describe_too_few(self, training: OpenTraining, tally: Tally) -> str:
         """Describe how many clients take part in a training run, and why the others don't."""
-        return reasons.describe_too_few(tally, training.needed, self._client_names(), self.queue.command("repeat", training.entry.name))
+        return reasons.describe_too_few(
+            tally, training.needed, self._client_names(), self.queue.command("repeat", training.entry.name)
+        )
 
     def _is_finished(self, training: OpenTraining) -> bool:
         """Return whether a training run already has its result, so that the server only has to inform the clients."""
@@ -311,7 +313,9 @@ class QueueServer:
         why = error.problem if isinstance(error, QuorateError) else background.describe(error)
         if _is_disk_full(error):
             self._paused_until = time.monotonic() + _DISK_PAUSE
-            background.report(_DISK, f"the disk is full; the queue tries again in {_DISK_PAUSE:g} seconds", self._log_event)
+            background.report(
+                _DISK, f"the disk is full; the queue tries again in {_DISK_PAUSE:g} seconds", self._log_event
+            )
             return _interruption_outcome(why)
         training.failures += 1
         if isinstance(error, RunError | OSError | sqlite3.OperationalError) and training.failures < _ATTEMPTS:
@@ -335,7 +339,9 @@ class QueueServer:
                 is_stuck = (has_lost and is_short) or (present < cohort and not self.queue.has_begun(name))
                 if not is_stuck or self._is_finished(training):
                     complete = time.monotonic()
-                    self._set_waiting_reason(training, self._describe_too_few(training, tally) if is_short and not is_stuck else "")
+                    self._set_waiting_reason(
+                        training, self._describe_too_few(training, tally) if is_short and not is_stuck else ""
+                    )
                 elif time.monotonic() - complete >= _GRACE:  # in which the other clients give their reasons
                     if has_lost and tally.able < training.needed:
                         return _failure_outcome(self._describe_too_few(training, tally))

@@ -61,7 +61,9 @@ class Processes:
                 await ended
 
 
-def _call_in_daemon_thread(function: Callable[[], None], undo: Callable[[], None] = lambda: None) -> asyncio.Future[None]:
+def _call_in_daemon_thread(
+    function: Callable[[], None], undo: Callable[[], None] = lambda: None
+) -> asyncio.Future[None]:
     """Call a function in a daemon thread, which, unlike with `asyncio.to_thread`, does not delay the process's exit.
 
     Args:

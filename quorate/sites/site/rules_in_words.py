@@ -19,7 +19,10 @@ def sentences(rules: Rules) -> Iterator[str]:
         yield f"Each training has to be for one of these purposes: {_join_names(rules.purposes)}."
     else:
         yield "Trainings may have any purpose."
-    yield f"They may read {'these files' if rules.files else 'all files'} of the data folder{_names_after_colon(rules.files)}."
+    yield (
+        f"They may read {'these files' if rules.files else 'all files'} of the data"
+        f" folder{_names_after_colon(rules.files)}."
+    )
     if rules.columns:
         yield f"Of tables, they may use these columns: {_join_names(rules.columns)}."
     if rules.never:

@@ -16,7 +16,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.log import Problem, log_to_stderr
 from quorate.core.version import VERSION
 from quorate.engines.grpc.protocol import ReplyHeader
-from quorate.federated.statistics import is_study_request, is_query
+from quorate.federated.statistics import is_query, is_study_request
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs.federation.client import run_client
@@ -145,12 +145,16 @@ class _Recorder:
 
     def _note_columns(self, shared: Sequence[SharedColumn]) -> None:
         content = json.dumps([each.model_dump(mode="json", exclude_defaults=True) for each in shared]).encode()
-        self._record_sent(round=0, kind=COLUMNS, bytes=len(content), sha256=hashlib.sha256(content).hexdigest(), numbers={})
+        self._record_sent(
+            round=0, kind=COLUMNS, bytes=len(content), sha256=hashlib.sha256(content).hexdigest(), numbers={}
+        )
 
     def note_reply(self, reply: ReplyHeader) -> None:
         """Record a reply that has passed the exit gate."""
         kind = STATISTICS if is_query(reply.what) else MASKS if is_study_request(reply.what) else reply.what
-        self._record_sent(round=reply.round, kind=kind, bytes=reply.bytes, sha256=reply.sha256, numbers=dict(reply.numbers))
+        self._record_sent(
+            round=reply.round, kind=kind, bytes=reply.bytes, sha256=reply.sha256, numbers=dict(reply.numbers)
+        )
         if not self._knows_run and (run := _newest_run(self._site.home, self._began)):
             self._training.run, self._knows_run = run, True  # now, as nobody knows how this will end
             self._site.save(self._training)

@@ -152,7 +152,9 @@ def _estimate_exactly(rows: Rows, moments: Moments) -> dict[str, Estimate | None
     return measures
 
 
-def _refine_histogram(name: str, arguments: Arrays, threshold: float) -> Procedure[tuple[Histogram, Line | None, Answers]]:
+def _refine_histogram(
+    name: str, arguments: Arrays, threshold: float
+) -> Procedure[tuple[Histogram, Line | None, Answers]]:
     """Query `Ranks` repeatedly; return the pooled histogram, a nearly converged calibration line, and the last
     answers.
     """

@@ -28,7 +28,9 @@ class Findings(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-def _explain_withheld(report: Report, total: Mapping[str, float], limits: Disclosure, covered: Sequence[Tier] = ()) -> str:
+def _explain_withheld(
+    report: Report, total: Mapping[str, float], limits: Disclosure, covered: Sequence[Tier] = ()
+) -> str:
     """Return a note on why a report's entries are missing. Tiers whose counts are 0 in `total` don't apply."""
     if report.counts.get("rows") == 0:
         return "no rows to evaluate"
@@ -81,4 +83,6 @@ def publish(
     curves = {"roc": roc, "calibration": calibration} if disclosure.allows_measures(total, limits) else {}
     if answers.total["incomplete"] > 0.5:
         warnings = (*warnings, "Rows without a finite prediction are left out of this evaluation.")
-    return Findings(_to_performance(pooled, has_events, _explain_withheld(pooled, total, limits), **curves), by_site, warnings)
+    return Findings(
+        _to_performance(pooled, has_events, _explain_withheld(pooled, total, limits), **curves), by_site, warnings
+    )

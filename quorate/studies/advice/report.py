@@ -152,16 +152,26 @@ def write(advice: Advice, to: Path) -> Path:
     title = f"How to train {advice.recipe.name}"
     goal = f"{advice.goal}" if advice.given else f"{advice.goal}, which the recipe reaches as it is"
     lead = f"{advice.recipe.workers} machines; goal: {goal}; least {_objectives(advice)[advice.least].title}"
-    return write_text_file(render_page(title, lead=lead, content=[_render_ranking(advice), plot_trade_off(advice), _render_unranked(advice)]), to)
+    return write_text_file(
+        render_page(
+            title, lead=lead, content=[_render_ranking(advice), plot_trade_off(advice), _render_unranked(advice)]
+        ),
+        to,
+    )
 
 
 def _render_ranking(advice: Advice) -> str:
     """Render the report's HTML section with the ranking and its explanation."""
     rows = [
-        [f"{place}. {one.strategy.name}", *_format_row(advice, one)] for place, one in enumerate(advice.ranking, start=1)
+        [f"{place}. {one.strategy.name}", *_format_row(advice, one)]
+        for place, one in enumerate(advice.ranking, start=1)
     ]
     marked = [[Styled(text, "best") for text in rows[0]], *rows[1:]]
-    return Markup(macros().table_section("Ranking", ["strategy", *_column_headings(advice)], marked, [" ".join(explain_ranking(advice))]))
+    return Markup(
+        macros().table_section(
+            "Ranking", ["strategy", *_column_headings(advice)], marked, [" ".join(explain_ranking(advice))]
+        )
+    )
 
 
 def _render_unranked(advice: Advice) -> str:

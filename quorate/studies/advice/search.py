@@ -24,7 +24,13 @@ from quorate.studies.advice.costs import Costs, forecast_step_costs, require_obj
 from quorate.studies.advice.goal import Goal
 from quorate.studies.advice.simulations import Candidate, Reached, Simulations, Trainings, prepare_candidate
 from quorate.studies.advice.store import CurveStore
-from quorate.studies.advice.strategies import AS_IT_IS, Strategy, single_machine_strategy, require_replaceable, list_strategies
+from quorate.studies.advice.strategies import (
+    AS_IT_IS,
+    Strategy,
+    list_strategies,
+    require_replaceable,
+    single_machine_strategy,
+)
 from quorate.studies.advice.trial import simulate
 
 Progress = Callable[[float, dict[str, float]], None]

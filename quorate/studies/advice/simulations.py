@@ -141,7 +141,9 @@ class Simulations:
         """
         if self.goal.target is None:
             return self._run_fixed_steps(tried, self.goal.steps, limit)
-        curve = self._load_or_simulate_curve(tried.recipe_with_steps(self.goal.steps), tried.training, limit, until_reached=True)
+        curve = self._load_or_simulate_curve(
+            tried.recipe_with_steps(self.goal.steps), tried.training, limit, until_reached=True
+        )
         last = self._find_stopping_point(curve, limit, until_reached=True) or curve.points[-1]
         if not self.goal.is_met_by(last.measures):
             return Stopped(last, curve.complete)

@@ -17,7 +17,7 @@ from quorate.core.prng import Rand
 from quorate.programs._ways import step_overhead
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.recipe.recipe_tables import Tables, cluster_table, minimal_tables, with_program
-from quorate.runs.recipe.slow_machines import fastest, slowest, cluster_without
+from quorate.runs.recipe.slow_machines import cluster_without, fastest, slowest
 from quorate.runs.recipe.tables.machines import mean_speeds
 
 AS_IT_IS = "the recipe as it is"
@@ -77,7 +77,9 @@ def require_replaceable(recipe: Recipe) -> None:
         raise RecipeError(
             "strategies can't be compared on a cluster whose machines join or leave", "leave out [[cluster.event]]"
         )
-    measured = [rank for rank in range(recipe.workers) if recipe.cluster.machine_value(rank, "seconds_per_sample") == "measured"]
+    measured = [
+        rank for rank in range(recipe.workers) if recipe.cluster.machine_value(rank, "seconds_per_sample") == "measured"
+    ]
     if measured:
         raise RecipeError(
             'the compute time must be a fixed value, not "measured"', 'seconds_per_sample = "1 ms" in [cluster]'
@@ -151,7 +153,9 @@ def _generate_variants(recipe: Recipe, tables: Tables) -> Iterator[Strategy]:
         yield make_strategy("synchronous_sgd, load balancing", "exact", 1.0, {**sync, **balanced})
         yield make_strategy("synchronous_sgd, load balancing, bf16", "bf16", 1.0, {**sync, **balanced}, codec=_BF16)
     yield make_strategy("synchronous_sgd, int8", "int8", 1.0, sync, codec=[_FEEDBACK, _INT8])
-    yield make_strategy("synchronous_sgd, power_sgd", "power_sgd", step_overhead("power_sgd"), sync, codec=[{"name": "power_sgd"}])
+    yield make_strategy(
+        "synchronous_sgd, power_sgd", "power_sgd", step_overhead("power_sgd"), sync, codec=[{"name": "power_sgd"}]
+    )
     sparse = make_strategy(f"synchronous_sgd, top_k {_RATIO:.0%}", "top_k", 1.6, sync)
     yield replace(sparse, tables=_with_top_k(sparse.tables))
     for tau in _PERIODS:

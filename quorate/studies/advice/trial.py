@@ -14,10 +14,10 @@ import torch
 from quorate.core import state_names
 from quorate.core.trees import Tree
 from quorate.engines.trace import Trace
-from quorate.runs.engines.simulator import simulate_recipe, restarts_on_member_change, resolve_fault_schedule
+from quorate.runs.engines.simulator import resolve_fault_schedule, restarts_on_member_change, simulate_recipe
 from quorate.runs.open_run import build_run_exchange
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.recorder import IntervalRecorder, is_due, committed_parameters
+from quorate.runs.recorder import IntervalRecorder, committed_parameters, is_due
 from quorate.runs.returned_model import model_at_step
 from quorate.studies.advice.costs import Costs, costs_at
 from quorate.training.divided_training import DividedTraining

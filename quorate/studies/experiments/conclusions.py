@@ -62,7 +62,8 @@ def _warn_of_selection(found: Experiment) -> Iterator[str]:
     """Yield a warning if early stopping selected any variant's model on the test data."""
     if selected := [row.name for row in found.rows if row.selected_on_test]:
         yield (
-            f"Not a fair test: early stopping selected the models of {_join_names(selected)} on the test data, which makes"
+            f"Not a fair test: early stopping selected the models of {_join_names(selected)} on the test data, which"
+            " makes"
             " their results too good."
         )
 
@@ -80,7 +81,9 @@ def _warn_of_test_data(found: Experiment) -> Iterator[str]:
         )
     ]
     if others:
-        yield f"Not a fair test: the test data of {_join_names(others)} have different targets than those of {best.name}."
+        yield (
+            f"Not a fair test: the test data of {_join_names(others)} have different targets than those of {best.name}."
+        )
 
 
 def _suggest_seeds(found: Experiment) -> Iterator[str]:
@@ -106,7 +109,9 @@ def _suggest_seeds(found: Experiment) -> Iterator[str]:
 
     if needed:
         counts = sorted(set(needed.values()))
-        first, *later = ((count, format_for_clause([name for name in needed if needed[name] == count])) for count in counts)
+        first, *later = (
+            (count, format_for_clause([name for name in needed if needed[name] == count])) for count in counts
+        )
         rest = "".join(f"; about {count}{names}" for count, names in later[: _NAMED - 1])
         yield f"If the means hold, about {first[0]} seeds would decide{first[1]}{rest}."
     if close:
@@ -114,7 +119,8 @@ def _suggest_seeds(found: Experiment) -> Iterator[str]:
         yield f"With so small a difference, even {most} seeds would not decide{format_for_clause(close)}."
     if coarse:
         yield (
-            f"More seeds would not decide{format_for_clause(coarse)}: the difference is within one interval between evaluations."
+            f"More seeds would not decide{format_for_clause(coarse)}: the difference is within one interval between"
+            " evaluations."
             " Set a smaller `evaluate` in [record]."
         )
 
@@ -187,7 +193,8 @@ def notes(found: Experiment) -> Iterator[str]:
     constant = [name for name, each in found.values.items() if len(each) > 1 and len(set(each.values())) == 1]
     if constant:
         yield (
-            f"{_join_names(constant)}: all {found.seeds} seeds gave the same value; a rare different outcome could have been"
+            f"{_join_names(constant)}: all {found.seeds} seeds gave the same value; a rare different outcome could have"
+            " been"
             " missed"
         )
     if found.seeds > 1 and any(row.variant.source.has_fixed_weights for row in found.rows):

@@ -116,7 +116,9 @@ class Experiment:
     def intervals(self) -> dict[str, Interval]:
         """The confidence interval of each variant's mean, by name."""
         step = resolution(each.values() for each in self.values.values())
-        most = metric_upper_bound(self.measure.name, (value for each in self.values.values() for value in each.values()))
+        most = metric_upper_bound(
+            self.measure.name, (value for each in self.values.values() for value in each.values())
+        )
         found = {name: interval([*values.values()], step) for name, values in self.values.items()}
         if self.measure.name in COSTS and self.seeds > 1:
             return {name: replace(each, low=max(each.low, 0.0)) for name, each in found.items()}

@@ -124,7 +124,9 @@ class Measure:
         )
 
     @classmethod
-    def select_from_names(cls, wanted: str | WithMode | None, names: Sequence[str], declared: Mapping[str, bool]) -> Measure:
+    def select_from_names(
+        cls, wanted: str | WithMode | None, names: Sequence[str], declared: Mapping[str, bool]
+    ) -> Measure:
         """Select the requested or default metric from `names`, and resolve its direction; see `from_outcomes`.
 
         Args:

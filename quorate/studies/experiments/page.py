@@ -37,7 +37,9 @@ def write(found: Experiment, title: str, to: Path) -> Path:
     seeds = found.seeds
     trained = f"Each was trained {seeds} times, with different random seeds." if seeds > 1 else "Each was trained once."
     heads, rows = build_table_cells(found)
-    content: list[Picture | Markup] = [each for each in (plot_intervals(found), *plot_by_setting(found)) if each.figure is not None]
+    content: list[Picture | Markup] = [
+        each for each in (plot_intervals(found), *plot_by_setting(found)) if each.figure is not None
+    ]
     lines = [*notes(found), *describe_reuse(found), *([_READING] if seeds > 1 else []), _OF_COSTS]
     content.append(macros().table_section("Results", heads, _highlight_best_cells(rows), lines, "plain"))
     if found.differences:
@@ -174,7 +176,9 @@ def _group_by_other_settings(found: Experiment, key: str) -> dict[str, list[Row]
     for row in found.rows:
         if row.name in found.intervals:
             others = {name: value for name, value in row.variant.settings.items() if name != key}
-            varied = [name for name in others if len({format_value(each.variant.settings[name]) for each in found.rows}) > 1]
+            varied = [
+                name for name in others if len({format_value(each.variant.settings[name]) for each in found.rows}) > 1
+            ]
             lines.setdefault(", ".join(f"{name}={format_value(others[name])}" for name in varied), []).append(row)
     return lines
 

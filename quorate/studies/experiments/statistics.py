@@ -227,7 +227,9 @@ def _compare_unpaired(values: Mapping[str, Mapping[int, float]], step: float, le
         parts = [(max(stdev(each) ** 2, step**2 / 12) / len(each), len(each) - 1) for each in pair]
         total = sum(part for part, _ in parts)
         freedom = total**2 / sum(part**2 / count for part, count in parts) if total else 1.0
-        yield Difference(one, other, _t_interval(fmean(pair[0]) - fmean(pair[1]), sqrt(total), freedom, corrected), False)
+        yield Difference(
+            one, other, _t_interval(fmean(pair[0]) - fmean(pair[1]), sqrt(total), freedom, corrected), False
+        )
 
 
 def _widen(difference: Difference, below: float, above: float) -> Difference:

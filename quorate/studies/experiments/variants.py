@@ -199,7 +199,9 @@ def _without_unused(variant: Variant) -> Variant:
     """Return the variant without the recipe tables that its program does not use."""
     source = variant.source
     program = registry.find("program", source.tables.get("program", {}).get("name"), source.folder)
-    unused = [kind for kind in OF_PROGRAM if kind in source.tables and kind not in component_arguments(program).values()]
+    unused = [
+        kind for kind in OF_PROGRAM if kind in source.tables and kind not in component_arguments(program).values()
+    ]
     tables = {key: table for key, table in source.tables.items() if key not in unused}
     left_out = (*variant.left_out, *(f"[{kind}]" for kind in unused))
     return replace(variant, source=source._replace(tables=tables), left_out=left_out)

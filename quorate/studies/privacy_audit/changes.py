@@ -43,7 +43,9 @@ class Change:
 def _toml_lines(table: Mapping[str, Any]) -> list[str]:
     """Return a table's settings as TOML lines, with nested tables written inline."""
     return [
-        f"{key} = {{{', '.join(_toml_lines(value))}}}" if isinstance(value, Mapping) else tomli_w.dumps({key: value}).strip()
+        f"{key} = {{{', '.join(_toml_lines(value))}}}"
+        if isinstance(value, Mapping)
+        else tomli_w.dumps({key: value}).strip()
         for key, value in table.items()
     ]
 

@@ -125,7 +125,9 @@ def run(
     """
     recipe, width = subject.recipe, 0.5 if compare else 1.0
     first = audit(recipe, folder, subject.data, lambda share: progress(width * share), subject.parameters, fresh)
-    changes, refused = propose_changes(recipe, first.facts["sizes"], first.facts["norm"], first.leaks, first.facts.get("split"))
+    changes, refused = propose_changes(
+        recipe, first.facts["sizes"], first.facts["norm"], first.leaks, first.facts.get("split")
+    )
     audits = [first]
     if compare and changes:
         changed = with_changes(recipe, changes)

@@ -11,8 +11,8 @@ from quorate.core.errors import DataError
 from quorate.privacy.leakage.bounds import (
     area_of_privacy,
     attack_and_bounds,
-    record_level_privacy,
     information_of_noise,
+    record_level_privacy,
     true_positive_rate_of_privacy,
 )
 from quorate.privacy.leakage.membership import concatenate_samples

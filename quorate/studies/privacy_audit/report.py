@@ -57,13 +57,16 @@ def table(columns: Sequence[Column]) -> Table:
             drawn.add_row(Text(party, "bold"))
         found, measure = (first, *others), first["measure"].partition(", ")
         values = [
-            Text(units.NOTHING if each is None else format_amount(each["value"], measure[2]), _finding_colour(each)) for each in found
+            Text(units.NOTHING if each is None else format_amount(each["value"], measure[2]), _finding_colour(each))
+            for each in found
         ]
         drawn.add_row(f"  {first['target']}", *values, format_amount(first["chance"], measure[2]))
         how = _format_attack_name(first) if measure[2] else f"{first['attack']}, {measure[0]}"
         drawn.add_row(*[Text(text, "dim") for text in (f"    {how}", *map(format_interval, found))])
         if any(map(_format_privacy_limit, found)):
-            drawn.add_row(*[Text(text, "dim") for text in ("    differential privacy allows", *map(_format_privacy_limit, found))])
+            drawn.add_row(
+                *[Text(text, "dim") for text in ("    differential privacy allows", *map(_format_privacy_limit, found))]
+            )
     return drawn
 
 
@@ -197,7 +200,10 @@ def write(title: str, columns: Sequence[Column], advice: str, notes: Sequence[st
 
 def _plot_bounds(column: Column) -> Picture:
     """Plot the measured membership inference attack together with the bounds that hold for all attacks."""
-    figure, names = empty_figure(height=110 + 34 * len(column.bounds)), [html.escape(each["name"]) for each in column.bounds]
+    figure, names = (
+        empty_figure(height=110 + 34 * len(column.bounds)),
+        [html.escape(each["name"]) for each in column.bounds],
+    )
     for kind, colour, symbol in (
         ("lower bound", COLOURS[2], "triangle-right"),
         ("attack", COLOURS[1], "circle"),

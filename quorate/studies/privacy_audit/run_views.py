@@ -33,7 +33,7 @@ from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.private_updates import find_privacy
 from quorate.privacy.leakage import Knowledge, View
 from quorate.runs import run_folder
-from quorate.runs.federation.simulation import build_simulated_exchange, build_federation_simulator
+from quorate.runs.federation.simulation import build_federation_simulator, build_simulated_exchange
 from quorate.runs.open_run import build_program
 from quorate.runs.privacy_ledger import epsilons, with_budget
 from quorate.runs.recipe.recipe import Recipe

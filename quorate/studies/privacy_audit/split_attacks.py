@@ -19,7 +19,7 @@ from quorate.privacy.leakage import Finding
 from quorate.privacy.leakage.activation_inversion import train_decoder
 from quorate.privacy.leakage.feature_hijacking import Hijacker, tune_hijacker
 from quorate.privacy.leakage.prior import Prior
-from quorate.privacy.leakage.split_learning import CutView, score_hijacking, run_inversion_attacks, run_label_attacks
+from quorate.privacy.leakage.split_learning import CutView, run_inversion_attacks, run_label_attacks, score_hijacking
 from quorate.privacy.leakage.surrogate_layers import train_surrogate
 from quorate.studies.privacy_audit.cost import PER_SECOND, flops_per_sample, steps_within
 from quorate.studies.privacy_audit.parties import RunViews
@@ -53,13 +53,17 @@ def attack_activations(played: RunViews, progress: Callable[[float], None]) -> l
     found = _invert_activations(
         run, run.split(played.training.initial())[0], view, true.x[indices], prior, "first batch", "server"
     )
-    found += run_label_attacks(view, true.y[indices], "first batch", _count_classes(played), partial(_output_gradients, run), y)
+    found += run_label_attacks(
+        view, true.y[indices], "first batch", _count_classes(played), partial(_output_gradients, run), y
+    )
     progress(0.3)
     view, indices = run.last_batches(played.parameters)
     surrogate = _fit_surrogate(run, played.parameters, view.activations, x, y)
     progress(0.6)
     found += _invert_activations(run, surrogate, view, true.x[indices], prior, "last batches", "server")
-    found += run_label_attacks(view, true.y[indices], "last batches", _count_classes(played), partial(_output_gradients, run), y)
+    found += run_label_attacks(
+        view, true.y[indices], "last batches", _count_classes(played), partial(_output_gradients, run), y
+    )
     progress(0.8)
     known = run.split(played.parameters)[0] if run.clients > 1 else surrogate
     return found + _invert_activations(run, known, view, true.x[indices], prior, "last batches", "network")

@@ -246,7 +246,9 @@ class SplitRun:
             return program(_Server(node, batches) if node.rank == size - 1 else _Client(node, sent, seen))
 
         batching = Batching(exact=True)
-        played = simulate_recipe(self.recipe, size, self.training, program=run_with_proxy, recorder=recorder, batching=batching)
+        played = simulate_recipe(
+            self.recipe, size, self.training, program=run_with_proxy, recorder=recorder, batching=batching
+        )
         return played[0], batches, seen
 
     def last_batches(self, parameters: Tensor) -> tuple[CutView, Tensor]:
@@ -303,8 +305,15 @@ class SplitRun:
         views, samples = list[View](), dict[tuple[int, str], Tensor]()
         middle = self.parts[1].initial
         for client, (step, parameters, gradient) in sorted(seen.items()):
-            known, name, hidden = self._merge_client_and_server(parameters, middle), f"client {client}", torch.zeros_like(middle)
-            update, visible = self._merge_client_and_server(gradient, hidden), self._merge_client_and_server(torch.ones_like(gradient), hidden)
+            known, name, hidden = (
+                self._merge_client_and_server(parameters, middle),
+                f"client {client}",
+                torch.zeros_like(middle),
+            )
+            update, visible = (
+                self._merge_client_and_server(gradient, hidden),
+                self._merge_client_and_server(torch.ones_like(gradient), hidden),
+            )
             used = self.training.batch(client, step, self.recipe.program.keywords.get("batch", 32)).indices
             views.append(View(HOLDER, step, known, {name: update}, {name: {"samples": len(used), "steps": 1}}, visible))
             samples[step, name] = used

@@ -100,7 +100,13 @@ def record_worker_views(recipe: Recipe, training: Training, progress: Progress) 
 
 
 def _build_run_views(
-    recipe: Recipe, training: Training, read: _MessageRecorder, shown: Messages, parameters: Tensor, steps: int, all_steps: int
+    recipe: Recipe,
+    training: Training,
+    read: _MessageRecorder,
+    shown: Messages,
+    parameters: Tensor,
+    steps: int,
+    all_steps: int,
 ) -> RunViews:
     """Build the server's, peers' and network's views from the workers' recorded first messages."""
     batch, initial = recipe.program.keywords.get("batch", 32), training.initial()

@@ -61,7 +61,11 @@ class ByName(dict[str, T]):
 
     def _matching_names(self, name: str) -> list[str]:
         """Return the name itself if it is a key, otherwise all keys that match it after normalization."""
-        return [name] if super().__contains__(name) else [each for each in self if normalize_name(each) == normalize_name(name)]
+        return (
+            [name]
+            if super().__contains__(name)
+            else [each for each in self if normalize_name(each) == normalize_name(name)]
+        )
 
     def __missing__(self, name: str) -> T:
         return self[self.resolve_name(name)]

@@ -18,8 +18,8 @@ from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.description import format_day
 from quorate.tasks.columns.encoding import HOLDS, Feature, as_text
 from quorate.tasks.columns.kinds import FEW, Column
-from quorate.tasks.columns.settings import suggest_values_setting, setting_hint, toml_key
-from quorate.tasks.columns.shared import LEAST, SharedColumn, count_rows, split_counts_by_column, quantiles
+from quorate.tasks.columns.settings import setting_hint, suggest_values_setting, toml_key
+from quorate.tasks.columns.shared import LEAST, SharedColumn, count_rows, quantiles, split_counts_by_column
 from quorate.tasks.data.description import OTHER_UNIT, Difference, estimate_unit_factor
 
 LEAST_SITES = 3
@@ -88,7 +88,9 @@ def deviations(
     agreed = [SharedColumn.model_validate(each) for each in summed["columns"]]
     found = list[Difference]()
     for (each, mine), (_, all_sites) in zip(
-        split_counts_by_column(agreed, count_rows(columns, agreed)), split_counts_by_column(agreed, np.asarray(summed["total"], float)), strict=True
+        split_counts_by_column(agreed, count_rows(columns, agreed)),
+        split_counts_by_column(agreed, np.asarray(summed["total"], float)),
+        strict=True,
     ):
         others = np.maximum(all_sites - mine, 0)
         if min(mine.sum(), others.sum()) >= _LEAST_ROWS:
@@ -129,7 +131,9 @@ def _find_sentinel_value(column: Column, numbers: np.ndarray, where: str) -> lis
             is_far = gap > np.ptp(np.quantile(rest, [0.25, 0.75]))
         else:
             is_far = gap > np.ptp(rest) > 0 and re.fullmatch(r"-?9+", f"{value:g}") is not None
-        found += [_describe_repeated_value(column, numbers, value, ", far from all other values", where)] if is_far else []
+        found += (
+            [_describe_repeated_value(column, numbers, value, ", far from all other values", where)] if is_far else []
+        )
     return found
 
 
@@ -189,7 +193,9 @@ def _compare_numbers(
     else:
         is_heap = len(values) > FEW and rows.max() / len(numbers) - their_share >= _LARGE_HEAP
     if is_heap:
-        yield _describe_repeated_value(column, numbers, mode, f"; at the other sites, in at most {their_share:.0%}", where)
+        yield _describe_repeated_value(
+            column, numbers, mode, f"; at the other sites, in at most {their_share:.0%}", where
+        )
     strange = np.where(others[:-1] == 0, mine[:-1], 0)
     has_codes = column.values.n_unique() <= FEW and (others[:-1] > 0).sum() <= FEW
     if has_codes and strange.sum() >= _STRANGE * mine[:-1].sum():
@@ -233,7 +239,9 @@ def _compare_categories(
     yield Difference(f"`{agreed.name}` has other values", problem, hint, "unlikely" if is_code else "odd")
 
 
-def _compare_missing_rate(agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str) -> Iterator[Difference]:
+def _compare_missing_rate(
+    agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str
+) -> Iterator[Difference]:
     """Yield a `Difference` if the column's fraction of missing values is far from that of the other sites."""
     share, theirs = (float(each[-1] / each.sum()) for each in (mine, others))
     if abs(share - theirs) >= _MISSING:

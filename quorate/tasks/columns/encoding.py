@@ -22,7 +22,7 @@ from quorate.core import limits
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import suggest_values_setting, setting_hint, toml_key
+from quorate.tasks.columns.settings import setting_hint, suggest_values_setting, toml_key
 from quorate.tasks.columns.spellings import find_similar, fold_spelling
 from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading

@@ -103,7 +103,9 @@ def _read_parquet(path: Path, is_code: Callable[[str], bool]) -> Table:
     except (pl.exceptions.PolarsError, pl.exceptions.PanicException) as error:
         raise DataError(f"`{path}` is not a valid Parquet file: {str(error)[:200]}", DAMAGED) from error
     columns = {
-        name: Cells(each.cast(pl.String)) if each.dtype.is_integer() and is_code(name) else _parquet_column_to_cells(each)
+        name: Cells(each.cast(pl.String))
+        if each.dtype.is_integer() and is_code(name)
+        else _parquet_column_to_cells(each)
         for name, each in found.items()
     }
     return Table(path, ByName(columns), lambda row: row + 1, ".")

@@ -55,7 +55,9 @@ def find_header(rows: Sequence[Sequence[str]], names: Sequence[str] = ()) -> Hea
     filled = [sum(map(bool, row)) for row in rows]
     usual = Counter(count for count in filled[len(rows) // 2 :] if count)
     width = max(usual, key=lambda count: (usual[count], count), default=0)
-    first = next((place for place, count in enumerate(filled) if count and _is_table_start(rows[place:], count, width)), 0)
+    first = next(
+        (place for place, count in enumerate(filled) if count and _is_table_start(rows[place:], count, width)), 0
+    )
     body = [row for row in rows[first + 1 :] if any(row)]
     if not width or not _is_header(rows[first], body):
         longest = max(map(len, rows[first:]), default=0)

@@ -95,7 +95,9 @@ class _Footer:
                 rows = self._read_size()
                 continue
             for _ in range(self._read_list_header()[0]):
-                decompressed += sum(self._read_size() for _ in self._iter_fields({3: _STRUCT}) for _ in self._iter_fields({6: _I64}))
+                decompressed += sum(
+                    self._read_size() for _ in self._iter_fields({3: _STRUCT}) for _ in self._iter_fields({6: _I64})
+                )
         return DeclaredSizes(rows, decompressed)
 
     def _iter_fields(self, wanted: dict[int, int]) -> Iterator[int]:

@@ -51,7 +51,9 @@ def is_permitted(name: str, heading: str = "") -> bool:
     return gate is None or gate.rules.find_forbidding_rule([name, heading]) is None
 
 
-def drop_forbidden_columns(table: Table, settings: Mapping[str, ColumnSettings]) -> tuple[Table, Mapping[str, ColumnSettings]]:
+def drop_forbidden_columns(
+    table: Table, settings: Mapping[str, ColumnSettings]
+) -> tuple[Table, Mapping[str, ColumnSettings]]:
     """Return the table and the column settings, both without the columns that must not be used."""
     if get_table_gate() is None:
         return table, settings

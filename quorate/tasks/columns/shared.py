@@ -23,13 +23,13 @@ from quorate.tasks.columns.encoding import (
     HOLDS,
     MOST_CATEGORIES,
     Feature,
-    normalize_spellings,
     as_text,
+    fit_target_feature,
     holds_quantities,
     lookup_indices,
+    normalize_spellings,
     require_clear_markers,
     sort_classes,
-    fit_target_feature,
 )
 from quorate.tasks.columns.kinds import Column
 
@@ -184,7 +184,9 @@ def merge_schemas(
     target = next(each for each in found if normalize_name(each.name) == normalize_name(owners[0][-1].name))
     found = [each for each in found if each is not target]
     if event is not None and len(target.categories) == 1:
-        target = target.model_copy(update={"categories": _unite_categories([target.categories, target.categories, [event]])})
+        target = target.model_copy(
+            update={"categories": _unite_categories([target.categories, target.categories, [event]])}
+        )
     if target.kind == "category" and len(target.categories) < 2:
         raise DataError(
             f"column `{target.name}` can't be predicted: fewer than two of its classes have enough rows at any site to"

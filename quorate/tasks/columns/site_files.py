@@ -82,9 +82,14 @@ class SiteMapping:
         """How to read columns, by their common names. A nearer file replaces entries of the same name or heading."""
         found = dict[str, ColumnSettings]()
         for inner in self.files.values():
-            names, headings = set(map(normalize_name, inner)), {normalize_name(each.source or name) for name, each in inner.items()}
+            names, headings = (
+                set(map(normalize_name, inner)),
+                {normalize_name(each.source or name) for name, each in inner.items()},
+            )
             outer = [(name, each) for name, each in found.items() if normalize_name(name) not in names]
-            found = {name: each for name, each in outer if normalize_name(each.source or name) not in headings} | dict(inner)
+            found = {name: each for name, each in outer if normalize_name(each.source or name) not in headings} | dict(
+                inner
+            )
         return {name: each for name, each in found.items() if self.is_allowed(each.source or name)}
 
     def holds_for_other_tables(self, table: Path, name: str) -> bool:

@@ -161,7 +161,9 @@ def read_rows(
             is_optional=partial(mapping.holds_for_other_tables, path),
         )
         notes += [f"{path.name}: {note}" for note in table.notes]
-        parts.append(ByName({columns.resolve_name(name): columns[name] for name in needed or ()}) if only_needed else columns)
+        parts.append(
+            ByName({columns.resolve_name(name): columns[name] for name in needed or ()}) if only_needed else columns
+        )
     lengths = [len(next(iter(part.values())).values) for part in parts]
     files = pl.Series(np.repeat(np.arange(len(parts)), lengths))
     first = parts[0]
@@ -225,15 +227,23 @@ def read_columns(
     own = {name: each.model_copy(update={"kind": (needed or {})[name] or each.kind}) for name, each in own.items()}
     written = {normalize_name(each.source or name): each.kind in ("key", "text") for name, each in own.items()}
     is_other_written = needed is not None and others == "key"
-    codes = {normalize_name(each.source or name) for name, each in settings.items() if keeps_codes and _holds_codes(each)}
+    codes = {
+        normalize_name(each.source or name) for name, each in settings.items() if keeps_codes and _holds_codes(each)
+    }
     codes |= {
-        normalize_name(name) for name, each in settings.items() if _is_positional_name(each.source) and normalize_name(each.source or "") in codes
+        normalize_name(name)
+        for name, each in settings.items()
+        if _is_positional_name(each.source) and normalize_name(each.source or "") in codes
     }
     written |= dict.fromkeys(codes, True)
     read_table = read if gate is None else partial(read_guarded, gate)
     with use_old_reading(is_old_reading() and not partly):  # new rows come from a visible sheet, for every model
-        table = read_table(path, encoding, sheet, header, lambda name: written.get(normalize_name(name), is_other_written))
-    table.columns.update({name: clean_codes(cells) for name, cells in table.columns.items() if normalize_name(name) in codes})
+        table = read_table(
+            path, encoding, sheet, header, lambda name: written.get(normalize_name(name), is_other_written)
+        )
+    table.columns.update(
+        {name: clean_codes(cells) for name, cells in table.columns.items() if normalize_name(name) in codes}
+    )
     if gate is not None:
         _require_common_names(own, settings)
     own, settings = _prefer_headings(own, table), _prefer_headings(settings, table)
@@ -291,7 +301,9 @@ def _require_common_names(own: Mapping[str, ColumnSettings], settings: Mapping[s
     """Raise if a column is requested by its file heading, which would bypass the site's settings under its shared
     name.
     """
-    renamed = {normalize_name(each.source) for each in settings.values() if each.source} - set(map(normalize_name, settings))
+    renamed = {normalize_name(each.source) for each in settings.values() if each.source} - set(
+        map(normalize_name, settings)
+    )
     for name in own:
         if normalize_name(name) in renamed:
             raise DataRefused(f"`{SITE}` gives the column `{name}` another name", "use that name in the recipe")

@@ -138,7 +138,9 @@ def _quantiles(numbers: Tensor) -> Quantiles | None:
     numbers = numbers[numbers.isfinite()].double().sort().values
     if len(numbers) < LEAST:
         return None
-    low, middle, high = (_round_to_two_digits(float(numbers[int(share * (len(numbers) - 1))])) for share in (0.1, 0.5, 0.9))
+    low, middle, high = (
+        _round_to_two_digits(float(numbers[int(share * (len(numbers) - 1))])) for share in (0.1, 0.5, 0.9)
+    )
     return low, middle, high
 
 

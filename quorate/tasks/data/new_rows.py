@@ -107,7 +107,9 @@ def find_key_column(columns: ByName[Column], used: Collection[str], usual: str =
     inputs = set(map(normalize_name, used))
     others = [each for each in columns.values() if normalize_name(each.name) not in inputs and each.kind != "ignore"]
     for each in others:
-        if normalize_name(each.name) == normalize_name(usual) or (not usual and each.values.n_unique() == len(each.values)):
+        if normalize_name(each.name) == normalize_name(usual) or (
+            not usual and each.values.n_unique() == len(each.values)
+        ):
             return each.name, as_text(each).fill_null("").to_list()
     return find_key_column(columns, used) if usual else ("", [])
 

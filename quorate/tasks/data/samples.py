@@ -42,10 +42,10 @@ from quorate.tasks.data import CompactData, Data, to_device
 from quorate.tasks.data.rows import TARGETS as TARGETS
 from quorate.tasks.data.rows import (
     UnequalShapes,
+    as_rows,
     collate_samples,
     describe_unused_columns,
     is_splits,
-    as_rows,
     select_split,
 )
 from quorate.tasks.data_gate import get_gate

@@ -91,7 +91,9 @@ class _Choice(NamedTuple):
     person: int | None
 
 
-def _choose_allowed_columns(gate: DataGate, rules: ColumnRules, path: Path, names: Sequence[str], encoding: str = "") -> _Choice:
+def _choose_allowed_columns(
+    gate: DataGate, rules: ColumnRules, path: Path, names: Sequence[str], encoding: str = ""
+) -> _Choice:
     """Decide which of a table's columns the rules allow, and record the decision in the gate."""
     readings = [_list_readings(name, encoding) for name in names]
     forbidden = {name for name, each in zip(names, readings, strict=True) if rules.find_forbidding_rule(each)}
@@ -272,7 +274,9 @@ def _read_body(
     return lines, columns
 
 
-def _decode_columns(path: Path, names: list[str], cells: list[list[str]], encoding: str, notes: list[str]) -> ByName[Cells]:
+def _decode_columns(
+    path: Path, names: list[str], cells: list[list[str]], encoding: str, notes: list[str]
+) -> ByName[Cells]:
     """Decode names and cells in the given encoding; without one, as UTF-8 or else as Windows-1252, with a note."""
     with open_content(path) as file:
         is_wide = detect_encoding(file.read(4)) != "utf-8-sig"

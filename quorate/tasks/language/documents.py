@@ -33,7 +33,7 @@ from quorate.tasks.language.messages import MESSAGES as MESSAGES
 from quorate.tasks.language.messages import Message as Message
 from quorate.tasks.language.messages import UnsupportedChat, parse_nested
 from quorate.tasks.language.messages import parse_messages as parse_messages
-from quorate.tasks.language.records import JSON, NESTED, Record, read_records, format_suffix
+from quorate.tasks.language.records import JSON, NESTED, Record, format_suffix, read_records
 from quorate.tasks.language.remarks import Remarks
 from quorate.tasks.readers import require_folder
 from quorate.tasks.readers.texts import decode_in_pieces, read_utf8
@@ -92,7 +92,9 @@ def iterate_documents(
         DataError: if a file can't be read, or there is no document.
     """
     folder, is_empty = require_folder(data), True
-    expanded = [each for name in ([names] if isinstance(names, str) else names) for each in _expand_saved_dataset(folder, name)]
+    expanded = [
+        each for name in ([names] if isinstance(names, str) else names) for each in _expand_saved_dataset(folder, name)
+    ]
     for number, path in enumerate(find_files(folder, expanded)):
         name = str(path.relative_to(folder) if path.is_relative_to(folder) else path)
         if format_suffix(path) in (*JSON, *NESTED, *TABLE_SUFFIXES):
@@ -200,7 +202,9 @@ class _RecordFile:
         """
         selection, names = self._selection, dict[str, str]()
         spelt = {
-            normalize_name(each): each for each in (*KNOWN_FIELDS, selection.column, selection.prompt, self._owner) if each
+            normalize_name(each): each
+            for each in (*KNOWN_FIELDS, selection.column, selection.prompt, self._owner)
+            if each
         }
         settings = find_mapping(self._folder, self._path).settings
         common = {normalize_name(each.source or name): name for name, each in settings.items()}

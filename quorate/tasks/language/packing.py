@@ -81,7 +81,9 @@ def pack(corpus: Corpus, documents: Spans, length: int, end: int, size: int, alo
         rows, columns = np.arange(len(counts)), np.zeros_like(counts)
     else:
         rows, columns = _find_best_fit(parts, length + 1)
-    return _build_sequences(corpus, parts, rows, columns, length, np.array(-1 - end, np.int16 if size <= 1 << 15 else np.int32))
+    return _build_sequences(
+        corpus, parts, rows, columns, length, np.array(-1 - end, np.int16 if size <= 1 << 15 else np.int32)
+    )
 
 
 def _concatenated_ranges(counts: np.ndarray) -> np.ndarray:

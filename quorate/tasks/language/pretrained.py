@@ -48,7 +48,7 @@ from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Pretrained
 from quorate.tasks.language.training_paths import TrainingPath, call_packed, choose_path
 from quorate.tasks.models.frozen_weights import FrozenWeight, keep_as_stored
-from quorate.tasks.models.pretrained import loading_pretrained, load_tokenizer
+from quorate.tasks.models.pretrained import load_tokenizer, loading_pretrained
 
 _NO_CACHE = "the whole text is computed for each new token, which is slow: a cache gives other logits for this model"
 _QUANTIZED = (

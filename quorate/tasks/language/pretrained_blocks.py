@@ -210,7 +210,9 @@ def load_whole(transformers: Any, name: str) -> tuple[Any, Checkpoint]:
     """Load a whole causal model in its checkpoint's dtype, and return it with facts about the checkpoint."""
     if is_without_weights():
         return build_from_config(transformers, "AutoModelForCausalLM", name), Checkpoint({}, [], False, "")
-    model, facts = transformers.AutoModelForCausalLM.from_pretrained(name, output_loading_info=True, **pretrained_options(name))
+    model, facts = transformers.AutoModelForCausalLM.from_pretrained(
+        name, output_loading_info=True, **pretrained_options(name)
+    )
     adapted = str(model.name_or_path) if getattr(model, "peft_config", None) else ""
     has_encoder = not adapted and getattr(
         transformers.AutoConfig.from_pretrained(name, **pretrained_options(name)), "is_encoder_decoder", False
@@ -252,7 +254,9 @@ def load(transformers: Any, name: str, held: Held | None, *, as_stored: bool = F
         config.tie_word_embeddings = False
     # A part without blocks and ends may have no parameter by which `transformers` could tell its device.
     device = property(lambda model: next((each.device for each in model.parameters()), torch.device("cpu")))
-    kind: Any = type(whole.__name__, (whole,), {"__init__": init_partial_model, "__module__": whole.__module__, "device": device})
+    kind: Any = type(
+        whole.__name__, (whole,), {"__init__": init_partial_model, "__module__": whole.__module__, "device": device}
+    )
     try:
         return kind.from_pretrained(
             name, config=config, dtype="auto" if as_stored else torch.float32, **pretrained_options(name)

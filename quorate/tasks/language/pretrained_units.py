@@ -22,7 +22,7 @@ from torch.utils import _pytree
 from quorate.core.errors import RecipeError
 from quorate.core.registry import short
 from quorate.tasks.language.measurement import synthetic_tokens
-from quorate.tasks.language.model import next_token_losses, count_rows_at_once
+from quorate.tasks.language.model import count_rows_at_once, next_token_losses
 from quorate.tasks.language.packing import unpack
 from quorate.tasks.language.pretrained_blocks import find_blocks
 from quorate.tasks.language.training_paths import Packing, call_packed, mark_documents
@@ -111,7 +111,9 @@ class PretrainedUnits:
                         if each.requires_grad and owners.setdefault(id(each), name) != name:
                             setattr(module, key, nn.Parameter(each.data))
         part = build_chain(layers)
-        exclude_from_state_dict(part, part.state_dict().keys() - model.state_dict().keys())  # the base model of adapters
+        exclude_from_state_dict(
+            part, part.state_dict().keys() - model.state_dict().keys()
+        )  # the base model of adapters
         return part
 
     def require_shapes(self, whole: nn.Module, x: Tensor) -> None:

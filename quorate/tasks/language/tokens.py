@@ -252,7 +252,9 @@ class Pretrained:
             learnt = marked
         return Tokenized(np.array(tokens, dtype=np.int64), learnt), remarks
 
-    def _mask_from_generation_marks(self, chat: Chat, written: WrittenChat, learnt: np.ndarray, unlearnt: np.ndarray) -> np.ndarray:
+    def _mask_from_generation_marks(
+        self, chat: Chat, written: WrittenChat, learnt: np.ndarray, unlearnt: np.ndarray
+    ) -> np.ndarray:
         """Return the loss mask given by the template's `generation` marks, minus the answers excluded from the loss."""
         found = self._template.apply(chat, written.messages, return_assistant_tokens_mask=True, **_QUIET)
         marked = np.array(found["assistant_masks"], dtype=bool)

@@ -16,9 +16,9 @@ from quorate.tasks.models.pretrained import (
     ModelName,
     image_processor,
     is_without_weights,
+    load_tokenizer,
     loading_pretrained,
     pretrained_options,
-    load_tokenizer,
 )
 
 _CHECKPOINTS = (

@@ -103,7 +103,9 @@ def load_classifier(name: str, kind: str, classes: int, padding: int | None = No
         if is_without_weights():
             return Classifier(build_from_config(transformers, kind, name, num_labels=classes).float(), padding)
         settings = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": dtype}
-        return Classifier(getattr(transformers, kind).from_pretrained(name, **pretrained_options(name), **settings), padding)
+        return Classifier(
+            getattr(transformers, kind).from_pretrained(name, **pretrained_options(name), **settings), padding
+        )
 
 
 def load_tokenizer(name: str) -> Any:
@@ -119,11 +121,16 @@ def image_processor(name: str) -> Any:
 
         def read_config_file(file: str) -> dict[str, Any]:
             """Return the contents of one of the model's JSON files; {} if it does not exist."""
-            lenient = {"revision": pretrained_options(name).get("revision"), "_raise_exceptions_for_missing_entries": False}
+            lenient = {
+                "revision": pretrained_options(name).get("revision"),
+                "_raise_exceptions_for_missing_entries": False,
+            }
             path = transformers.utils.cached_file(name, file, **lenient)
             return {} if path is None else dict(json.loads(Path(path).read_bytes()))
 
-        has_own = read_config_file("preprocessor_config.json") or "image_processor" in read_config_file("processor_config.json")
+        has_own = read_config_file("preprocessor_config.json") or "image_processor" in read_config_file(
+            "processor_config.json"
+        )
         if not has_own and "pretrained_cfg" not in read_config_file("config.json"):  # where checkpoints of timm have it
             return None
         # Pillow's backend gives the same pixels whether or not a machine has torchvision.

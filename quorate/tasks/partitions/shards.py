@@ -12,7 +12,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions import group_by_worker, class_indices, require_workers
+from quorate.tasks.partitions import class_indices, group_by_worker, require_workers
 
 
 def shards(data: Data, size: int, rand: Rand, *, per_worker: int = 2) -> list[Tensor]:

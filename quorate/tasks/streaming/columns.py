@@ -161,7 +161,9 @@ def complete_schema(given: Schema, layout: Layout, ignore: Sequence[str]) -> tup
         raise RecipeError(
             f"the column `{twice[0]}` is named twice in `label`, `numbers`, `categories` and `ignore`", "name it once"
         )
-    free = [name for place, name in enumerate(layout.names) if place not in named and normalize_name(name) not in ("", KEY)]
+    free = [
+        name for place, name in enumerate(layout.names) if place not in named and normalize_name(name) not in ("", KEY)
+    ]
     schema = replace(given, label=label)
     if not given.categories:
         is_criteo = not given.numbers and all(layout.has(name) for name in COUNTS)

@@ -51,7 +51,10 @@ class BlockParser:
     def __init__(self, layout: Layout, schema: Schema, bits: int, *, for_prediction: bool = False) -> None:
         self.layout, self._bits = layout, bits
         numbers, categories = sorted(schema.numbers, key=normalize_name), sorted(schema.categories, key=normalize_name)
-        self._numbers, self._categories = list(map(layout.column_index, numbers)), list(map(layout.column_index, categories))
+        self._numbers, self._categories = (
+            list(map(layout.column_index, numbers)),
+            list(map(layout.column_index, categories)),
+        )
         self._seeds = np.array([hash_name(name) for name in numbers + categories])[:, None]
         self._label = None if for_prediction and not layout.has(schema.label) else layout.column_index(schema.label)
         self._key = layout.column_index(KEY) if for_prediction and layout.has(KEY) else None
@@ -129,7 +132,9 @@ class BlockParser:
             try:
                 text = raw.decode()
             except UnicodeDecodeError as error:
-                raise self._line_error(line, f"is not UTF-8: byte {raw[error.start]:#04x}", "save it as UTF-8") from error
+                raise self._line_error(
+                    line, f"is not UTF-8: byte {raw[error.start]:#04x}", "save it as UTF-8"
+                ) from error
             cells = split_line(text, separator)
             if text.count('"') % 2 and split_line(f"{text}{separator}", separator)[-1]:
                 raise self._line_error(line, "opens a quotation that it does not close", "write each row in one line")

@@ -25,7 +25,9 @@ def complete_settings(
         total: The counts of all sites.
         noisy: Whether the counts have noise, which hides the tails of distributions.
     """
-    counts = {column.name: (column, own) for column, own in split_counts_by_column(agreed, total if noisy else total.round())}
+    counts = {
+        column.name: (column, own) for column, own in split_counts_by_column(agreed, total if noisy else total.round())
+    }
     features, more = [dict(each) for each in found["features"]], dict[str, Any]()
     if task.get("model") == "linear" and task.get("preprocessing") != "0.3" and not noisy:
         for feature in (each for each in features[:-1] if each["kind"] != "category"):

@@ -22,7 +22,9 @@ def fit_target(columns: ByName[Column], roles: Roles) -> Feature:
     """Return the target's `Feature`: the classes that the recipe lists, or else classes or scale fitted on all rows."""
     given = {columns.resolve_name(name): each for name, each in roles.categories.items()}
     column = columns[roles.target]
-    return build_classes(column.name, sorted(given[column.name])) if column.name in given else fit_target_feature(column)
+    return (
+        build_classes(column.name, sorted(given[column.name])) if column.name in given else fit_target_feature(column)
+    )
 
 
 def fit_features(

@@ -90,7 +90,9 @@ def warn_of_repeated_ids(rows: Selection, tested: Selection | None, roles: Roles
     """
     found, named = list[str](), {normalize_name(name) for name in (roles.target, roles.owner, roles.time)}
     for name, column in rows.columns.items():
-        if normalize_name(name) in named or not (least := _repeat_warning_threshold(column, rows.columns[roles.target])):
+        if normalize_name(name) in named or not (
+            least := _repeat_warning_threshold(column, rows.columns[roles.target])
+        ):
             continue
         cells = pl.DataFrame({"owner": rows.owner, "id": column.values}).drop_nulls()
         distinct = cells.n_unique() if rows.owner.min() < rows.owner.max() else cells["id"].n_unique()

@@ -62,10 +62,14 @@ class TableReader:
         """Return a note if new rows violate the `rows` conditions of the training, as far as they have those
         columns.
         """
-        conditions = [each for each in self.roles.conditions if normalize_name(each.column) != normalize_name(self.roles.target)]
+        conditions = [
+            each for each in self.roles.conditions if normalize_name(each.column) != normalize_name(self.roles.target)
+        ]
         if not conditions:
             return []
-        kinds: dict[str, Kind] = {normalize_name(each.name): each.kind for each in self.features if each.kind != "category"}
+        kinds: dict[str, Kind] = {
+            normalize_name(each.name): each.kind for each in self.features if each.kind != "category"
+        }
         try:
             columns = read(needed={each.column: kinds.get(normalize_name(each.column)) for each in conditions}).columns
             mask, _ = apply_conditions(columns, tuple(each for each in conditions if columns.has(each.column)))

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.core.prng import Rand
-from quorate.tasks.data import Data, hash_tensors, digest_stride
+from quorate.tasks.data import Data, digest_stride, hash_tensors
 from quorate.tasks.data_gate.people import select_origins
 from quorate.tasks.vertical.binned import Inputs
 

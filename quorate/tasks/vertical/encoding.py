@@ -88,7 +88,9 @@ def fit_encoding(column: Column, bins: int) -> Encoding:
     )
 
 
-def encode_cells(path: Path, column: str, lines: Sequence[int], cells: Sequence[str], bins: int, is_text: bool) -> Tensor:
+def encode_cells(
+    path: Path, column: str, lines: Sequence[int], cells: Sequence[str], bins: int, is_text: bool
+) -> Tensor:
     """Parse a column of text cells, fit an encoding on it, and return the encoded inputs (n, bins), float32.
 
     Args:
@@ -99,7 +101,9 @@ def encode_cells(path: Path, column: str, lines: Sequence[int], cells: Sequence[
     text = pl.Series(column, cells, dtype=pl.String).str.strip_chars()
     text = text.set(text.str.contains(MISSING), None)
     settings = {column: ColumnSettings(kind="text")} if is_text else {}
-    found = keys_as_numbers(parse_columns(Table(path, ByName({column: Cells(text)}), lines.__getitem__), settings, SITE)[column])
+    found = keys_as_numbers(
+        parse_columns(Table(path, ByName({column: Cells(text)}), lines.__getitem__), settings, SITE)[column]
+    )
     return BinnedColumns.from_columns([fit_encoding(found, bins)(found)], len(cells), bins)[:]
 
 

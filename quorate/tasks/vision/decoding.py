@@ -124,7 +124,11 @@ def decode_deep(path: Path, image: Image.Image) -> DeepImage:
 
 def _decode_grey(image: Image.Image) -> np.ndarray:
     """Return the values (height, width) of an image with one channel."""
-    bits, is_signed, is_inverted = _tiff_tag(image, _BITS), _tiff_tag(image, _SAMPLE_FORMAT) == 2, _tiff_tag(image, _PHOTOMETRIC) == 0
+    bits, is_signed, is_inverted = (
+        _tiff_tag(image, _BITS),
+        _tiff_tag(image, _SAMPLE_FORMAT) == 2,
+        _tiff_tag(image, _PHOTOMETRIC) == 0,
+    )
     is_compressed = any(each[0] == "libtiff" for each in getattr(image, "tile", ()))
     values = _decode_as(image, _NATIVE.get(_raw_mode(image)) if is_compressed else None)
     if image.mode == "L":

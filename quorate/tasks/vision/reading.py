@@ -119,7 +119,9 @@ def read_images(paths: Sequence[Path], reader: Reader, *, chooses_range: bool) -
             f"none of {len(paths)} images can be read: {'; '.join(notes)}", "`folder` is where the files are"
         )
     if stacks := [paths[place] for place, survey in kept.items() if survey.has_frames]:
-        notes.append(f"only the first frame is used of {_format_image_count(stacks, '')} with several: {_list_names(stacks)}")
+        notes.append(
+            f"only the first frame is used of {_format_image_count(stacks, '')} with several: {_list_names(stacks)}"
+        )
     if reader.pixel_range is not None:
         notes += describe_range(list(kept.values()), reader.pixel_range)
         if isinstance(reader.transform, Processed) and not reader.transform.keeps_depth:

@@ -244,9 +244,7 @@ def test_a_newcomer_is_left_out_until_it_can_connect_to_every_member(monkeypatch
     coordinator = Coordinator("127.0.0.1", minimum=1)
     store, reachable, logged = coordinator.store, threading.Event(), []
     connect = links._try_connect
-    monkeypatch.setattr(
-        links, "_try_connect", lambda *given: connect(*given) if reachable.is_set() else "timed out"
-    )
+    monkeypatch.setattr(links, "_try_connect", lambda *given: connect(*given) if reachable.is_set() else "timed out")
     member = links.Links(store, "a00000-host", "host")
     detector = FailureDetector(store, member.own.name)  # it sends heartbeats
     store.set("members", json.dumps([vars(member.own)]))

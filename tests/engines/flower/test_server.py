@@ -20,8 +20,8 @@ from quorate.engines.flower.messages import (
     read_record,
     read_tensors,
     request_id,
-    validate_tensors,
     to_record,
+    validate_tensors,
 )
 from quorate.engines.grpc.protocol import Failed, ReplyHeader
 from quorate.federated.round_log import read_rounds

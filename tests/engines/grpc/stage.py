@@ -53,7 +53,9 @@ async def stage(
     identity = ServerIdentity.load(identities)
     with closing(ServerStore(folder / "run" / "federation", identity.registry.registrations)) as store:
         limits = {"update": (LIKE,)}
-        rules = SessionRules(store.run, configuration_hashes(chosen), lambda kind: limits, chosen.federation, log.append)
+        rules = SessionRules(
+            store.run, configuration_hashes(chosen), lambda kind: limits, chosen.federation, log.append
+        )
         checkpoint = store.checkpoint()
         facts = {} if checkpoint is None else checkpoint.facts
         server = FederationServer(

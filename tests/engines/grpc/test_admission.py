@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.engines.grpc.admission import columns_problem, client_facts, recipe_problem
+from quorate.engines.grpc.admission import client_facts, columns_problem, recipe_problem
 from quorate.engines.grpc.protocol import PROTECTED_BUFFERS, PROTOCOL, Hello
 from quorate.runs.federation.agreement import column_fingerprints, fingerprints_and_limits
 from quorate.runs.recipe.recipe import parse

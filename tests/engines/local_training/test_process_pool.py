@@ -40,7 +40,8 @@ def same(left, right) -> bool:
     pairs = list(zip(left, right, strict=True))
     assert all(isinstance(each, Trained) for pair in pairs for each in pair)
     return all(
-        torch.equal(materialize_tensor(a.parameters), materialize_tensor(b.parameters)) and a.loss == b.loss for a, b in pairs
+        torch.equal(materialize_tensor(a.parameters), materialize_tensor(b.parameters)) and a.loss == b.loss
+        for a, b in pairs
     )
 
 

@@ -10,7 +10,13 @@ from hypothesis import strategies as st
 from torch.distributed import HashStore
 
 from quorate.core.errors import RunError
-from quorate.engines.processes.link_rates import by_machine, measure_links, lower_contended_rates, steady_rate, fit_switch_latencies
+from quorate.engines.processes.link_rates import (
+    by_machine,
+    fit_switch_latencies,
+    lower_contended_rates,
+    measure_links,
+    steady_rate,
+)
 from quorate.engines.processes.node import ProcessNode
 
 
@@ -61,7 +67,10 @@ def test_ranks_of_a_machine_have_one_link():
 
 def test_links_that_share_something_are_as_fast_as_their_part():
     up, down, ring = [100.0, 100.0, 10.0], [100.0, 50.0, 100.0], [(0, 1), (1, 2), (2, 0)]
-    assert lower_contended_rates(up, down, ring, [46.0, 92.0, 9.2]) == (up, down)  # all that the clock lets pass in both directions
+    assert lower_contended_rates(up, down, ring, [46.0, 92.0, 9.2]) == (
+        up,
+        down,
+    )  # all that the clock lets pass in both directions
     lowered_up, lowered_down = lower_contended_rates(up, down, ring, [23.0, 92.0, 9.2])
     assert lowered_up == pytest.approx([25.0, 100.0, 10.0])
     assert lowered_down == pytest.approx([100.0, 25.0, 100.0])

@@ -7,7 +7,7 @@ from torch import nn
 
 from quorate.engines.own_loop.overlap import Overlap
 from quorate.engines.own_loop.overlap_tuning import Tuning, tune
-from quorate.engines.processes.link_benchmark import gather_numbers, all_reduce_max, measure_link
+from quorate.engines.processes.link_benchmark import all_reduce_max, gather_numbers, measure_link
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
 from quorate.exchange.codec_choice import LinkModel

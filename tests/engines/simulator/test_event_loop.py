@@ -9,8 +9,8 @@ import pytest
 from quorate.engines.simulator.event_loop import (
     EventLoop,
     Future,
-    collecting_less_garbage,
     collect_unawaited_warnings,
+    collecting_less_garbage,
     suspended_at,
     track_origins,
 )

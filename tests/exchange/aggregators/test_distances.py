@@ -111,7 +111,9 @@ def test_inner_products_around_any_row():
     updates = randn(6, 20, dtype=torch.float64)
     for row in range(6):
         relative = updates - updates[row]
-        torch.testing.assert_close(recenter_geometry(updates, relative_geometry(updates), row).gram, relative @ relative.T)
+        torch.testing.assert_close(
+            recenter_geometry(updates, relative_geometry(updates), row).gram, relative @ relative.T
+        )
 
 
 @pytest.mark.parametrize("n", [7, 20, 45])

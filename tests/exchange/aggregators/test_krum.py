@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.exchange.aggregators.krum import rank_by_score, krum
+from quorate.exchange.aggregators.krum import krum, rank_by_score
 from quorate.exchange.aggregators.multi_krum import multi_krum
 from tests.tiny import randn
 

@@ -8,7 +8,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from quorate.exchange.aggregators._cache_blocks import BLOCK
-from quorate.exchange.aggregators._order_statistics import LANES, average, combine_order_statistics, network, plan_selection
+from quorate.exchange.aggregators._order_statistics import (
+    LANES,
+    average,
+    combine_order_statistics,
+    network,
+    plan_selection,
+)
 from tests.threads import on_threads
 from tests.tiny import randn
 

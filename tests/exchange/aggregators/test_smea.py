@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import RunError
 from quorate.exchange.aggregators import smea as module
-from quorate.exchange.aggregators.smea import least_eigenvalue, enumerate_subsets, smea
+from quorate.exchange.aggregators.smea import enumerate_subsets, least_eigenvalue, smea
 from tests.tiny import randn
 
 sizes = st.integers(0, 4).flatmap(lambda f: st.tuples(st.just(f), st.integers(2 * f + 1, 9)))

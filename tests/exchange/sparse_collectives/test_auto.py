@@ -16,7 +16,7 @@ from quorate.exchange.codecs.sampled_k import SampledK
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.encoding import index_coding
 from quorate.exchange.exchange import Exchange
-from quorate.exchange.sparse_collectives import Load, find_sparse_cost_function, density, is_lossy
+from quorate.exchange.sparse_collectives import Load, density, find_sparse_cost_function, is_lossy
 from quorate.exchange.sparse_collectives.auto import auto, choose_algorithm, on_gloo
 from tests.tiny import randn, simulate
 
@@ -53,7 +53,9 @@ def test_nothing_is_predicted_to_be_more_than_a_fifth_faster_than_the_choice(n, 
     assert 0.8 * taken[choice] <= min(taken.values()) * (1 + 1e-12)
     if not tree_too:
         part = registry.find("sparse_collective", choice)
-        assert find_sparse_cost_function(auto)(n, load, latency, rate) == find_sparse_cost_function(part)(n, load, latency, rate)
+        assert find_sparse_cost_function(auto)(n, load, latency, rate) == find_sparse_cost_function(part)(
+            n, load, latency, rate
+        )
 
 
 @given(share=st.floats(0, 1), few=st.integers(1, 50), more=st.integers(0, 50))
@@ -90,7 +92,8 @@ def test_the_load_is_the_size_of_a_message(codec):
 def test_it_sends_the_same_as_its_choice(choice, feedback, monkeypatch):
     asked = []
     monkeypatch.setattr(
-        "quorate.exchange.sparse_collectives.auto.choose_algorithm", lambda *_, tree_too: asked.append(tree_too) or choice
+        "quorate.exchange.sparse_collectives.auto.choose_algorithm",
+        lambda *_, tree_too: asked.append(tree_too) or choice,
     )
     codec = ErrorFeedback(TopK(0.2)) if feedback else TopK(0.2)
     part = registry.find("sparse_collective", choice)

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.core.errors import QuorateError
-from quorate.core.messages import Ragged, validate_ragged, size_in_bytes
+from quorate.core.messages import Ragged, size_in_bytes, validate_ragged
 from quorate.core.node import GatheredMessages
 from quorate.exchange.sparse_collectives import (
     TAGS,

@@ -8,7 +8,7 @@ from torch import nn
 
 from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
-from quorate.federated.algorithms._personal_layers import scatter_slices, gather_slices
+from quorate.federated.algorithms._personal_layers import gather_slices, scatter_slices
 from quorate.federated.algorithms.fed_per import FedPer
 from tests.tiny import randn
 
@@ -40,7 +40,11 @@ def test_taken_entries_can_be_put_back():
     flat = randn(1, 25)[0]
     for named in (None, ("0.bias", "3")):
         shared, personal = FedPer(named).places(LAYOUT)
-        again = scatter_slices(scatter_slices(torch.zeros(25), shared, gather_slices(flat, shared)), personal, gather_slices(flat, personal))
+        again = scatter_slices(
+            scatter_slices(torch.zeros(25), shared, gather_slices(flat, shared)),
+            personal,
+            gather_slices(flat, personal),
+        )
         assert torch.equal(again, flat)
 
 

@@ -8,7 +8,7 @@ from scipy import stats
 from quorate.core.errors import RecipeError
 from quorate.privacy.differential.discrete_noise import add_discrete_gaussian, discrete_gaussian, part_deviation
 from quorate.privacy.differential.noise import add_gaussian, grid
-from quorate.privacy.differential.randomness import normal, keyed_stream
+from quorate.privacy.differential.randomness import keyed_stream, normal
 from quorate.privacy.differential.tree_noise import add_tree_noise, nodes, sensitivity
 
 KEY = bytes(32)

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import torch
 
-from quorate.privacy.differential.randomness import shuffle_entries, keyed_stream
+from quorate.privacy.differential.randomness import keyed_stream, shuffle_entries
 
 
 def test_a_shuffled_tensor_has_the_same_entries_in_an_order_that_follows_from_the_key():

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import torch
 
-from quorate.privacy.leakage.embeddings import token_f1_score, recover_tokens
+from quorate.privacy.leakage.embeddings import recover_tokens, token_f1_score
 from tests.tiny import randn
 
 

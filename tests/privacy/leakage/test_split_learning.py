@@ -5,7 +5,7 @@ import torch
 from torch.nn import functional
 
 from quorate.privacy.leakage.prior import Prior
-from quorate.privacy.leakage.split_learning import CutView, score_hijacking, run_inversion_attacks, run_label_attacks
+from quorate.privacy.leakage.split_learning import CutView, run_inversion_attacks, run_label_attacks, score_hijacking
 from tests.privacy.leakage.known import images
 from tests.tiny import randn
 
@@ -66,4 +66,6 @@ def test_numbers_as_targets_are_not_guessed():
     y = randn(5)
     (sent,) = run_label_attacks(CutView(randn(5, 2), labels=y), y, "first batch", 0)
     assert (sent.value, sent.chance) == (100, 20)
-    assert run_label_attacks(CutView(randn(5, 2), outputs=randn(5, 1), derivatives=randn(5, 1)), y, "first batch", 0) == []
+    assert (
+        run_label_attacks(CutView(randn(5, 2), outputs=randn(5, 1), derivatives=randn(5, 1)), y, "first batch", 0) == []
+    )

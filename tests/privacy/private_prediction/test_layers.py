@@ -28,7 +28,9 @@ IMAGES = randn(3, 2, 7, 8, seed=1)
 )
 def test_outputs_are_those_of_the_module(module, x):
     owners, publics = [], []
-    servers = Servers(lambda dealer: owners.extend(protocol.share_weights(dealer, layers.extract_layers(module, owner=True))))
+    servers = Servers(
+        lambda dealer: owners.extend(protocol.share_weights(dealer, layers.extract_layers(module, owner=True)))
+    )
     publics = [protocol.take_weights(holder, layers.extract_layers(module, owner=False)) for holder in servers.holders]
     masks = []
 
@@ -46,7 +48,9 @@ def test_outputs_are_those_of_the_module(module, x):
 
 
 def test_a_maximum_is_taken_before_a_relu():
-    found = layers.extract_layers(nn.Sequential(nn.Sequential(nn.ReLU(), nn.MaxPool2d(2)), nn.Flatten(), nn.Dropout()), owner=True)
+    found = layers.extract_layers(
+        nn.Sequential(nn.Sequential(nn.ReLU(), nn.MaxPool2d(2)), nn.Flatten(), nn.Dropout()), owner=True
+    )
     assert [type(layer) for layer in found] == [layers.MaxPool, layers.ReLU, layers.Flatten]
 
 

@@ -18,7 +18,9 @@ IMAGES = randn(96, 1, 6, 6, seed=2)
 def predicted(model, x, seed=0):
     """Return classes, both servers' answers, and the servers with what they have received."""
     owners = []
-    servers = Servers(lambda dealer: owners.extend(protocol.share_weights(dealer, layers.extract_layers(model, owner=True))), seed)
+    servers = Servers(
+        lambda dealer: owners.extend(protocol.share_weights(dealer, layers.extract_layers(model, owner=True))), seed
+    )
     weights = servers.dealt
     public = layers.extract_layers(model, owner=False)
     prepared = [protocol.take_weights(holder, public) for holder in servers.holders]

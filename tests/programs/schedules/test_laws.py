@@ -12,7 +12,7 @@ from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.programs.schedules import Kind, assign_micro_batches, parts_by_rank
 from quorate.programs.schedules._checks import validate_schedule
-from quorate.programs.schedules._timeline import step_time_function, step_seconds
+from quorate.programs.schedules._timeline import step_seconds, step_time_function
 from tests.programs.schedules.playing import in_memory, lists, play
 
 NAMES = sorted(registry.names("schedule"))
@@ -64,7 +64,9 @@ def test_a_step_takes_as_long_on_the_virtual_clock_as_its_formula_says(name, dat
     schedule, ranks, micro_batches = data.draw(sizes(name))
     actions = lists(schedule, ranks, micro_batches)
     expected = play(actions, forward, inputs, weights)
-    assert step_time_function(schedule)(ranks, micro_batches, forward, inputs, weights) == pytest.approx(expected, abs=1e-9)
+    assert step_time_function(schedule)(ranks, micro_batches, forward, inputs, weights) == pytest.approx(
+        expected, abs=1e-9
+    )
     assert step_seconds(actions, forward, inputs, weights) == pytest.approx(expected, abs=1e-9)
 
 

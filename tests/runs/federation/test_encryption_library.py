@@ -77,13 +77,17 @@ def test_a_machine_that_has_only_openfhe_uses_it_and_says_so(tmp_path, openfhe, 
 
 @pytest.mark.integration
 def test_a_run_that_began_with_seal_does_not_change_to_openfhe(tmp_path, without_seal):
-    recipe = run_folder.with_original_loading(make_recipe(), tmp_path, {"quorate": "0.4.0", "encryption_library": "seal"})
+    recipe = run_folder.with_original_loading(
+        make_recipe(), tmp_path, {"quorate": "0.4.0", "encryption_library": "seal"}
+    )
     with pytest.raises(RunError, match="needs the package tenseal"):
         encryption_library.require_library(recipe)
 
 
 def test_a_run_that_began_with_openfhe_keeps_it_when_seal_is_installed(tmp_path):
-    recipe = run_folder.with_original_loading(make_recipe(), tmp_path, {"quorate": "0.4.0", "encryption_library": "openfhe"})
+    recipe = run_folder.with_original_loading(
+        make_recipe(), tmp_path, {"quorate": "0.4.0", "encryption_library": "openfhe"}
+    )
     assert not encryption_handshake.describe_library(recipe)
 
 

@@ -33,7 +33,9 @@ def test_clients_that_are_started_again_after_the_end_are_told_what_has_happened
     async def inform_again():
         listening = asyncio.get_running_loop().create_future()
         server = ServerIdentity.load(identities)
-        serving = notify_absent_clients(where, chosen, server, "127.0.0.1:0", lines.append, listening.set_result, started_again=True)
+        serving = notify_absent_clients(
+            where, chosen, server, "127.0.0.1:0", lines.append, listening.set_result, started_again=True
+        )
         informing = asyncio.create_task(serving)
         port = await listening
         told = await asyncio.gather(*(join(number, port) for number in range(3)))

@@ -56,7 +56,9 @@ def test_what_the_ledger_has_spent_before_counts(tmp_path):
         ledger.begin("earlier", ["3", "4"])
         ledger.charge("earlier", 0, 0, [Charge(Release(1.0), ("3",))])
         expected = epsilon({Release(5.0): 10, Release(1.0): 1}, 1e-5)
-        assert describe_client_epsilon(chosen).startswith(f"{expected:.3g} after all rounds with earlier runs in the ledger")
+        assert describe_client_epsilon(chosen).startswith(
+            f"{expected:.3g} after all rounds with earlier runs in the ledger"
+        )
 
 
 def test_correlated_noise_and_noise_on_examples_have_an_upper_bound():

@@ -12,12 +12,17 @@ import pytest
 from quorate.core.errors import DataError, RecipeError
 from quorate.privacy.differential.accounting import epsilon, normalize_releases
 from quorate.runs.federation.expected_privacy import describe_example_epsilon
-from quorate.runs.federation.private_counts import count_privacy_charges, count_noise_std, add_count_noise, describe_shared_columns
+from quorate.runs.federation.private_counts import (
+    add_count_noise,
+    count_noise_std,
+    count_privacy_charges,
+    describe_shared_columns,
+)
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.encoding import fit_input_feature
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.shared import count_rows, features, merge_schemas, refine_bins, disclose_columns
+from quorate.tasks.columns.shared import count_rows, disclose_columns, features, merge_schemas, refine_bins
 
 
 def recipe(folder, task=None, **privacy):

@@ -287,7 +287,9 @@ def test_clients_that_are_started_after_the_end_are_informed_of_it(tmp_path, ide
     async def inform_again():
         listening = asyncio.get_running_loop().create_future()
         server = ServerIdentity.load(identities)
-        serving = notify_waiting_clients(tmp_path / "run", recipe, server, "127.0.0.1:0", log.append, listening.set_result)
+        serving = notify_waiting_clients(
+            tmp_path / "run", recipe, server, "127.0.0.1:0", log.append, listening.set_result
+        )
         informing = asyncio.create_task(serving)
         port = await listening
         told = await asyncio.gather(*(join(number, port) for number in range(3)), return_exceptions=True)

@@ -26,7 +26,7 @@ from quorate.exchange.codecs.qsgd import Qsgd
 from quorate.exchange.codecs.random_k import RandomK
 from quorate.exchange.codecs.sign import Sign
 from quorate.exchange.codecs.top_k import TopK
-from quorate.runs.flower.strategy import UpdateCodec, flatten_floats, array_schema, mod, unflatten_floats, strategy
+from quorate.runs.flower.strategy import UpdateCodec, array_schema, flatten_floats, mod, strategy, unflatten_floats
 
 SHAPES = {"layer.bias": (3,), "layer.weight": (4, 3), "norm.count": ()}
 CODECS = [Identity(), Int8(), Qsgd(), RandomK(0.5), TopK(0.3), ErrorFeedback(TopK(0.3)), ErrorFeedback(Sign())]
@@ -78,7 +78,9 @@ def test_arrays_can_be_flattened_and_restored(seed):
 def test_an_aggregator_combines_the_clients_updates():
     start, replies = arrays(0), [trained(node, node) for node in (3, 1, 2)]
     combined, metrics = started(middle, start).aggregate_train(1, replies)
-    expected = torch.stack([flatten_floats(start) - flatten_floats(arrays(node)) for node in (1, 2, 3)]).median(dim=0).values
+    expected = (
+        torch.stack([flatten_floats(start) - flatten_floats(arrays(node)) for node in (1, 2, 3)]).median(dim=0).values
+    )
     torch.testing.assert_close(flatten_floats(combined), flatten_floats(start) - expected)
     assert metrics is not None
     assert array_schema(combined) == array_schema(start)

@@ -15,7 +15,9 @@ FAST_LINKS = {"seconds_per_sample": 1e-3, "uplink": float("inf"), "downlink": fl
 
 
 def decide(chosen, *, simulated=True):
-    return resolve_pipeline(chosen, chosen.workers, chosen.training(chosen.workers, None, divided=True), simulated=simulated)
+    return resolve_pipeline(
+        chosen, chosen.workers, chosen.training(chosen.workers, None, divided=True), simulated=simulated
+    )
 
 
 @pytest.mark.parametrize(("fixed", "expected"), [(0.0, 32), (1e-3, 8), (1.0, 1)])
@@ -42,7 +44,9 @@ def test_a_run_keeps_what_was_decided(tmp_path, without_reports):
 
 def test_a_measured_cut_is_written_down(tmp_path, monkeypatch):
     slow, fast = (UnitTimes(PassTime(0.0, by), PassTime(0.0, by)) for by in (6.0, 1.0))
-    monkeypatch.setattr(planning, "measure_unit_times", lambda *_: {"0": slow} | {str(unit): fast for unit in range(1, 12)})
+    monkeypatch.setattr(
+        planning, "measure_unit_times", lambda *_: {"0": slow} | {str(unit): fast for unit in range(1, 12)}
+    )
     chosen = recipe(tmp_path, cut={"name": "balanced", "costs": "measured"}, cluster=FAST_LINKS)
     assert decide(chosen)[0] is chosen  # a simulation counts multiplications
     assert decide(chosen, simulated=False)[0].tables["cut"] == {"name": "at", "units_before": [1, 7]}

@@ -137,7 +137,9 @@ def test_only_a_default_cohort_shrinks_with_the_workers(model):
     recipe = build_recipe(task, {"program": "federated", "rounds": 2})
     assert [apply_overrides(recipe, None, workers).program.keywords["cohort"] for workers in (3, 9)] == [3, 8]
     with pytest.raises(QuorateError, match="of the 3 clients"):
-        apply_overrides(build_recipe(task, {"program": {"name": "federated", "rounds": 2, "cohort": 8}}), None, 3).plan(3)
+        apply_overrides(build_recipe(task, {"program": {"name": "federated", "rounds": 2, "cohort": 8}}), None, 3).plan(
+            3
+        )
 
 
 @pytest.mark.integration

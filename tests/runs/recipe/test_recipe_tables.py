@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from quorate.core.cluster import Cluster
 from quorate.runs.recipe.recipe import load, resolve
-from quorate.runs.recipe.recipe_tables import cluster_table, minimal_tables, with_program, format_recipe
+from quorate.runs.recipe.recipe_tables import cluster_table, format_recipe, minimal_tables, with_program
 from tests.commands import READY
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from quorate.core.cluster import Cluster, Distribution
 from quorate.core.prng import Rand
 from quorate.runs.recipe.cluster_file import load_cluster
-from quorate.runs.recipe.slow_machines import fastest, slowest, cluster_without
+from quorate.runs.recipe.slow_machines import cluster_without, fastest, slowest
 
 
 def test_the_slowest_machines_are_those_with_slow_processors_or_links():

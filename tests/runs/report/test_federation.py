@@ -7,7 +7,15 @@ import time
 import numpy as np
 import pytest
 
-from quorate.runs.report.federation import draw_client_drift, draw_label_distribution, draw_participation, pictures, draw_privacy, draw_rounds, draw_client_results
+from quorate.runs.report.federation import (
+    draw_client_drift,
+    draw_client_results,
+    draw_label_distribution,
+    draw_participation,
+    draw_privacy,
+    draw_rounds,
+    pictures,
+)
 from quorate.runs.report.page import write_report
 from quorate.runs.report.rounds import read_client_results, read_run_rounds
 from quorate.runs.report.run_record import load

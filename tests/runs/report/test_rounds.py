@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from quorate.core.errors import DataError
-from quorate.runs.report.rounds import read_client_results, parse_comparison, count_outcomes, read_run_rounds
+from quorate.runs.report.rounds import count_outcomes, parse_comparison, read_client_results, read_run_rounds
 
 LINE = {"round": 1, "clock_seconds": 2.5, "asked": [3, 7], "accepted": [3], "late": [5], "bytes_up": 10}
 LINE |= {"refused": [{"client": 7, "why": "NaN", "hostile": True}], "gone": [], "bytes_down": 20}

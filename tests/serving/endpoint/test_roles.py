@@ -152,7 +152,10 @@ def test_a_placement_says_where_device_edge_and_cloud_stop(run, tmp_path):
 def test_a_tier_without_a_placement_needs_a_cut(run, tmp_path):
     provisioning.init(tmp_path / "net")
     following = roles.NextSettings(provisioning.invite(tmp_path / "net", "camera").bundle)
-    with pytest.raises(QuorateError, match=r"--cut UNIT, .* one of 0, 1, 2"), roles.serve_device_tier(run, None, following, ALONE):
+    with (
+        pytest.raises(QuorateError, match=r"--cut UNIT, .* one of 0, 1, 2"),
+        roles.serve_device_tier(run, None, following, ALONE),
+    ):
         pass
 
 

@@ -6,7 +6,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.serving.placement.answers import Answers, least_threshold, accuracy_loss_bound
+from quorate.serving.placement.answers import Answers, accuracy_loss_bound, least_threshold
 
 
 def random_answers(seed, samples=200):

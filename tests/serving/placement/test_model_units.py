@@ -37,7 +37,9 @@ def test_units_of_a_residual_network_compute_the_model():
     units, x = split_into_units(final), final.task.test.x
     given = x
     for unit, like in zip(units.modules.values(), units.shapes, strict=False):
-        assert [each.shape[1:] for each in activation_tensors(given)] == [each.shape[1:] for each in activation_tensors(like)]
+        assert [each.shape[1:] for each in activation_tensors(given)] == [
+            each.shape[1:] for each in activation_tensors(like)
+        ]
         given = unit(*activation_tensors(given))
     assert torch.equal(given, final.module(x))
     assert len(activation_tensors(units.shapes[1])) == 2  # the connection past the layer

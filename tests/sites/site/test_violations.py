@@ -96,7 +96,9 @@ def test_own_code_runs_only_if_all_files_beside_it_are_listed(tmp_path):
     recipe = RECIPE.replace('target = "readmitted"', 'target = "readmitted"\nmodel = "net.py:Net"')
     (tmp_path / "net.py").write_text("def Net(inputs, outputs): ...")
     digest = hashlib.sha256((tmp_path / "net.py").read_bytes()).hexdigest()
-    assert list(violations.find_text_violations(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), tmp_path)) == []
+    assert (
+        list(violations.find_text_violations(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), tmp_path)) == []
+    )
     (tmp_path / "other.py").write_text("")
     (sentence,) = violations.find_text_violations(parse_toml(recipe), Rules(**RULES | {"code": (digest,)}), tmp_path)
     assert "`other.py`" in sentence
@@ -107,7 +109,9 @@ def test_own_code_runs_only_if_all_files_beside_it_are_listed(tmp_path):
 def test_few_people_are_protected(tmp_path):
     rules = Rules(**RULES | {"min_people": 50})
     assert list(violations.find_data_violations(60, None, rules)) == []
-    assert list(violations.find_data_violations(60, 40, rules)) == ["`min_people = 50`, and this site's data have fewer people"]
+    assert list(violations.find_data_violations(60, 40, rules)) == [
+        "`min_people = 50`, and this site's data have fewer people"
+    ]
 
 
 @pytest.mark.parametrize("written", ["Patient_ID", "patient id"])

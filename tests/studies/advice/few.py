@@ -15,6 +15,8 @@ def few(monkeypatch, tmp_path, **changes):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(search, "single_machine_strategy", lambda recipe: None)
     monkeypatch.setattr(
-        search, "list_strategies", lambda recipe, leave_out: [each for each in list_strategies(recipe) if each.name in NAMES]
+        search,
+        "list_strategies",
+        lambda recipe, leave_out: [each for each in list_strategies(recipe) if each.name in NAMES],
     )
     return write_recipe(tmp_path, {"workers": 4, **changes})

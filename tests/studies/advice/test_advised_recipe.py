@@ -7,7 +7,7 @@ import pytest
 from quorate.core.errors import RunError
 from quorate.runs.recipe.recipe import load
 from quorate.studies.advice import search
-from quorate.studies.advice.advised_recipe import choose_output_path, build_best_tables
+from quorate.studies.advice.advised_recipe import build_best_tables, choose_output_path
 from quorate.studies.advice.strategies import list_strategies
 from tests.commands import write_recipe
 from tests.studies.advice.few import few

@@ -8,7 +8,7 @@ import pytest
 from quorate.core.errors import RecipeError
 from quorate.runs.recipe.recipe import load
 from quorate.runs.run import load_recipe
-from quorate.studies.advice.strategies import AS_IT_IS, single_machine_strategy, require_replaceable, list_strategies
+from quorate.studies.advice.strategies import AS_IT_IS, list_strategies, require_replaceable, single_machine_strategy
 
 
 def test_strategies_train_the_same_task_with_the_same_batch():

@@ -3,10 +3,15 @@ import polars as pl
 import pytest
 
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns.deviations import deviations, list_suspect_columns, find_mixed_kind_columns, suppress_small_counts
+from quorate.tasks.columns.deviations import (
+    deviations,
+    find_mixed_kind_columns,
+    list_suspect_columns,
+    suppress_small_counts,
+)
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.shared import count_rows, merge_schemas, disclose_columns
+from quorate.tasks.columns.shared import count_rows, disclose_columns, merge_schemas
 
 
 def site(seed, rows=300, **changes):
@@ -30,7 +35,9 @@ def found(own, others=2):
     """Return what the first site learns, compared with others like it."""
     sites = [own, *(site(seed) for seed in range(1, others + 1))]
     columns, _ = merge_schemas([disclose_columns(each, "sick") for each in sites])
-    return deviations(own, suppress_small_counts(columns, sum(count_rows(each, columns) for each in sites)), "site.toml")
+    return deviations(
+        own, suppress_small_counts(columns, sum(count_rows(each, columns) for each in sites)), "site.toml"
+    )
 
 
 def test_similar_sites_learn_nothing():

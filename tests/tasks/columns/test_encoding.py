@@ -4,7 +4,7 @@ import torch
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns.encoding import fit_input_feature, inputs, fit_target_feature, targets
+from quorate.tasks.columns.encoding import fit_input_feature, fit_target_feature, inputs, targets
 from quorate.tasks.columns.kinds import Column
 
 

@@ -2,7 +2,7 @@ import pytest
 import torch
 from sklearn import metrics
 
-from quorate.tasks.columns.measures import auc, calibration_error, f1, classification_metrics, r2
+from quorate.tasks.columns.measures import auc, calibration_error, classification_metrics, f1, r2
 
 
 @pytest.mark.parametrize("classes", [2, 4])

@@ -5,7 +5,7 @@ from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.omissions import list_merged_categories, list_omissions, require_named_columns
-from quorate.tasks.columns.shared import count_rows, features, merge_schemas, disclose_columns
+from quorate.tasks.columns.shared import count_rows, disclose_columns, features, merge_schemas
 
 
 def agree(**values):

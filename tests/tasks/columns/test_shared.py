@@ -6,7 +6,7 @@ from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.encoding import fit_input_feature, fit_target_feature
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.shared import count_rows, features, merge_schemas, refine_bins, disclose_columns
+from quorate.tasks.columns.shared import count_rows, disclose_columns, features, merge_schemas, refine_bins
 
 
 def owner(rows, seed, **more):
@@ -89,7 +89,9 @@ def test_a_listed_predictor_is_never_left_out():
 
 @pytest.mark.parametrize("event", ["yes", "No"])
 def test_the_event_is_a_class_even_if_no_site_has_enough_rows_to_name_it(event):
-    owners = [disclose_columns(owner(100, 0, sick=Column("sick", "category", pl.Series(["no"] * 97 + ["yes"] * 3))), "sick")] * 2
+    owners = [
+        disclose_columns(owner(100, 0, sick=Column("sick", "category", pl.Series(["no"] * 97 + ["yes"] * 3))), "sick")
+    ] * 2
     if event == "yes":
         assert merge_schemas(owners, event=event)[0][-1].categories == ("no", "yes")
     else:

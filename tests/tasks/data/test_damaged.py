@@ -19,7 +19,7 @@ from quorate.runs.report.run_record import load
 from quorate.runs.result import Run
 from quorate.tasks import Data, Task
 from quorate.tasks.data import damaged, readable
-from quorate.tasks.data.damaged import find, apply_skip_setting
+from quorate.tasks.data.damaged import apply_skip_setting, find
 from quorate.tasks.data.samples import Samples
 from tests.tiny import randn
 

@@ -353,5 +353,7 @@ def test_batches_that_a_data_set_makes_are_divided():
     x, y = samples.take(torch.tensor([9, 2]), Rand(0))
     assert torch.equal(x, X[[9, 2]])
     assert torch.equal(y, Y[[9, 2]])
-    single = convert_to_data(DataLoader(Rows(), batch_size=None, collate_fn=lambda sample: (2 * sample[0], sample[1])), "train")
+    single = convert_to_data(
+        DataLoader(Rows(), batch_size=None, collate_fn=lambda sample: (2 * sample[0], sample[1])), "train"
+    )
     assert torch.equal(single.take(torch.tensor([9, 2]), Rand(0))[0], 2 * X[[9, 2]])

@@ -1,7 +1,7 @@
 import torch
 
 from quorate.tasks.language.model import Gpt
-from quorate.tasks.language.packing import truncate_documents, unpack, pack_documents
+from quorate.tasks.language.packing import pack_documents, truncate_documents, unpack
 from quorate.tasks.language.tokens import Piece
 
 

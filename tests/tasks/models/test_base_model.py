@@ -152,7 +152,8 @@ def test_the_stored_revision_is_loaded_after_the_hub_has_changed(project, monkey
 def admit(server, client, data):
     """Return why a server with a recipe refuses a client with another."""
     ours, theirs = (
-        fingerprints(each) | base_model_fingerprints(load_federated_training(each, data).base_model) for each in (load(server), load(client))
+        fingerprints(each) | base_model_fingerprints(load_federated_training(each, data).base_model)
+        for each in (load(server), load(client))
     )
     assert not is_base_unchecked(theirs, ours)
     assert is_base_unchecked(fingerprints(load(client)), ours)

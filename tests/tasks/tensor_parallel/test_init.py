@@ -10,11 +10,11 @@ from quorate.core.errors import RecipeError
 from quorate.tasks.tensor_parallel import (
     Divisible,
     Share,
-    shard_entries,
     keep,
     keep_inputs,
     keep_outputs,
     require_summands,
+    shard_entries,
 )
 
 WEIGHTS = st.lists(st.floats(0.1, 10), min_size=1, max_size=5).map(tuple)

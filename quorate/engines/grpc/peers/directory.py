@@ -183,7 +183,9 @@ class PeerDirectory:
             raise MalformedMessage("credentials of another client's port")
         address = member.address
         if member.check is None and member.port and address is not None and may_connect(address, address):
-            member.check = start_task(self._probe_port(member, address, credentials), "check of a peer's port", self.log)
+            member.check = start_task(
+                self._probe_port(member, address, credentials), "check of a peer's port", self.log
+            )
 
     async def _probe_port(self, member: _Member, address: Address, credentials: PortCredentials) -> None:
         """Mark a client's port as reachable if a connection succeeds; otherwise notify the client."""

@@ -18,7 +18,13 @@ import grpc
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable, invalid_certificate_error, read_message, describe_connection_error
+from quorate.engines.grpc.connection import (
+    ClientRejected,
+    ServerUnreachable,
+    describe_connection_error,
+    invalid_certificate_error,
+    read_message,
+)
 from quorate.engines.grpc.data_comparison import Compare, await_welcome
 from quorate.engines.grpc.protocol import (
     KEEPALIVE,

@@ -23,7 +23,7 @@ from quorate.core.node import Departed
 from quorate.engines.grpc.relay.encryption import PairCipher
 from quorate.engines.grpc.relay.protocol import WINDOW, Credit, Envelope, Part, window_cost
 from quorate.network.frames import MalformedMessage, MessageHeader, Spec
-from quorate.network.serialization import Blob, byte_ranges, deserialize, describe_mismatch, message_specs
+from quorate.network.serialization import Blob, byte_ranges, describe_mismatch, deserialize, message_specs
 
 _NAME = "message"
 _AHEAD = 1  # messages per sender and tag that are buffered ahead of a call, if shaped like the previous one
@@ -89,7 +89,9 @@ class _Call:
             shapes = [(len(each) or RAGGED_BYTES, *each.shape[1:]) for each in like]
             pairs = zip(shapes, like, strict=True)
             like = Ragged(torch.empty(shape, dtype=each.dtype, device="meta") for shape, each in pairs)
-        if describe_mismatch([spec], {_NAME: like}) is None and (not spec.ragged or byte_ranges([spec])[1] <= RAGGED_BYTES):
+        if describe_mismatch([spec], {_NAME: like}) is None and (
+            not spec.ragged or byte_ranges([spec])[1] <= RAGGED_BYTES
+        ):
             return
         sent = ", ".join(f"{dtype}{list(shape)}" for dtype, shape in spec.tensors)
         raise MalformedMessage(
@@ -205,7 +207,9 @@ class Endpoint:
                 if not start:
                     header = Envelope(src=self.rank, dst=dst, tag=message.tag, tensors=blob.specs[0])
                 content = blob.read(start, stop)
-                self._transmit(dst, header, content if cipher is None else cipher.encrypt(content, _associated_data(header)))
+                self._transmit(
+                    dst, header, content if cipher is None else cipher.encrypt(content, _associated_data(header))
+                )
             message.position = stop
             if stop == blob.bytes:
                 peer.outgoing.popleft()

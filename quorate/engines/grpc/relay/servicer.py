@@ -11,8 +11,8 @@ from quorate.core.log import Problem
 from quorate.engines.grpc.admission import (
     UNCHECKED_BASE,
     client_facts,
-    is_base_unchecked,
     differing_code_files,
+    is_base_unchecked,
     recipe_problem,
     version_problem,
 )
@@ -78,7 +78,9 @@ class RelayServicer:
             stream.close(Refusal(why=error.problem, final=True))
             return None
         hello = await stream.expect(Hello, self._rules.settings.stall)
-        if not isinstance(hello, Hello) or self._reject_if_problem(self._admission_problem(number, name, hello), number, name, stream):
+        if not isinstance(hello, Hello) or self._reject_if_problem(
+            self._admission_problem(number, name, hello), number, name, stream
+        ):
             return None
         data = await request_comparison(stream, hello, self._rules)
         if data is None or self._reject_if_problem(data.why if data.ends else None, number, name, stream):

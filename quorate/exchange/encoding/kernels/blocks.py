@@ -11,7 +11,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import load_masked, on, launch_shape
+from quorate.exchange.encoding.kernels._tiles import launch_shape, load_masked, on
 
 
 def largest_of_blocks(x: Tensor, block: int) -> Tensor:

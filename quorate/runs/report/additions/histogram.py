@@ -73,7 +73,15 @@ def _parse_distribution(raw: Mapping[str, Any]) -> Distribution:
         raise ValueError("invalid bins")
     top = tuple((float(_parse_count(k)), _parse_statistic(energy)) for k, energy in raw["top"])
     return Distribution(
-        step, entries, zeros, first, positive, negative, _parse_statistic(raw["sigma"]), _parse_statistic(raw["kurtosis"]), top
+        step,
+        entries,
+        zeros,
+        first,
+        positive,
+        negative,
+        _parse_statistic(raw["sigma"]),
+        _parse_statistic(raw["kurtosis"]),
+        top,
     )
 
 

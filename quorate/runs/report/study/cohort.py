@@ -18,7 +18,10 @@ def build_tables(study: Study, cohort: Cohort) -> list[Table]:
     of_sites = [i for i, column in enumerate(cohort.columns) if column.site is not None]
     others = [i for i in range(len(cohort.columns)) if i not in of_sites]
     caption = "Characteristics by outcome" if len(others) > 1 else "Characteristics"
-    tables = [_build_table(study, cohort, caption, others), _build_table(study, cohort, "Characteristics by site", of_sites)]
+    tables = [
+        _build_table(study, cohort, caption, others),
+        _build_table(study, cohort, "Characteristics by site", of_sites),
+    ]
     return [part for table in tables for part in table.split(_COLUMNS)]
 
 

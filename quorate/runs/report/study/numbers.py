@@ -60,7 +60,9 @@ def format_estimate(estimate: Estimate, write: Callable[[float], str]) -> tuple[
 
 def format_amount(estimate: Estimate, least_decimals: int = 0) -> tuple[str, str]:
     """Format an estimate of any size, with enough decimals for two digits of its interval's width."""
-    decimals = count_decimals(_interval_width(estimate), 2) if _interval_width(estimate) else count_decimals(estimate.value, 3)
+    decimals = (
+        count_decimals(_interval_width(estimate), 2) if _interval_width(estimate) else count_decimals(estimate.value, 3)
+    )
     return format_estimate(estimate, lambda value: format_number(value, max(decimals, least_decimals)))
 
 

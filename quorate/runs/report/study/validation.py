@@ -107,7 +107,10 @@ def _build_forest(validation: Validation, named: Sequence[tuple[str, Performance
 
     def build_row(site: str, found: Performance, is_total: bool = False) -> ForestRow:
         counts = (found.rows, found.events) if has_events else (found.rows,)
-        cells = (*(WITHHELD if each is None else count(each) for each in counts), join_interval(_format_metric(found, name)))
+        cells = (
+            *(WITHHELD if each is None else count(each) for each in counts),
+            join_interval(_format_metric(found, name)),
+        )
         return ForestRow(site, cells, found.measures.get(name), "total" if is_total else "plain")
 
     rows = [*(build_row(*each) for each in named), build_row(ALL_SITES, validation.pooled, is_total=True)]
