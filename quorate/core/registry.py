@@ -258,9 +258,9 @@ def _with_settings(part: Any) -> Any:
         for each in signature.parameters.values()
     ]
     order = inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.VAR_KEYWORD
-    call_with_keywords.__signature__ = signature.replace(
+    call_with_keywords.__signature__ = signature.replace(  # type: ignore[attr-defined]
         parameters=sorted(keywords, key=lambda each: order.index(each.kind))
-    )  # type: ignore[attr-defined]
+    )
     return call_with_keywords
 
 

@@ -6,6 +6,7 @@ They are for users' own classes and functions. `quorate.core.moved` applies them
 from __future__ import annotations
 
 import functools
+import inspect
 import warnings
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
@@ -15,20 +16,59 @@ T = TypeVar("T")
 
 
 def renamed_members(**names: str) -> Callable[[type[T]], type[T]]:
-    """Give the decorated class read-only aliases for renamed members: `@renamed_members(old="new")`."""
+    """Give the decorated class read-only aliases for renamed members: `@renamed_members(old="new")`.
+
+    A subclass that overrides a method by its old name overrides the new one.
+    """
 
     def decorate(owner: type[T]) -> type[T]:
         for old, new in names.items():
-            setattr(owner, old, property(functools.partial(_get_renamed_member, owner.__name__, old, new)))
+            is_on_class = isinstance(inspect.getattr_static(owner, new, None), classmethod | staticmethod)
+            alias = _ClassAlias if is_on_class else property
+            setattr(owner, old, alias(functools.partial(_member, owner.__name__, old, new)))
+        _forward_overrides(owner, {old: new for old, new in names.items() if callable(getattr(owner, new, None))})
         return owner
 
     return decorate
 
 
-def _get_renamed_member(owner: str, old: str, new: str, instance: object) -> Any:
+class _ClassAlias:
+    """A read-only property that can also be read on the class."""
+
+    def __init__(self, read: Callable[[object], Any]) -> None:
+        self._read = read
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        return self._read(owner if instance is None else instance)
+
+
+def _member(owner: str, old: str, new: str, instance: object) -> Any:
     """Warn that a member's old name is deprecated, and return the member by its new name."""
     warnings.warn(f"`{owner}.{old}` is `{owner}.{new}` now", DeprecationWarning, stacklevel=2)
+    # `super().old()` in an override by the old name must not lead back to that override.
+    for each in reversed((instance if isinstance(instance, type) else type(instance)).__mro__):
+        if old in vars(each) and vars(each)[old] is vars(each).get(new):
+            return getattr(super(each, instance), new)  # type: ignore[arg-type]
     return getattr(instance, new)
+
+
+def _forward_overrides(owner: Any, methods: dict[str, str]) -> None:
+    """Let future subclasses of `owner` that define a method by its old name have it by the new name, too."""
+    if not methods:
+        return
+    previous = vars(owner).get("__init_subclass__")
+
+    def __init_subclass__(subclass: Any, /, **options: Any) -> None:
+        if previous is None:
+            super(owner, subclass).__init_subclass__(**options)
+        else:
+            previous.__func__(subclass, **options)
+        for old, new in methods.items():
+            if old in vars(subclass) and new not in vars(subclass):
+                warnings.warn(f"`{owner.__name__}.{old}` is `{new}` now", DeprecationWarning, stacklevel=2)
+                setattr(subclass, new, vars(subclass)[old])
+
+    owner.__init_subclass__ = classmethod(__init_subclass__)
 
 
 def renamed_arguments(**names: str) -> Callable[[Callable[P, T]], Callable[P, T]]:

@@ -339,7 +339,7 @@ class Exchange:
         message, state = self.encode(update, state, at, rank=_with_global_rank(node, at).rank)
         like, exchange = self.emits(update), self
         if isinstance(node, GroupNode) and (report := self.on_scores) is not None:
-            exchange = replace(self, on_scores=lambda found: report(found.renumbered(node.ranks)))
+            exchange = replace(self, on_scores=lambda found: report(found.with_global_ranks(node.ranks)))
         messages = await node.all_gather(message, like)
 
         def aggregate() -> Tensor:

@@ -321,7 +321,9 @@ def _find_cuts(people: Floats, allowed: Mask, rule: CellRule) -> Mask:
 def _add_cuts(cuts: Mask, people: Floats, allowed: Mask, rule: CellRule) -> Mask:
     """Return the given cuts of a sequence (slots,), and further ones within its pieces."""
     pieces = _split_after_cuts(np.arange(len(cuts)), cuts)
-    return cuts | np.concatenate([_find_cuts(people[each], allowed[each], rule) for each in pieces])
+    further: np.ndarray = np.concatenate([_find_cuts(people[each], allowed[each], rule) for each in pieces])
+    further |= cuts
+    return further
 
 
 def _split_after_cuts(slots: Integers, cuts: Mask) -> list[Integers]:

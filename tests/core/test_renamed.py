@@ -47,3 +47,30 @@ def test_both_names_at_once_are_an_error():
         assert run(told=len) is len
     with pytest.raises(TypeError, match="its old name `told`"):
         run(told=len, log=len)
+
+
+def test_an_old_name_of_a_class_method_can_be_called_on_the_class():
+    @renamed_members(of="from_width")
+    class Square:
+        @classmethod
+        def from_width(cls, width):
+            return cls, width
+
+    with pytest.warns(DeprecationWarning, match="from_width"):
+        assert Square.of(2) == (Square, 2)
+
+
+def test_an_override_by_the_old_name_is_called_and_may_call_its_base():
+    @renamed_members(described="describe")
+    class Base:
+        def describe(self):
+            return "base"
+
+    with pytest.warns(DeprecationWarning, match="describe"):
+
+        class Own(Base):
+            def described(self):
+                return f"own {super().described()}"
+
+    with pytest.warns(DeprecationWarning, match="describe"):
+        assert Own().describe() == "own base"

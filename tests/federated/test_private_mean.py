@@ -47,7 +47,7 @@ def test_a_client_s_own_limit_holds_with_correlated_noise(tmp_path, limit):
         while accounts.affords(0, limit, 2, 2):
             accounts.charge_sum(rounds, [0, 1])
             rounds += 1
-        assert epsilon(ledger.spent("0"), 1e-5) <= limit
+        assert epsilon(ledger.spent_releases("0"), 1e-5) <= limit
         assert (rounds > 0) == (limit > 0.5)
 
 
@@ -65,17 +65,17 @@ def test_a_second_sum_of_restored_replies_is_charged(tmp_path):
             accounts.charge_selection(round, 0, 2, 2)
             accounts.charge_sum(round, [0, 1])
         accounts.charge_sum(0, [0, 1])
-        assert ledger.spent("0") == {Release(1.0): pytest.approx(3)}
+        assert ledger.spent_releases("0") == {Release(1.0): pytest.approx(3)}
 
 
 def test_attempts_that_send_nothing_are_charged_once(tmp_path):
     with real_accounts(tmp_path, noise="local") as (accounts, ledger):
         for _ in range(3):
-            accounts.asked(0, {0: 20.0, 1: 20.0})
+            accounts.charge_requests(0, {0: 20.0, 1: 20.0})
             accounts.keep_charge(0, 0)
-        assert [ledger.spent(client) for client in "01"] == [{Release(1.0): 1}, {Release(1.0): 3}]
-        accounts.asked(1, {0: 20.0}, resumed=True)
-        assert ledger.spent("0") == {Release(1.0): 2}
+        assert [ledger.spent_releases(client) for client in "01"] == [{Release(1.0): 1}, {Release(1.0): 3}]
+        accounts.charge_requests(1, {0: 20.0}, resumed=True)
+        assert ledger.spent_releases("0") == {Release(1.0): 2}
 
 
 def test_a_selection_sees_no_number_that_lacks_noise(tmp_path):

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from quorate.core.moved import MEMBERS
 from tests.released import inventory
 
 RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("v*/members.txt"))
@@ -76,7 +77,8 @@ def problems(line: str) -> Iterator[str]:
         if not hasattr(found, member) and member not in getattr(found, "__dataclass_fields__", ()):
             yield f"`{path}.{member}` is gone"
         elif is_method:
-            method = inspect.getattr_static(found, member)
+            renamed = MEMBERS.get(found.__module__.removeprefix("quorate."), {}).get(found.__name__, {})
+            method = inspect.getattr_static(found, renamed.get(member, member))
             yield from (f"`{path}.{member}` {problem}" for problem in broken(method, given))
 
 

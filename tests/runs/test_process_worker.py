@@ -128,13 +128,16 @@ def test_a_run_without_a_common_file_system_continues_on_more_machines_and_on_ea
 
 
 def test_an_error_of_torch_becomes_a_peer_error():
-    with pytest.raises(
-        PeerError,
-        match=(
-            r"rank 3 \(.*\): the ranks could not gather the traces \[connection"
-            r" closed\]"
+    with (
+        pytest.raises(
+            PeerError,
+            match=(
+                r"rank 3 \(.*\): the ranks could not gather the traces \[connection"
+                r" closed\]"
+            ),
         ),
-    ), _peer_errors(3, "gather the traces"):
+        _peer_errors(3, "gather the traces"),
+    ):
         raise RuntimeError("connection closed\nby peer")
 
 
@@ -142,8 +145,10 @@ def test_a_rank_that_can_t_load_its_data_tells_the_others():
     store = HashStore()
     with pytest.raises(DataError), _announce_load_failure(store, 2):
         raise DataError("line 7 has `secret` as `age`")
-    with pytest.raises(PeerError, match=("rank 2 can't load the task or its data: its own"
-" message")) as error, _peer_errors(0, "agree on a checkpoint", store):
+    with (
+        pytest.raises(PeerError, match=("rank 2 can't load the task or its data: its own message")) as error,
+        _peer_errors(0, "agree on a checkpoint", store),
+    ):
         raise RuntimeError("connection closed")
     assert "secret" not in str(error.value)
 

@@ -25,8 +25,8 @@ def test_clients_train_only_if_the_server_recomputes_it(ready, trains, monkeypat
     recipe = override_tables(load(RECIPES / f"{ready}.toml"), program={"epochs": 1})
     training = recipe.training(recipe.workers, None)
     federation, computed = ShortFederations(recipe, recipe.workers, training), []
-    compute = training.gradient._in_pieces
-    monkeypatch.setattr(training.gradient, "_in_pieces", lambda *args: computed.append(1) or compute(*args))
+    compute = training.gradient._compute_pieces
+    monkeypatch.setattr(training.gradient, "_compute_pieces", lambda *args: computed.append(1) or compute(*args))
     summary = federation.run(1)
     assert federation.trains == trains
     assert (len(computed) > 10) == trains

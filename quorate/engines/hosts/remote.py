@@ -119,8 +119,8 @@ class Machine:
         try:
             self._kept = KeptRun(name)
             self._send_message(**self._kept.describe())
-        except (OSError, ValueError, RuntimeError):
-            self._send_message(problem=str(connection_error))
+        except (OSError, ValueError, RuntimeError) as error:
+            self._send_message(problem=str(error))
 
     def _start_relay(self, asked: dict[str, Any]) -> int:
         """Start a relay, and return its port."""

@@ -9,6 +9,7 @@ from quorate.core import units
 from quorate.runs.report.markup import macros
 from quorate.runs.report.run_record import RunRecord
 
+_LABELS = {"a constant guess": "constant baseline"}  # by their keys in `run.json`
 AT_CHANCE = 0.05  # skill of a model that is no better than a constant guess
 _CLASSES = 20  # columns of the table of classes
 _TEMPLATE = "runs/report/templates/diagnosis.html"
@@ -30,7 +31,9 @@ def baselines(record: RunRecord) -> str:
     found = record.facts.get("diagnosis")
     if not isinstance(found, dict) or not isinstance(found.get("values"), dict):
         return ""
-    values = {str(name): value for name, value in found["values"].items() if isinstance(value, int | float)}
+    values = {
+        _LABELS.get(name, str(name)): value for name, value in found["values"].items() if isinstance(value, int | float)
+    }
     tried = found.get("experiments")
     for each in tried if isinstance(tried, list) else ():
         if isinstance(each, dict) and isinstance(each.get("value"), int | float):
@@ -46,7 +49,7 @@ def baselines(record: RunRecord) -> str:
 
 def _baselines_caption(found: Mapping[str, Any], measure: str) -> str:
     text = (
-        f"The {measure} on the test data. The constant guess is a baseline that ignores the inputs, and predicts the"
+        f"The {measure} on the test data. The constant baseline ignores the inputs, and predicts the"
         " majority class or the mean of the training data."
     )
     if found.get("samples"):

@@ -173,7 +173,7 @@ def _baseline_line(records: Sequence[RunRecord], row: str, end: float) -> list[g
     return [go.Scatter(x=[0, end], y=[value, value], mode="lines", name=GUESS, legendgroup=GUESS, line=line)]
 
 
-GUESS = "constant guess"
+GUESS = "constant baseline"
 
 
 def _spans_magnitudes(records: Sequence[RunRecord]) -> bool:

@@ -38,6 +38,7 @@ def _format_row(term: Coefficient, is_ratio: bool) -> tuple[str, str, str, str, 
     if term.estimate is None:
         return name, "-", "-", "-", note
     step, term = term.rescale_for_ratio() if is_ratio else (1.0, term)
+    assert term.estimate is not None
     if step != 1:
         note = f"per {step:,g} {'days' if term.note else 'units'}"
     # A ratio per small unit is close to 1, and needs digits that show its interval.

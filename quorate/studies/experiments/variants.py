@@ -135,7 +135,8 @@ def _format_setting_label(key: str, value: Any, among: Collection[str]) -> str:
 def format_value(value: Any) -> str:
     """Format a setting's value for display; functions and classes are shown by name."""
     if isinstance(value, partial):
-        return f"{format_value(value.func)}({', '.join(f'{key}={format_value(each)}' for key, each in value.keywords.items())})"
+        keywords = ", ".join(f"{key}={format_value(each)}" for key, each in value.keywords.items())
+        return f"{format_value(value.func)}({keywords})"
     return f"{value:g}" if isinstance(value, float) else str(getattr(value, "__name__", value))
 
 

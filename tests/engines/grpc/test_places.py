@@ -47,7 +47,7 @@ def test_a_newcomer_begins_without_the_state_of_its_predecessor(store):
     for number in (0, 1):
         places.hand_over(registration(number, 1))
     assert not any(map(sessions.is_excluded, sessions.clients))
-    assert store.excluded() == {}
+    assert store.excluded_clients() == {}
     assert places.exclusions() == {0: "forged", 1: "it has sent invalid messages"}
     _, again = places_of(store, {str(key): count for key, count in places.violations().items()})
     assert again.exclusions() == places.exclusions()

@@ -15,7 +15,7 @@ def kept(tmp_path, monkeypatch):
 
 
 def test_a_run_is_kept_while_it_runs_or_has_a_checkpoint(kept):
-    with kept.hold(1):
+    with kept.lock_worker(1):
         kept.note_worker(1, "process 7")
         kept.remove_if_empty()
         assert kept.describe() == {

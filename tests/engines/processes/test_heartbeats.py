@@ -117,15 +117,15 @@ def test_a_rank_counts_as_failed_when_it_has_closed_its_connections_or_its_heart
     for beat in range(8):
         store.post(1, failed="a bad sample", beat=beat)
         store.post(2, beat=beat)
-        assert mine.failed() == {}
+        assert mine.failed_ranks() == {}
         now[0] += 1.0
     store.post(1, failed="a bad sample", beat=9, ended=True)
-    assert mine.failed() == {1: reason}
+    assert mine.failed_ranks() == {1: reason}
     store.post(1, failed="a bad sample", beat=10)
     store.post(2, ended=True)
-    assert mine.failed() == {}
+    assert mine.failed_ranks() == {}
     now[0] += 4.0
-    assert mine.failed() == {1: reason}
+    assert mine.failed_ranks() == {1: reason}
 
 
 def test_ranks_that_have_ended_or_never_joined_are_named(store, monitor):

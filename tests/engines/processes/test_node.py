@@ -186,7 +186,7 @@ def test_an_error_in_a_computation_names_rank_and_step(alone):
     with pytest.raises(RunError) as error:
         alone.run(program())
     assert str(error.value) == "rank 0, step 17: the loss is not finite\nhint: lower it"
-    assert alone.heartbeats._read()[0].failed == "rank 0, step 17: the loss is not finite"
+    assert alone.heartbeats._read_heartbeats()[0].failed == "rank 0, step 17: the loss is not finite"
 
 
 @pytest.mark.parametrize("rank", [-1, 1, 7])

@@ -48,7 +48,7 @@ def test_simulated_steps_fit_an_update_that_the_average_gradient_does_not():
     model, observation, prior = seen(classify(smooth), x, y, torch.float64, lr=2.0, batch=1, epochs=2)
     assert observation.steps == 4
     exact = observation.predict_update(model, x.double(), y) - observation.update
-    rough = observation.averaged().predict_update(model, x.double(), y) - observation.update
+    rough = observation.with_average_gradient().predict_update(model, x.double(), y) - observation.update
     assert float(exact.norm()) < 1e-5 * float(observation.update.norm()) < 0.01 * float(rough.norm())
     found = deep_leakage(model, observation, y, prior, Rand(0), 80)
     assert float(psnr(found.x, x).min()) > 40

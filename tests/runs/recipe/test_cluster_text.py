@@ -51,13 +51,15 @@ def test_every_machine_is_read_as_it_was_measured(tmp_path_factory, machines):
     cluster = described(tmp_path_factory.mktemp("cluster"), machines)
     for rank, machine in enumerate(machines):
         for key in ("seconds_per_sample", "uplink", "downlink"):
-            assert cluster.of(rank, key) == pytest.approx(getattr(machine, key), rel=0.21)
-        assert cluster.of(rank, "latency") == pytest.approx(machine.latency, rel=0.21, abs=21e-6)
+            assert cluster.machine_value(rank, key) == pytest.approx(getattr(machine, key), rel=0.21)
+        assert cluster.machine_value(rank, "latency") == pytest.approx(machine.latency, rel=0.21, abs=21e-6)
         for key, least in (("encoding", 0.21), ("overhead", 101e-6)):
             measured = getattr(machine, key)
-            assert cluster.of(rank, key) == (None if measured is None else pytest.approx(measured, rel=0.21, abs=least))
-        assert (cluster.of(rank, "memory") is None) == (machine.memory is None)
-        assert (cluster.of(rank, "watts") is None) == (machine.watts is None)
+            assert cluster.machine_value(rank, key) == (
+                None if measured is None else pytest.approx(measured, rel=0.21, abs=least)
+            )
+        assert (cluster.machine_value(rank, "memory") is None) == (machine.memory is None)
+        assert (cluster.machine_value(rank, "watts") is None) == (machine.watts is None)
 
 
 @given(st.floats(1e-7, 1e6))

@@ -56,7 +56,7 @@ def test_runs_of_one_name_are_a_band(record):
 def test_a_constant_guess_is_drawn_where_its_measure_is(record):
     found = {"measure": "accuracy", "values": {"a constant guess": 0.1}}
     figure = curves([replace(record, facts={**record.facts, "diagnosis": found})], ["a"]).figure
-    assert {line.yaxis for line in figure.data if line.name == "constant guess"} == {"y", "y2", "y3"}
+    assert {line.yaxis for line in figure.data if line.name == "constant baseline"} == {"y", "y2", "y3"}
 
 
 def test_the_beginning_and_the_end_of_a_loss_are_readable(tmp_path):

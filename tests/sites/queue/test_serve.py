@@ -147,7 +147,7 @@ def test_trainings_run_in_turn_without_a_command_at_the_sites(lab):
         folders = {site.site.home / each.run for each in site.site.trainings()}
         assert len(folders) == 2
         assert all((each / "end.json").exists() for each in folders)
-        sent = site.site.sent()
+        sent = site.site.sent_messages()
         assert [each["round"] for each in sent if each["kind"] == "train"] == [0, 1, 0, 1]
         assert all(len(each["sha256"]) == 64 and each["bytes"] > 0 for each in sent if each["kind"] == "train")
 
@@ -161,7 +161,7 @@ def test_what_breaks_a_rule_does_not_start_and_both_sides_read_why(lab):
     assert "`min_sites = 3`, and the recipe has `quorum = 2`" in entry.why
     (training,) = it.sites[1].site.trainings()
     assert (training.state, training.why) == ("refused", "`min_sites = 3`, and the recipe has `quorum = 2`")
-    assert not it.sites[1].site.sent()
+    assert not it.sites[1].site.sent_messages()
 
 
 def test_a_restart_of_the_server_asks_nobody_again(lab):
@@ -196,7 +196,7 @@ def test_a_cancelled_training_ends_at_the_sites_and_the_next_one_begins(lab):
     (it.queue.folder / "long.toml").write_text(RECIPE.replace("rounds = 2", "rounds = 100000"))
 
     async def cancel():
-        while not it.sites[0].site.home.exists() or not it.sites[0].site.sent():
+        while not it.sites[0].site.home.exists() or not it.sites[0].site.sent_messages():
             await asyncio.sleep(0.05)
         it.queue.cancel("long")
         (it.queue.folder / "next.toml").write_text(RECIPE)
@@ -335,7 +335,7 @@ def test_rules_that_are_tightened_end_a_training_that_runs(lab):
     north = it.sites[0].site
 
     async def tighten():
-        while not north.sent():
+        while not north.sent_messages():
             await asyncio.sleep(0.05)
         (north.home.parent / "0.toml").write_text(RULES + "epsilon_total = 1\n")
 

@@ -62,8 +62,8 @@ def test_what_the_rules_refused_is_checked_again_after_a_restart(restarted):
 def test_what_was_accepted_before_a_restart_is_decided_again_before_the_server_hears_of_it(restarted):
     attendant = restarted(state="accepted", decided_by="rules")
     rules = attendant._read_rules()
-    assert attendant._current(0).decisions == {}
-    assert attendant._needs_decision(attendant._next(rules), rules)
+    assert attendant._build_report(0).decisions == {}
+    assert attendant._needs_decision(attendant._next_training(rules), rules)
 
 
 def test_a_persons_refusal_outlasts_a_damaged_record(restarted):

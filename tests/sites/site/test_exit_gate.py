@@ -159,7 +159,7 @@ def test_a_server_cannot_ask_for_an_update_of_a_single_batch(ward):
     replies = ward.take_part(id, [("train", 0, {}), ("train", 1, {"steps": 1.0})], min_people=100)
     assert [each.round for each in replies] == [0]
     assert ward.errors == ["`min_people = 100`, and the update of round 2 would rest on fewer rows"]
-    assert [each["people"] for each in ward.site.sent()] == [160]
+    assert [each["people"] for each in ward.site.sent_messages()] == [160]
 
 
 @pytest.mark.parametrize(("least", "leaves"), [(40, True), (41, False)])
@@ -182,7 +182,7 @@ def test_a_server_that_asks_again_and_again_gets_what_the_limit_allows(ward, pri
     lenient = privacy.replace("max_epsilon = 2.0", "delta = 0.001")
     replies = ward.take_part(ward.offer(lenient), [("train", 0, {})] * 20, **{limit: 2.0})
     assert gaussian(4.0, len(replies)) <= 2.0 < gaussian(4.0, len(replies) + 1)
-    assert ward.site.spent().total == pytest.approx(gaussian(4.0, len(replies)))
+    assert ward.site.spent_epsilon().total == pytest.approx(gaussian(4.0, len(replies)))
     assert ward.take_part(ward.offer(lenient), rounds(1), **{limit: 2.0}) == []
     assert [each.state for each in ward.site.trainings()] == ["refused", "refused"]
 
@@ -199,7 +199,7 @@ def test_a_server_that_asks_again_and_again_gets_what_the_limit_allows(ward, pri
 )
 def test_an_update_without_the_protection_that_the_rules_ask_for_does_not_leave(ward, privacy, rules):
     assert ward.take_part(ward.offer(privacy), rounds(1), **rules) == []
-    assert ward.site.sent() == []
+    assert ward.site.sent_messages() == []
 
 
 def test_no_message_leaves_after_the_last_day(ward, monkeypatch):
@@ -217,7 +217,7 @@ def test_both_kinds_of_noise_go_into_one_account(ward):
     steps = dp_accounting.PoissonSampledDpEvent(16 / 160, dp_accounting.GaussianDpEvent(4.0))
     one_person = dp_accounting.GaussianDpEvent(4.0 / 2)  # who can turn the site's clipped update around
     expected = PLDAccountant().compose(steps, 20).compose(one_person).get_epsilon(1e-5)
-    assert ward.site.spent().total == pytest.approx(expected, rel=0.01)
+    assert ward.site.spent_epsilon().total == pytest.approx(expected, rel=0.01)
 
 
 def test_a_person_with_several_rows_costs_at_least_the_exact_group_privacy(ward):
@@ -225,7 +225,7 @@ def test_a_person_with_several_rows_costs_at_least_the_exact_group_privacy(ward)
     ward.take_part(ward.offer(DP_SGD), rounds(1), person="patient")
     two_rows = dp_accounting.dp_event.MixtureOfGaussiansDpEvent(4.0, [0, 1, 2], [0.81, 0.18, 0.01])
     exact = PLDAccountant(value_discretization_interval=1e-2).compose(two_rows, 10).get_epsilon(1e-5)
-    assert exact <= ward.site.spent().total < 3 * exact
+    assert exact <= ward.site.spent_epsilon().total < 3 * exact
 
 
 def test_the_early_answer_says_how_many_rounds_the_account_has_room_for(ward):
@@ -340,7 +340,7 @@ def test_a_category_of_few_people_is_not_named_however_many_rows_they_have(ward,
         "town": named,
         "sick": ["no", "yes"],
     }
-    assert [(each["kind"], each["people"]) for each in ward.site.sent()] == [("columns", 200 // per_person)]
+    assert [(each["kind"], each["people"]) for each in ward.site.sent_messages()] == [("columns", 200 // per_person)]
 
 
 @pytest.mark.parametrize("change", [{"model": "os:system"}, {"file": "other.csv"}, {"name": "digits"}])
@@ -403,7 +403,7 @@ def test_a_site_trains_without_a_fold_only_if_each_fold_has_enough_people(ward):
     assert ward.take_part(id, rounds(1), min_people=41) == []
     id = ward.offer("[study]\nfolds = 4")
     ward.take_part(id, [("train", 2, {"fold": 3.0}), ("train", 3, {"fold": 4.0})], min_people=40)
-    assert [each["people"] for each in ward.site.sent()] == [120]
+    assert [each["people"] for each in ward.site.sent_messages()] == [120]
     assert (
         "with `leave_one_site_out` a round has 2 sites"
         in ward.decide(ward.offer("[study]\nleave_one_site_out = true")).why

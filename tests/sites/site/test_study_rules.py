@@ -58,7 +58,7 @@ def test_different_queries_are_counted_across_restarts_and_described(query):
     assert query(id, [1.0, 2.0]) == [None, None]
     assert query(id, [3.0, 4.0, 1.0]) == [None, Reason.MAX_QUERIES, None]
     content = "known parts (the server reads this site's own sums and figures about this site alone)"
-    first = site.sent()[0]
+    first = site.sent_messages()[0]
     assert (first["kind"], first["content"], first["protection"]) == ("statistics", content, [])
     assert first["people"] == site.load(id).rows
     page, listed = report.write(site.home, id, to=site.home / "report.html")

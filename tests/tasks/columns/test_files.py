@@ -18,7 +18,7 @@ PLAIN = "name,age\nAnn,5\nBob,\nZoë,7\n"
 
 
 def cells(table):
-    return {name: each.written().to_list() for name, each in table.columns.items()}
+    return {name: each.as_text().to_list() for name, each in table.columns.items()}
 
 
 FORMS = {
