@@ -229,7 +229,7 @@ def _bound(kind: str, name: str) -> str:
     if kind != "codec":
         return ""
     about = docstrings.parse(registry.find(kind, name).bound.__doc__)
-    text = " ".join([about.summary.removeprefix("Return "), *about.paragraphs])
+    text = " ".join([re.sub(r"^Return (the error bound:? )?", "", about.summary), *about.paragraphs])
     return pages.text(f"Bound of the error ||x - C(x)||^2 / ||x||^2: {' '.join(text.split())}")
 
 

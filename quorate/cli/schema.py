@@ -12,7 +12,7 @@ from quorate.cli.options import err_console, out_console
 from quorate.core.files import require_replaceable, write_json
 
 
-@Command("Plan", 9, "write the JSON Schema that editors use to complete and check recipes")
+@Command("Plan", 9, "write the JSON Schema of recipes, for editors")
 def schema(out: Annotated[Path, typer.Option(help="The file to write.")] = Path("recipe.schema.json")) -> None:
     """Write the JSON Schema of recipes, for editors with Taplo, such as VS Code with Even Better TOML."""
     from quorate.runs.recipe.json_schema import recipe_schema

@@ -205,7 +205,7 @@ class PartOfModel(NamedTuple):
     Args:
         layout: the layout of this worker's parameters.
         parameters: the flat parameters, of shape (k,).
-        untrained: the other entries of these layers' state dict, by name; see `Training.untrained`.
+        untrained: the other entries of these layers' state dict, by name; see `Training.untrained_state`.
         entries: (dimension, index ranges, full length of the dimension) for each tensor that is a shard of a larger
             one.
     """

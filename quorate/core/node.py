@@ -198,6 +198,6 @@ class Node(Protocol):
             loss: this worker's training loss in the step; NaN if it does not train.
             shared: state that is equal on all workers at this step.
             own: this worker's state. On rank 0, one of the two holds `parameters`, the argument of `training.evaluate`,
-                or `centre` if that is the model; see also `quorate.programs.ending`.
+                or `centre` if that is the model; see also `quorate.programs.with_ending`.
             metrics: additional metrics; only those of rank 0 are recorded.
         """

@@ -483,7 +483,7 @@ def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any
     for key in table:
         if key not in accepted or key in given:
             known = [each for each in (*accepted, *common_keys(kind, part)) if each not in given]
-            raise RecipeError(f"unknown setting of `{label}` `{key}`", suggestion(key, known))
+            raise RecipeError(f"unknown setting `{key}` of `{label}`", suggestion(key, known))
     for key, parameter in accepted.items():
         if key in given:
             values[key] = given[key]

@@ -41,7 +41,7 @@ def is_honest_update(
         committed: (32,), the digest of the group's message, from the state after the step.
         masks: the masks of that message, obtained from a member of the group.
         training: the prepared task, with the shards of the group's members.
-        roles: see `quorate.programs.blind_vote.roles_of`.
+        roles: see `quorate.programs.blind_vote.assign_roles`.
         parameters: (d,), before the step.
         step: counted from 0.
         batch, largest: the run's batch size, and the largest magnitude of its fixed-point encoding.

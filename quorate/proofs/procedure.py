@@ -58,7 +58,7 @@ class Procedure(Protocol):
 class HasUntrained(Protocol):
     """A procedure whose model has parts that training does not change."""
 
-    def untrained_state(self, rand: Rand) -> Set[str]:
+    def untrained(self, rand: Rand) -> Set[str]:
         """Return the names of the untrained tensors in `model_at`, which a delivered model may omit."""
 
 

@@ -358,7 +358,7 @@ class _Verifier:
                 proven = dict(self._procedure.model_at(state, self._rand))
                 delivered = read_tensors(model, {**self._initial, **{f"model/{name}": proven[name] for name in proven}})
                 if isinstance(self._procedure, HasUntrained):
-                    for name in self._procedure.untrained_state(self._rand) - delivered.keys():
+                    for name in self._procedure.untrained(self._rand) - delivered.keys():
                         del proven[name]
                 if not self._is_proven_model(delivered, proven):
                     procedure = self._procedure

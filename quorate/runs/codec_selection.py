@@ -95,7 +95,7 @@ def choose_for_cluster(recipe: Recipe, size: int, training: PreparedTask) -> dic
         The entry of run.json; {} if there is nothing to choose.
 
     Raises:
-        QuorateError: if no candidate can be used; see `adaptive_of`.
+        QuorateError: if no candidate can be used; see `find_adaptive_codec`.
     """
     adaptive = find_adaptive_codec(recipe, size)
     if adaptive is None or not isinstance(training, Training):
@@ -120,7 +120,7 @@ def choose_by_measurement(recipe: Recipe, node: ProcessNode, training: PreparedT
         recorded: the choice stored in run.json, if any, which all workers then reuse; only rank 0 reads it.
 
     Raises:
-        QuorateError: see `for_described`; PeerError if a worker does not participate.
+        QuorateError: see `choose_for_cluster`; PeerError if a worker does not participate.
     """
     adaptive = find_adaptive_codec(recipe, node.size)
     assert adaptive is not None

@@ -27,7 +27,7 @@ from quorate.training.divided_training import DividedTraining
 
 
 def resize_divided(where: Path, recipe: Recipe, size: int, one_process: bool) -> None:
-    """Repartition a stopped pipeline run's checkpoint and recipe for `size` workers; see `Workload.resized`.
+    """Repartition a stopped pipeline run's checkpoint and recipe for `size` workers; see `Workload.resize_run`.
 
     Raises:
         RunError: if the model replicas can't be split across `size` workers.

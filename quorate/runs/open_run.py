@@ -73,7 +73,7 @@ def build_program(
 
     Args:
         size: number of ranks; None if it changes in the run.
-        exchange: an exchange to use instead of the one from `exchange_of`.
+        exchange: an exchange to use instead of the one from `build_run_exchange`.
         settings: program settings that override the recipe's.
         old_rules: whether the program continues a run of version 0.1 or 0.2; see `run_folder.has_old_rules`.
         callbacks: callbacks to set on the exchange.

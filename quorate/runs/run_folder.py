@@ -110,7 +110,7 @@ def create(
         higher_is_better: the directions that the task's metrics declare, by name; see `quorate.core.metrics`.
         selected_on: the data on which early stopping has selected the model: "validation", or "test".
         selection_warning: why early stopping had no effect, or makes the test metrics optimistic.
-        result: null until the run has finished, and in the folders of ranks other than 0; see `result_of`.
+        result: null until the run has finished, and in the folders of ranks other than 0; see `build_result`.
         not_measured: metrics that could not be computed, by name, with the reason.
         parameters: the number of parameters.
         samples_digest: a digest of the training data, by which a resumed run notices changes.
@@ -467,7 +467,7 @@ def save_parameters(
     """Write `parameters.safetensors`; runs do so before the final evaluation, which may fail.
 
     Args:
-        untrained: the other tensors of the model's state dict; see `Training.untrained`.
+        untrained: the other tensors of the model's state dict; see `Training.untrained_state`.
         rank: the rank of a party that keeps its own layers; ranks other than 0 get their own file.
     """
     trained = {name.removeprefix("model."): view for name, view in layout.views(parameters).items()}

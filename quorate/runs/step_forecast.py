@@ -30,7 +30,7 @@ from quorate.training.training import Training
 
 _FIRST, _FURTHER = 4, 8  # steps of the short simulation, and at least so many more in the longer one
 _VARYING = 64  # instead of `_FURTHER`, if the time of a step is random
-_SHORTEST = 5  # steps of `_from_shortest`
+_SHORTEST = 5  # steps of `_extrapolate_from_two_steps`
 CALL = 20_000  # entries of parameters that take the simulator as long as the calls of a worker's step
 _AFFORDABLE = 4e8  # entries, for a simulation of all steps
 _AFFORDABLE_TRAINING = 1e8  # entries, for one of all steps that trains

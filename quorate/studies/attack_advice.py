@@ -64,7 +64,7 @@ class Judgement:
 def summarize_advice(
     tables: Mapping[str, Row], free: str, plain: str, criterion: Criterion = ACCURACY
 ) -> dict[str, Any]:
-    """Return the recommended defence and its cost as a JSON-serializable dict; see `judge`.
+    """Return the recommended defence and its cost, as a JSON-serializable dict; see `judge`.
 
     Keys:
         defence: the best of those that are shown to be better than plain averaging; null if none is recommended.

@@ -178,7 +178,7 @@ def _describe_parties(
     text: Sequence[str] | None,
     **_: Any,
 ) -> dict[str, str]:
-    """Return a description of each party's columns and file; see `quorate.runs.recipe.builders.parties_of`."""
+    """Return a description of each party's columns and file; see `quorate.runs.recipe.builders.describe_parties`."""
     _validate_settings(columns, label, key, file, header or (), text or ())
     found = dict[str, str]()
     for party, own in columns.items():

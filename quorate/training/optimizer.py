@@ -103,7 +103,7 @@ class Optimizer:
         for key in self.settings:
             if key not in accepted:
                 known = [*accepted, *registry.common_keys("optimizer", found)]
-                raise RecipeError(f"unknown setting of `{self.name}` `{key}`", suggestion(key, known))
+                raise RecipeError(f"unknown setting `{key}` of `{self.name}`", suggestion(key, known))
         if self._known_valid():
             return
         probe = nn.Parameter(torch.zeros(1, 1))

@@ -15,7 +15,7 @@ def html(document: Mapping[str, Any], command: str) -> str:
     """Render the public progress page as HTML.
 
     Args:
-        document: see `quorate.volunteers.credits.document`; all names in it are treated as text.
+        document: see `quorate.volunteers.credits.status_document`; all names in it are treated as text.
         command: the command with which volunteers join.
     """
     values = {

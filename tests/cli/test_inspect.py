@@ -150,10 +150,10 @@ def test_report_names_what_is_no_run(monkeypatch, capsys, tmp_path):
 @pytest.mark.parametrize(
     ("name", "lines"),
     [
-        ("top_k", ['[codec] name = "top_k"', "ratio = 0.001 float the share of the entries that is sent, k / d."]),
+        ("top_k", ['[codec] name = "top_k"', "ratio = 0.001 float the fraction of the entries that is sent, k / d."]),
         ("record", ["[record]", "metrics = 10 int steps between two lines of `metrics.jsonl`."]),
         ("adam", ['[optimizer] name = "adam"', "lr = 0.001 float | Tensor"]),
-        ("adam", ["clip_norm largest norm of the averaged gradient, to which longer ones are scaled."]),
+        ("adam", ["clip_norm the norm to which the averaged gradient is clipped if it is larger."]),
         ("synchronous_sgd", ["epochs in place of `steps`: passes over all training data."]),
         ("federated", ["epochs = 1 int E, local epochs: passes of a client over its samples in a round."]),
     ],

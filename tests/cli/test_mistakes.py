@@ -26,17 +26,17 @@ def refused(monkeypatch, capsys):
         ({"sed": 7}, "unknown key `sed` in recipe `first_run`\nhint: did you mean `seed`?"),
         (
             {"task": {"name": "digits", "hiden": 9}},
-            "unknown setting of `digits` `hiden`\nhint: did you mean `hidden`?",
+            "unknown setting `hiden` of `digits`\nhint: did you mean `hidden`?",
         ),
-        ({"optimizer": SGD | {"momentun": 0.9}}, "unknown setting of `sgd` `momentun`\nhint: did you mean `momentum`?"),
+        ({"optimizer": SGD | {"momentun": 0.9}}, "unknown setting `momentun` of `sgd`\nhint: did you mean `momentum`?"),
         (
             {"task": {"name": "digits", "weight": "a.safetensors"}},
-            "unknown setting of `digits` `weight`\nhint: did you mean `weights`?",
+            "unknown setting `weight` of `digits`\nhint: did you mean `weights`?",
         ),
-        ({"optimizer": SGD | {"clip": 1}}, "unknown setting of `sgd` `clip`\nhint: did you mean `clip_norm`?"),
+        ({"optimizer": SGD | {"clip": 1}}, "unknown setting `clip` of `sgd`\nhint: did you mean `clip_norm`?"),
         (
             {"program": {"name": "synchronous_sgd", "epoch": 5}},
-            "unknown setting of `synchronous_sgd` `epoch`\nhint: did you mean `epochs`?",
+            "unknown setting `epoch` of `synchronous_sgd`\nhint: did you mean `epochs`?",
         ),
         (
             {"program": STEPS | {"name": "syncronous_sgd"}},

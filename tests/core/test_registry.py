@@ -73,10 +73,10 @@ def test_defaults_are_filled_in():
     ("table", "expected"),
     [
         ({}, "`part` needs `ratio`, which is missing in [codec]"),
-        ({"ratios": 1}, "unknown setting of `part` `ratios`\nhint: did you mean `ratio`?"),
-        ({"zzz": 1}, "unknown setting of `part` `zzz`\nhint: known: `kind`, `many`, `ratio`"),
-        ({"ratio": 1, "where": "x"}, "unknown setting of `part` `where`\nhint: known: `kind`, `many`, `ratio`"),
-        ({"x": 1}, "unknown setting of `part` `x`\nhint: known: `kind`, `many`, `ratio`"),
+        ({"ratios": 1}, "unknown setting `ratios` of `part`\nhint: did you mean `ratio`?"),
+        ({"zzz": 1}, "unknown setting `zzz` of `part`\nhint: known: `kind`, `many`, `ratio`"),
+        ({"ratio": 1, "where": "x"}, "unknown setting `where` of `part`\nhint: known: `kind`, `many`, `ratio`"),
+        ({"x": 1}, "unknown setting `x` of `part`\nhint: known: `kind`, `many`, `ratio`"),
         ({"ratio": "half"}, "[codec] `ratio`: input should be a valid number, got 'half'"),
         ({"ratio": True}, "[codec] `ratio`: input should be a valid number, got True"),
         ({"ratio": 1, "many": 2.5}, "[codec] `many`: input should be a valid integer, got 2.5\nhint: many = 3"),
@@ -140,7 +140,7 @@ def test_a_module_of_ones_own_is_imported(monkeypatch, tmp_path):
     (tmp_path / "module_that_exits.py").write_text("raise SystemExit(3)")
     monkeypatch.syspath_prepend(tmp_path)
     assert find("task", "module_of_my_own:task")() == 7
-    with pytest.raises(RecipeError, match="`module_that_exits` exits while it is imported: exit status 3\nhint: put"):
+    with pytest.raises(RecipeError, match="`module_that_exits` exits while it is imported: exit status 3\nhint: move"):
         find("task", "module_that_exits:task")
 
 

@@ -36,10 +36,10 @@ FORMULAS = {
     "1 - 1 / b for blocks of b entries": 1 - 1 / 4096,
     "1 - 1 / block": 1 - 1 / 1024,
     "1/8": 1 / 8,
-    "the square of half a step": 1023 * (0.5 / 127) ** 2,
-    "(1/17)^2 for numbers of four significant bits": 1 / 17**2,
-    "min(b / (4 s^2), sqrt(b) / s) for buckets of b": min(512 / (4 * 7**2), 512**0.5 / 7),
-    "(sqrt(b) - 1) / 2 for blocks of b": (512**0.5 - 1) / 2,
+    "half a step squared": 1023 * (0.5 / 127) ** 2,
+    "(1/17)^2 for values of four significant bits": 1 / 17**2,
+    "min(b / (4 s^2), sqrt(b) / s) for buckets of b entries": min(512 / (4 * 7**2), 512**0.5 / 7),
+    "(sqrt(b) - 1) / 2 for blocks of b entries": (512**0.5 - 1) / 2,
     "infinity": float("inf"),
 }
 """Bounds as the reference states them, for the default settings and D entries."""

@@ -37,6 +37,7 @@ def test_each_picture_of_the_page_has_a_command_and_a_section():
 
 def test_all_pictures_of_the_manual_are_made_and_fit_into_a_page():
     images = {path.stem: path.read_bytes() for path in PICTURES["IMAGES"].iterdir()}
+    del images["growth"]  # a benchmark draws it
     assert images.keys() == PICTURES["SECTIONS"].keys()
     assert {name: size(image)[0] for name, image in images.items() if not 800 <= size(image)[0] <= 1000} == {}
     assert {name: len(image) for name, image in images.items() if len(image) >= 60_000} == {}

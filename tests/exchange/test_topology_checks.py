@@ -168,7 +168,7 @@ def test_refuses_invalid_topologies_of_users(name, message, refused):
             "there is no graph of 9 workers with 3 neighbours each: one of the numbers must be even\nhint: degree = 4",
         ),
         ({"name": "toros"}, 8, "unknown topology `toros`\nhint: did you mean `torus`?"),
-        ({"name": "torus", "row": 3}, 8, "unknown setting of `torus` `row`\nhint: did you mean `rows`?"),
+        ({"name": "torus", "row": 3}, 8, "unknown setting `row` of `torus`\nhint: did you mean `rows`?"),
         (
             {"name": "torus", "rows": "3"},
             8,

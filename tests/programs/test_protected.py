@@ -131,7 +131,7 @@ def test_a_resumed_run_has_the_bits_of_an_uninterrupted_one(tmp_path):
         ({"program": {"cohort": 2}}, "a sum of 2 updates would reveal them, and `min_clients` is 3"),
         ({"selection": {"name": "power_of_choice"}}, "selects clients by their losses"),
         ({"program": {"late": "buffer"}, "privacy": {"secure_aggregation": "pairwise"}}, "cancel within one round"),
-        ({"privacy": {"secure_aggregation": {"name": "key_holders", "holders": 9}}}, "number of the 6 clients"),
+        ({"privacy": {"secure_aggregation": {"name": "key_holders", "holders": 9}}}, "count of up to 6 clients"),
         ({"privacy": {"secure_aggregation": "pairwiz"}}, "unknown secure_aggregation `pairwiz`"),
     ],
 )

@@ -142,7 +142,7 @@ def test_nopeek_compares_a_party_s_outputs_with_its_own_columns():
 @pytest.mark.parametrize(
     ("task", "says"),
     [
-        (classes(), 'a task whose columns lie with several parties\nhint: name = "vertical_table"'),
+        (classes(), 'a task whose columns are split among several parties\nhint: name = "vertical_table"'),
         (party_task(distance_correlation={"top": 1.0}), "`top` is not among the first layers"),
         (
             Task(lambda: nn.Linear(9, 3), functional.cross_entropy, party_task().train, party_task().test),

@@ -80,7 +80,7 @@ def test_a_step_writes_to_parameters_and_state_and_leaves_the_gradient():
         ("Adamm", {}, "unknown optimizer `Adamm`\nhint: did you mean `adam`?"),
         ("lbfgs", {}, "optimizer `lbfgs` needs the loss more than once per step\nhint: use `sgd` or `adam`"),
         ("SparseAdam", {}, "optimizer `SparseAdam` needs sparse gradients\nhint: use `sgd` or `adam`"),
-        ("sgd", {"momentun": 0.9}, "unknown setting of `sgd` `momentun`\nhint: did you mean `momentum`?"),
+        ("sgd", {"momentun": 0.9}, "unknown setting `momentun` of `sgd`\nhint: did you mean `momentum`?"),
         ("sgd", {"params": 1}, None),
         ("sgd", {"lr": -1.0}, "optimizer `sgd` refuses its settings: Invalid learning rate: -1.0"),
         ("sgd", {"lr": "fast"}, None),
@@ -97,7 +97,7 @@ def test_settings_that_torch_would_refuse_later_are_refused(name, settings, says
     with pytest.raises(RecipeError) as error:
         Optimizer(name, settings)
     if says is None:
-        assert str(error.value).startswith((f"optimizer `{name}` refuses its settings: ", "unknown setting of `sgd`"))
+        assert str(error.value).startswith((f"optimizer `{name}` refuses its settings: ", "unknown setting `"))
     else:
         assert str(error.value) == says
 

@@ -1,4 +1,4 @@
-"""Relays TCP connections between two machines that can't connect directly, through a third that both reach.
+"""A TCP relay: a third machine forwards the connections of two that can't reach each other.
 
 Each machine of such a run has a relay. Its first line on a connection says what to do with the rest:
 

@@ -1,4 +1,4 @@
-"""The process that runs on each machine of a run launched over ssh: `python -m quorate.engines.hosts.remote`.
+"""The process on each host of a run over ssh: `python -m quorate.engines.hosts.remote`.
 
 It exchanges lines of JSON with the launching machine over standard input and output. When standard input ends, because
 the launching machine or the connection is gone, the run writes a checkpoint and stops. Its folder stays; see

@@ -40,7 +40,7 @@ class Adaptive(Plain):
     coding: Seconds = 3e-9
 
     def bound(self, d: int) -> float:
-        """Return an error bound of 0 if compression is disabled.
+        """Return the error bound 0 if compression is disabled.
 
         Raises:
             RecipeError: if it is enabled, since the bound is not known before a codec is chosen.

@@ -41,7 +41,7 @@ class RandomK(Plain):
         return self.scaled or self.ratio == 1
 
     def bound(self, d: int) -> float:
-        """Return the expected relative error of any update: 1 - k / d, or d / k - 1 if scaled."""
+        """Return the error bound 1 - k / d, or d / k - 1 if scaled: the expected relative error of any update."""
         kept = count(self.ratio, d) / d if d else 1.0
         return 1 / kept - 1 if self.scaled else 1 - kept
 

@@ -53,7 +53,7 @@ _OF_SERVER = {
 WAITING = frozenset({"deadline", "gathering", "patience"})
 """The server's timeout keys of [program], which may differ when a run is resumed."""
 NOT_COMPARED: tuple[dict[str, float], Compare] = {}, lambda others: ()
-"""The return value of `comparison_of` for data that are not compared."""
+"""The return value of `make_data_comparison` for data that are not compared."""
 _MOST = 60  # fingerprints; a client reports at most 64 facts
 _ROOM = 56  # fingerprints and limits
 

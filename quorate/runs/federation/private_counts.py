@@ -63,7 +63,7 @@ def count_privacy_charges(recipe: Recipe, clients: Sequence[str], times: int = R
 def describe_shared_columns(
     recipe: Recipe, columns: ByName[Column], target: str, rows_per_person: int = 1
 ) -> list[SharedColumn]:
-    """Return the description of its columns that a site shares; see `quorate.tasks.columns.shared.shared`.
+    """Return the description of its columns that a site shares; see `quorate.tasks.columns.shared.disclose_columns`.
 
     Args:
         rows_per_person: the largest number of rows of one person. With noise, a category that only one person has must

@@ -83,7 +83,7 @@ def serve(
     companion: Companion | None = None,
     partitioned: bool = False,
 ) -> dict[str, Any]:
-    """Run a federation's server until training ends or a signal arrives; see `operated_server`."""
+    """Run a federation's server until training ends or a signal arrives; see `serve_with_control_port`."""
     return run_until_signal(
         serve_with_control_port(
             recipe, identity, where, data, ports, progress, log, companion=companion, partitioned=partitioned

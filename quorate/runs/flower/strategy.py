@@ -285,7 +285,7 @@ def flatten_floats(arrays: Any) -> Tensor:
 
 
 def unflatten_floats(arrays: Any, vector: Tensor) -> Any:
-    """Return the ArrayRecord with its float arrays filled from a vector (d,), in their own dtypes; see `flat`."""
+    """Return the ArrayRecord with its float arrays filled from a vector (d,), in their own dtypes; see `flatten_floats`."""
     offset, new = 0, dict[str, Any]()
     for name, held in sorted(_float_arrays(arrays).items()):
         part = vector[offset : offset + held.size].numpy().astype(held.dtype).reshape(held.shape)

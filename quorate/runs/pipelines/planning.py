@@ -60,7 +60,7 @@ def resolve_pipeline(recipe: Recipe, size: int, training: object, *, simulated: 
 
 
 def recorded_times(facts: Mapping[str, Any]) -> dict[str, UnitTimes] | None:
-    """Return the measured times of the model's units from the run.json entries of `decided`; None if absent."""
+    """Return the measured times of the model's units from the run.json entries of `resolve_pipeline`; None if absent."""
     times = facts.get(KEY, {}).get("unit_seconds")
     return (
         None if times is None else {name: UnitTimes(*(PassTime(*each) for each in its)) for name, its in times.items()}

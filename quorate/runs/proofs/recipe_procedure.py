@@ -273,7 +273,7 @@ class RecipeProcedure:
         views = {name.removeprefix("model."): view for name, view in training.layout.views(parameters).items()}
         return views | training.untrained_state(parameters)
 
-    def untrained_state(self, rand: Rand) -> Set[str]:
+    def untrained(self, rand: Rand) -> Set[str]:
         """Return the names of the tensors in `model_at` that training does not change; version 0.1 did not store
         them.
         """

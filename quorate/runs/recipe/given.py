@@ -78,7 +78,7 @@ class Source(NamedTuple):
 
 
 def build_recipe(what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None) -> Recipe:
-    """Build a validated recipe from a name, path, mapping, task or model, overriding some tables; see `source_of`."""
+    """Build a validated recipe from a name, path, mapping, task or model, overriding some tables; see `build_recipe_source`."""
     return resolve(*build_recipe_source(what, tables, log))
 
 

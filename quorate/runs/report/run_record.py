@@ -24,7 +24,7 @@ Floats = NDArray[np.float64]
 
 KINDS = ("computing", "sending", "waiting")
 PASSES = ("forward", "backward", "input_gradient", "weight_gradient")
-_STARTED = re.compile(r"-\d{8}-\d{6}(-\d+)?$")  # at the end of a name that `run_folder.fresh` has made
+_STARTED = re.compile(r"-\d{8}-\d{6}(-\d+)?$")  # at the end of a name that `run_folder.unused_folder_path` has made
 _HASHED = re.compile(r"-[0-9a-f]{16}(-\d+)?$")  # at the end of the name of an experiment's trial
 COSTS = ("steps", "clock_seconds", "wall_seconds", "bytes")
 ENERGY = ("joules", "machine_joules", "network_joules", "money", "grams")

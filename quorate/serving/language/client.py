@@ -21,7 +21,7 @@ _OPTIONAL = ("top_k", "min_p", "repetition_penalty", "frequency_penalty", "prese
 def stream_from_server(
     server: str, model: str, prompt: str, chat: bool, sampling: Sampling, api_key: str | None = None
 ) -> Iterator[Written]:
-    """Yield a server's continuation of a prompt, or its chat answer, piece by piece; see `text_after`.
+    """Yield a server's continuation of a prompt, or its chat answer, piece by piece; see `generate_text`.
 
     Args:
         server: the server's URL.

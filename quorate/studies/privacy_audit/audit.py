@@ -45,7 +45,7 @@ class Audit:
         facts: statistics of the simulated run: `rounds` simulated, `of` (total rounds), `accuracy`, `sizes` (samples of
             each participant) and `norm` (median update norm); for split learning also `split`; with differential
             privacy, `epsilon` or `example_epsilon`.
-        findings: see `records_of`; with differential privacy, those about membership have a `limit`.
+        findings: see `findings_to_records`; with differential privacy, those about membership have a `limit`.
         bounds: bounds on all membership attacks on the final model; see `quorate.studies.privacy_audit.limits`.
         reused: The number of attacks whose findings an earlier audit has stored, and that were not repeated.
     """

@@ -161,7 +161,7 @@ class Pretended:
         self.name, self.errors = name, dict(errors)
         self.facts = {"addresses": address, "port": 1, "token": "", **facts}
 
-    def ask(self, peers):
+    def send_request(self, peers):
         self.asked = peers
 
     def answer(self, timeout):

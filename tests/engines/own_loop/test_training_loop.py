@@ -18,7 +18,7 @@ def test_optimizers_that_can_not_train_the_model_are_refused():
         ([first, whole], "several optimizers have the parameter `0.weight`"),
         (other, "no parameter of the model"),
         ([], "there is no optimizer"),
-        (model, "`Sequential` is no `torch.optim.Optimizer`"),
+        (model, "`Sequential` is not a `torch.optim.Optimizer`"),
     ):
         with pytest.raises(QuorateError, match=message):
             DistributedLoop(model, optimizer, synchronous_sgd, node=None)

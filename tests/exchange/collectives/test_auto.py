@@ -111,7 +111,7 @@ def test_settings_have_units():
         ({"latency": "1 h 5"}, "[collective] `latency`: write a number with one of the units s, ms, us, ns, min, h,"),
         ({"latency": -1}, "[collective] `latency`: input should be greater than or equal to 0, got -1"),
         ({"rate": 0}, "[collective] `rate`: input should be greater than 0, got 0"),
-        ({"speed": 1}, "unknown setting of `auto` `speed`\nhint: known: `latency`, `overlapping`, `rate`"),
+        ({"speed": 1}, "unknown setting `speed` of `auto`\nhint: known: `latency`, `overlapping`, `rate`"),
     ],
 )
 def test_invalid_settings_are_refused(table, expected):

@@ -115,5 +115,5 @@ def test_a_recipe_s_collective_gets_the_described_links_and_check_predicts_its_t
 
 
 def test_the_cluster_is_no_setting():
-    with pytest.raises(RecipeError, match="unknown setting of `load_balanced` `cluster`"):
+    with pytest.raises(RecipeError, match="unknown setting `cluster` of `load_balanced`"):
         registry.build("collective", {"name": "load_balanced", "cluster": 1}, {"cluster": None})

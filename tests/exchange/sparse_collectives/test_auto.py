@@ -119,5 +119,5 @@ def test_it_sends_the_same_as_its_choice(choice, feedback, monkeypatch):
 def test_settings_have_units():
     made = registry.build("sparse_collective", {"name": "auto", "latency": "10 ms", "rate": "10 Mbit/s"})
     assert made.keywords == {"latency": 10e-3, "rate": 1.25e6}
-    with pytest.raises(RecipeError, match="unknown setting of `auto` `speed`\nhint: known: `latency`, `rate`"):
+    with pytest.raises(RecipeError, match="unknown setting `speed` of `auto`\nhint: known: `latency`, `rate`"):
         registry.build("sparse_collective", {"name": "auto", "speed": 1})

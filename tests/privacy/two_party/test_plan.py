@@ -33,7 +33,7 @@ def test_inputs_are_narrow_if_the_usual_ones_and_the_weights_are_small():
         (nn.ReLU(), (4,), "no weights"),
         (nn.Sequential(filled(1.0), nn.Tanh()), (4,), "can't compute layer 1, Tanh"),
         (nn.Sequential(nn.Conv2d(1, 1, 5), nn.Flatten()), (1, 4, 4), "can't take values"),
-        (nn.Sequential(nn.Conv2d(1, 1, 1), nn.Flatten()), (1, 500, 500), "takes 200000"),
+        (nn.Sequential(nn.Conv2d(1, 1, 1), nn.Flatten()), (1, 500, 500), "takes at most 200000"),
     ],
 )
 def test_a_model_that_can_t_be_computed_is_refused(model, shape, problem):

@@ -45,7 +45,7 @@ def test_a_program_and_its_parts_may_be_tables():
         ("local_sgd", {"period": 2.5}, "whole number"),
         ("local_sgd", {"period": 2, "overlapp": 1}, "no setting `overlapp`.*\n.*overlap"),
         ("diloco", {"period": 2, "fragments": "two"}, "`fragments`"),
-        ("diloco", {"period": 2, "keep": 2.0}, "`keep` is a share"),
+        ("diloco", {"period": 2, "keep": 2.0}, "`keep` is a fraction"),
         ("synchronous_sgd", {"period": 2}, "no setting `period`"),
         ("synchronous_sgd", {"codec": "topk"}, "top_k"),
         ("synchronous_sgd", {"codec": 3}, "must be a codec"),

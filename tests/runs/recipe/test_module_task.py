@@ -77,7 +77,9 @@ def test_a_fifth_of_any_form_of_data_is_held_out(model, data):
     )
 
 
-@pytest.mark.parametrize(("more", "batch", "said"), [({}, 5, "takes batches of 5"), ({"batch": 2}, 2, "not used")])
+@pytest.mark.parametrize(
+    ("more", "batch", "said"), [({}, 5, "takes batches of 5"), ({"batch": 2}, 2, "ignored options of the DataLoader")]
+)
 def test_the_batch_size_of_a_loader_counts_unless_another_is_given(model, more, batch, said):
     notes = []
     recipe = build_recipe(model, {"train_data": DataLoader(TensorDataset(X, Y), 5, shuffle=True), **more}, notes.append)

@@ -79,5 +79,6 @@ def test_names_can_not_steer_the_terminal(tmp_path):
 
 def test_runs_with_different_objectives_are_named(tmp_path):
     folders = [write_run(tmp_path / name, objective=name) for name in ("samples", "workers")]
-    assert "workers: all workers count equally; in the other runs, by their numbers of samples" in shown(folders)
+    text = " ".join(shown(folders).split())
+    assert "workers: all workers count equally; in the other runs, by their numbers of samples" in text
     assert "count equally" not in shown(folders[:1] * 2)

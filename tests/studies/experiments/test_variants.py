@@ -64,7 +64,7 @@ def test_settings_of_lists_have_numbers():
     ("key", "says"),
     [
         ("seed", "`seed` can't be swept"),
-        ("optimizer.learning", "unknown setting of `sgd`"),
+        ("optimizer.learning", "unknown setting `learning` of `sgd`"),
         ("nothing.lr", "unknown key `nothing`"),
         ("codec.3.ratio", "the recipe has 0 \\[\\[codec\\]\\]"),
         ("workers.count", "`workers` is 8"),

@@ -18,7 +18,7 @@ class Line:
     def move(self, receiver, sender, received, count):
         for data in [self.queue.pop(0) for _ in range(min(count, len(self.queue)))]:
             if data[:1] == b"m":
-                receiver.count(len(data))
+                receiver.count_received(len(data))
                 received.append(data)
             else:
                 header, _ = unframe(data, (Acknowledgement,))
