@@ -91,9 +91,12 @@ class Optimizer:
     settings: Mapping[str, Any] = field(default_factory=dict)
     clip_norm: float | None = None
 
-    def __post_init__(self) -> None:
+    def _require_positive_clip_norm(self) -> None:
         if self.clip_norm is not None and not self.clip_norm > 0:
             raise RecipeError(f"`clip_norm` must be positive; got {self.clip_norm}", "clip_norm = 1.0")
+
+    def __post_init__(self) -> None:
+        self._require_positive_clip_norm()
         if self.name.lower() in _UNSUPPORTED:
             raise RecipeError(f"optimizer `{self.name}` {_UNSUPPORTED[self.name.lower()]}", "use `sgd` or `adam`")
         found = optimizer_class(self.name)

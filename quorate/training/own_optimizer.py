@@ -50,6 +50,7 @@ class OwnOptimizer(Optimizer):
     scheduler_interval: int = 1
 
     def __post_init__(self) -> None:
+        self._require_positive_clip_norm()
         if self.scheduler_interval < 1:
             raise RecipeError(
                 f"`scheduler_interval` is a number of steps; got {self.scheduler_interval}", "scheduler_interval = 1"

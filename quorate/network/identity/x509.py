@@ -272,7 +272,9 @@ def client_that_signed(own: bytes, authority: bytes, content: bytes, signature: 
         raise DataError("its certificate was not issued by this federation") from error
     if list(usage) != [_USAGES["client"]]:
         raise DataError("its certificate is not a client certificate")
-    if not signer.not_valid_before_utc <= now() <= signer.not_valid_after_utc:
+    if now() < signer.not_valid_before_utc:
+        raise DataError(f"its certificate is not valid before {signer.not_valid_before_utc:%Y-%m-%d %H:%M} UTC")
+    if now() > signer.not_valid_after_utc:
         raise DataError(f"its certificate expired on {signer.not_valid_after_utc:%Y-%m-%d}")
     public = signer.public_key()
     try:

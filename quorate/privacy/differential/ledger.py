@@ -78,6 +78,11 @@ class Ledger:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             self._file.close()
+            if not isinstance(error, BlockingIOError):
+                raise DataError(
+                    f"the privacy ledger `{path}` can't be locked: {error.strerror}",
+                    "name a `ledger` in [privacy] on a file system that supports locks",
+                ) from error
             raise DataError(
                 f"another run uses the privacy ledger `{path}`, and both together could exceed `max_epsilon`",
                 "wait until it has ended, or name another `ledger` in [privacy] if the clients' data differ",

@@ -63,17 +63,14 @@ class RecentAnswers:
         self._lock, self._held = threading.Lock(), OrderedDict[tuple[int, str], Future[Answer]]()
 
     def get(self, key: tuple[int, str], compute: Callable[[], Future[Answer]]) -> Future[Answer]:
-        """Return the cached future for a request, or call `compute` and cache its future if this is the first
-        attempt.
-        """
+        """Return the cached future for a request, or call `compute` and cache its future on the first attempt."""
         with self._lock:
-            if key not in self._held:
-                self._held[key] = compute()
+            answer = self._held.get(key)
+            if answer is None:
+                answer = self._held[key] = compute()
                 while len(self._held) > _KEPT or sum(map(_answer_bytes, self._held.values())) > _KEPT_BYTES:
                     self._held.popitem(last=False)
-                    if not self._held:
-                        break
-            return self._held[key]
+            return answer
 
 
 def _answer_bytes(future: Future[Answer]) -> int:

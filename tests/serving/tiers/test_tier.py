@@ -220,6 +220,12 @@ def test_the_faster_way_is_taken_and_the_other_one_measured_again(monkeypatch):
     assert taken[-100:].count("own") > 95
 
 
+def test_an_answer_that_is_too_large_to_keep_is_still_returned():
+    finished = Future()
+    finished.set_result(Answer(torch.empty(17 << 20), ("cloud",)))
+    assert RecentAnswers().get((0, "a"), lambda: finished) is finished
+
+
 def test_a_request_that_is_sent_again_is_computed_once():
     recent, futures = RecentAnswers(), []
 
