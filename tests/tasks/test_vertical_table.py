@@ -152,7 +152,7 @@ def test_the_summary_names_each_party_s_columns_and_what_is_sent():
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"workers": 8}, "the task has 2 parties .bank, shop., but the run has 8 workers\nhint: workers = 2"),
+        ({"workers": 8}, "the task has 2 parties \\(bank, shop\\), but the run has 8 workers\nhint: workers = 2"),
         ({"task": {"name": "digits"}}, "the columns of task `digits` can't be split among several parties"),
         ({"early_stopping": {"metric": "accuracy"}}, "keeps the best parameters of rank 0"),
         ({"task": {"name": "vertical_table", **GIVEN, "key": 7}}, r"\[task\] `key`"),

@@ -73,3 +73,8 @@ def test_functions_that_can_t_be_used_are_refused(make, message):
     with pytest.raises(RecipeError) as error:
         update(torch.zeros(layout.numel), torch.ones(layout.numel), {"steps": torch.tensor(1)})
     assert message in str(error.value)
+
+
+def test_a_clip_norm_that_would_reverse_the_gradient_is_refused():
+    with pytest.raises(RecipeError, match="`clip_norm` must be positive; got -1"):
+        OwnOptimizer("own", {}, clip_norm=-1.0)

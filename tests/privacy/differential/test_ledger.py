@@ -2,6 +2,7 @@ import os
 import subprocess
 import sys
 
+import errno
 import pytest
 
 from quorate.core.errors import DataError
@@ -119,6 +120,15 @@ def test_a_damaged_ledger_is_refused(tmp_path):
     with pytest.raises(DataError, match="line 3 of the privacy ledger") as caught:
         Ledger(path)
     assert "restore" in caught.value.hint
+
+
+def test_a_file_system_without_locks_is_not_taken_for_another_run(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    monkeypatch.setattr("fcntl.flock", refuse)
+    with pytest.raises(DataError, match="can't be locked: No locks available"):
+        Ledger(tmp_path / "ledger")
 
 
 def test_two_runs_at_the_same_time_are_refused(tmp_path):

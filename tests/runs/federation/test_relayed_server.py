@@ -213,7 +213,7 @@ def test_a_recipe_for_more_clients_than_there_are_is_refused(tmp_path, identitie
             pass
 
     with pytest.raises(
-        RunError, match="6 workers .5 clients and the server., but federation `federation` has 4 clients"
+        RunError, match=r"6 workers \(5 clients and the server\), but federation `federation` has 4 clients"
     ):
         run(main)
     assert not (tmp_path / "run").exists()
