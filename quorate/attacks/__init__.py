@@ -146,6 +146,7 @@ class Adversary:
     trainers: int | None = None
 
     def __post_init__(self) -> None:
+        """Check that at least one worker is honest, and that all Byzantine ranks exist."""
         n = self.trainers
         if n is not None and not 0 <= self.f < n:
             raise RecipeError(f"{self.f} of {n} workers can't be Byzantine: one must be honest", f"f = {max(0, n - 1)}")

@@ -84,6 +84,7 @@ def advise(
 
 
 def _advice_as_json(found: Advice, written: Path) -> dict[str, Any]:
+    """Return the target, the recipe's path, and each strategy's status and costs as a dict for JSON output."""
     strategies = [
         {
             "name": each.strategy.name,

@@ -197,6 +197,7 @@ def _progress() -> Iterator[Callable[[int, int], None]]:
         announced = set[int]()
 
         def show(done: int, total: int) -> None:
+            """Advance the progress bar, and print the number of runs whenever that total is new."""
             if total not in announced:
                 announced.add(total)
                 err_console.print(f"{total} runs, of which {done} are done already", markup=False)

@@ -43,6 +43,7 @@ class Command:
         resumable: bool = False,
         quiet: bool = False,
     ) -> None:
+        """Store the options of a decorator that declares a function as a `quorate` command."""
         self.group, self.place, self.line, self.name = group, place, line, name
         self.resumable, self.quiet = resumable, quiet
 

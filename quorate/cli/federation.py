@@ -345,4 +345,5 @@ def stoppable() -> Iterator[None]:
 
 
 def _log(text: str) -> None:
+    """Print a formatted log line to standard error."""
     err_console.print(format_log_line(text), markup=False, soft_wrap=True)

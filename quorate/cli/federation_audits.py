@@ -89,4 +89,5 @@ def _choose_home(bundle: Path, home: Path | None) -> Path:
 
 
 def _log(text: str) -> None:
+    """Print a formatted log line to standard error."""
     err_console.print(format_log_line(text), markup=False, soft_wrap=True)

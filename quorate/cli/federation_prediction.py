@@ -218,4 +218,5 @@ def _exit_on_interrupt() -> Iterator[None]:
 
 
 def _log(text: str) -> None:
+    """Print a formatted log line to standard error."""
     err_console.print(format_log_line(text), markup=False, soft_wrap=True)

@@ -108,6 +108,7 @@ def queue(
 
 
 def _no_server_message(folder: Path) -> str:
+    """Return the message that no server runs the queue in `folder`, with the command that starts one."""
     return f"no server runs this queue: `quorate federation serve {quote_path(folder)} --identity FOLDER` starts one"
 
 

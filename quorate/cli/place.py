@@ -140,6 +140,7 @@ def _plan_to_json(plan: Plan) -> dict[str, Any]:
 
 
 def _option_to_json(option: Option) -> dict[str, Any]:
+    """Return a model placement's predicted costs, accuracy, codec and exit shares as a dict for JSON output."""
     return {
         "seconds": option.forecast.seconds,
         "sent_bytes": option.forecast.sent_bytes,

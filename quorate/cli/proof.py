@@ -149,6 +149,7 @@ def sign(run: RunFolder, key: WorkersKey) -> None:
 
 
 def _print_proof(run: Path, claim: Claim) -> None:
+    """Print the proof's folder, its number of checkpoints and the start of its root hash."""
     out_console.print(f"proof:  {run / 'proof'}, {claim.job.checkpoints} checkpoints, root {claim.root[:16]}...")
 
 
@@ -306,6 +307,7 @@ def verify(
     model = of_run if model is None and of_run.exists() else model
 
     def print_segment(segment: verifier.SegmentResult) -> None:
+        """Print the verification result of one training segment, unless the output is JSON."""
         if not as_json:
             out_console.print(segment_line(commitment.job, segment), markup=False)
 
@@ -349,6 +351,7 @@ def calibrate(
     from quorate.proofs.claim import write_document
 
     def print_segment(segment: int, distance: float) -> None:
+        """Print the relative distance measured for one training segment to standard error."""
         err_console.print(f"segment {segment + 1}: relative distance {distance:.3g}", markup=False)
 
     calibration = measure(load_procedure(trained, size, data), every, parts, on_segment=print_segment)

@@ -41,6 +41,7 @@ def _with_resume_hint(command: Callable[Given, None]) -> Callable[Given, None]:
 
     @wraps(command)
     def wrapper(*given: Given.args, **options: Given.kwargs) -> None:
+        """Run the command, and print how to resume the run if an operator or Ctrl-C stops it."""
         try:
             command(*given, **options)
         except Stopped as stopped:  # by an operator
@@ -171,6 +172,7 @@ def hosted(where: Path, data: Data = None) -> None:
     asked = json.loads(sys.stdin.readline())
 
     def stop_at_end_of_input() -> None:
+        """Block until standard input closes, then send SIGTERM to this process."""
         while os.read(0, 1024):
             pass
         os.kill(os.getpid(), signal.SIGTERM)

@@ -249,4 +249,5 @@ def _stop_on_ctrl_c() -> Iterator[None]:
 
 
 def _log(text: str) -> None:
+    """Print an escaped log line to standard error."""
     err_console.print(escape_line(text))

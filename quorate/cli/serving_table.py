@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 
 def _milliseconds(seconds: float | None) -> str:
+    """Format a duration in seconds as milliseconds, or as "-" if it is None."""
     return "-" if seconds is None else f"{1000 * seconds:.1f} ms"
 
 
@@ -28,6 +29,7 @@ def serving_table(running: Running) -> RenderableType:
         table.add_column(name, justify="left" if name == "computed by" else "right")
 
     def add_place_row(name: str, place: PlaceStatistics) -> None:
+        """Add a table row with the number of answers, their share of the total, and the p50 and p99 latencies."""
         share = f"{place.answers / max(1, statistics.total.answers):.0%}"
         table.add_row(Text(name), str(place.answers), share, _milliseconds(place.p50), _milliseconds(place.p99))
 

@@ -171,5 +171,6 @@ def _parse_hold_time(text: str) -> float:
 
 
 def _log(text: str) -> None:
+    """Print a log line to standard error, formatted if it is a `Problem` and escaped otherwise."""
     line = format_log_line(text) if isinstance(text, Problem) else escape_line(text)
     err_console.print(line, markup=False, soft_wrap=True)

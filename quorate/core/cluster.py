@@ -31,6 +31,7 @@ class Ranks(tuple[int, ...]):
 
     @cached_property
     def _members(self) -> frozenset[int]:
+        """Return the ranks as a cached set, for constant-time membership tests."""
         return frozenset(self)
 
     def __contains__(self, rank: object) -> bool:
@@ -138,6 +139,7 @@ class Event(BaseModel):
 
     @model_validator(mode="after")
     def _validate_fields_for_kind(self) -> Event:
+        """Check that `lasts`, `factor` and `others` fit the kind of fault, and that no rank is listed twice."""
         if self.kind in ("pause", "slow") and self.lasts is None:
             raise ValueError(f'a {self.kind} needs `lasts`, e.g. lasts = "2 s"')
         if self.kind in ("crash", "join") and self.lasts is not None:
@@ -215,6 +217,7 @@ class Cluster(StoredAsBefore):
 
     @model_validator(mode="after")
     def _validate_disjoint_sites(self) -> Cluster:
+        """Check that no machine is listed twice in the cluster's sites."""
         placed = [rank for site in self.site or () for rank in site.ranks]
         if len(set(placed)) < len(placed):
             twice = next(rank for rank in placed if placed.count(rank) > 1)

@@ -15,6 +15,7 @@ Effectiveness = Annotated[float, Field(ge=1, allow_inf_nan=False)]
 
 
 def _validate_currency(text: str) -> str:
+    """Return the currency code or sign if it has 1 to 8 printable characters and no space; raise otherwise."""
     if not 0 < len(text) <= 8 or not text.isprintable() or " " in text:
         raise ValueError('write a currency as a code or a sign, e.g. "EUR"')
     return text
@@ -42,6 +43,7 @@ class Power(BaseModel):
 
     @model_validator(mode="after")
     def _validate_busy_power(self) -> Power:
+        """Check that the busy power draw is at least the idle power draw."""
         if self.busy < self.idle:
             raise ValueError(f"the `busy` power must be at least the `idle` power, {self.idle:g} W")
         return self
@@ -78,4 +80,5 @@ class StoredAsBefore(BaseModel):
 
     @model_serializer(mode="wrap")
     def _omit_unset_newer_keys(self, write: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
+        """Serialize the settings without newer keys that are None, so that hashes match older versions."""
         return {key: value for key, value in write(self).items() if value is not None or key not in _LATER}

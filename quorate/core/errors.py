@@ -36,6 +36,7 @@ class QuorateError(Exception):
         super().__init__(problem if hint is None else f"{problem}\nhint: {hint}")
 
     def __str__(self) -> str:
+        """Return the problem and the hint, with control characters escaped."""
         return escape_controls(super().__str__())
 
 
@@ -50,6 +51,7 @@ class QuorateWarning(UserWarning):
     """A warning about the user's input or code; commands print only its message."""
 
     def __str__(self) -> str:
+        """Return the message with control characters escaped."""
         return escape_controls(super().__str__())
 
 

@@ -69,6 +69,7 @@ def write_atomically(path: Path, content: bytes | Iterable[bytes | memoryview], 
 
 
 def _write_atomically(path: Path, content: bytes | Iterable[bytes | memoryview], private: bool) -> None:
+    """Write and sync a temporary file, then rename it to `path`; `private` restricts access to the owner."""
     temporary = path.with_name(f".{path.name}.{os.getpid()}.part")
     if private:
         temporary.unlink(missing_ok=True)

@@ -92,6 +92,7 @@ class _MpsGenerator:
 
 
 def _torch_generators(device: torch.device | str) -> list[torch.Generator | _MpsGenerator]:
+    """Return the default CPU random generator, plus the device's own generator for CUDA or MPS."""
     device = torch.device(device)
     if device.type == "mps":
         return [torch.default_generator, _MpsGenerator()]

@@ -33,6 +33,7 @@ class GroupNode:
     """
 
     def __init__(self, worker: Node, ranks: tuple[int, ...]) -> None:
+        """Renumber the given ranks from 0, and delegate all calls except communication to the worker's node."""
         self.ranks = ranks
         """The members' numbers in the whole run."""
         self.position = {rank: position for position, rank in enumerate(ranks)}
@@ -46,6 +47,7 @@ class GroupNode:
         self._among = worker.among
 
     def among(self, ranks: Sequence[int]) -> Node:
+        """Return the node of a subgroup, whose members are given by their ranks within this group."""
         return self._among([self.ranks[rank] for rank in members(self, ranks)])
 
     def renumber_departure(self, departed: Departed) -> Departed:

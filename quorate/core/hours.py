@@ -40,8 +40,10 @@ class Hours(NamedTuple):
         return self._seconds_to_start_and_end(now)[1]
 
     def _seconds_to_start_and_end(self, now: datetime) -> tuple[float, float]:
+        """Return the seconds from `now` until the daily window next opens, and until it next closes."""
         time = 3600 * now.hour + 60 * now.minute + now.second + now.microsecond / 1e6
         return (self.start - time) % _DAY or _DAY, (self.end - time) % _DAY or _DAY
 
     def __str__(self) -> str:
+        """Format the time window as "HH:MM to HH:MM"."""
         return " to ".join(f"{each // 3600:02}:{each % 3600 // 60:02}" for each in self)

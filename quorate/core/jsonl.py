@@ -119,6 +119,7 @@ class Metrics:
     """
 
     def __init__(self, path: Path, events: Path | None, after: int) -> None:
+        """Drop the lines of steps later than `after`, and open the JSON lines and TensorBoard files for writing."""
         kept = [line for line in read_lines(path) if line["step"] <= after]
         write_lines(path, kept)
         self._file = path.open("a")

@@ -28,6 +28,7 @@ class Signer:
     """
 
     def __init__(self, private: bytes) -> None:
+        """Load an Ed25519 signing key from its raw bytes."""
         self._key = Ed25519PrivateKey.from_private_bytes(private)
 
     @property
@@ -57,6 +58,7 @@ class Unsealer:
     """
 
     def __init__(self, private: bytes | None = None) -> None:
+        """Load an X25519 decryption key from its raw bytes, or generate a new key if none is given."""
         self._key = X25519PrivateKey.generate() if private is None else X25519PrivateKey.from_private_bytes(private)
 
     @property

@@ -113,6 +113,7 @@ class Layout:
 
     @cached_property
     def _first_entries(self) -> dict[torch.device, Tensor]:
+        """Return the per-device cache of the parameters' start offsets, which `first_entries` fills."""
         return {}
 
     def at(self, step: int) -> Layout:
@@ -126,6 +127,7 @@ class Layout:
 
     @cached_property
     def _by_frozen(self) -> dict[frozenset[str], Layout]:
+        """Return the cache of derived layouts, keyed by the set of frozen parameter names."""
         return {}
 
     @cached_property
@@ -176,6 +178,7 @@ class Layout:
 
     @cached_property
     def _sizes(self) -> list[int]:
+        """Return the number of elements of each parameter, in layout order."""
         return [shape.numel() for _, shape, _ in self.places]
 
     def flatten(self, module: nn.Module) -> Tensor:

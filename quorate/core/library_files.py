@@ -20,6 +20,7 @@ def list_site_folders() -> tuple[str, ...]:
 
 @functools.cache
 def _list_library_folders() -> tuple[str, ...]:
+    """Return the real paths of Quorate, the standard library and site-packages, each ending in a separator."""
     folders = (str(PACKAGE), sysconfig.get_path("stdlib"), *list_site_folders())
     return tuple(os.path.realpath(each) + os.sep for each in folders)
 

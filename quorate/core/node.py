@@ -42,6 +42,7 @@ class Departed(RunError):
     """
 
     def __init__(self, rank: int, why: str, rank_in_run: int | None = None) -> None:
+        """Build the error for a worker that has left, recording its rank in the group and in the whole run."""
         self.rank, self.why, self.rank_in_run = rank, why, rank if rank_in_run is None else rank_in_run
         super().__init__(f"rank {self.rank_in_run} has left: {why}")
 
@@ -50,6 +51,7 @@ class GatheredMessages(list[Message]):
     """The messages of an all-gather, as one list that all workers of a simulation share: see `once_in_simulation`."""
 
     def __init__(self, messages: Sequence[Message]) -> None:
+        """Store the messages of an all-gather, with an empty cache for a result that simulated workers share."""
         super().__init__(messages)
         self._made: tuple[tuple[object, ...], Any] | None = None
 

@@ -297,6 +297,7 @@ class _OwnFile(SourceFileLoader):
     """A loader that imports a user's file with seeded random generators, so that all processes get the same data."""
 
     def exec_module(self, module: ModuleType) -> None:
+        """Execute a user's module with the global random generators seeded for its import."""
         from quorate.core.global_generators import seed_for_import  # imports torch, which listing components avoids
 
         with seed_for_import(module.__name__):
@@ -307,6 +308,7 @@ class OwnFiles:
     """A picklable record of the user's imported files; unpickling it lets another process import them on demand."""
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the paths of the user's imported files, so that unpickling installs an import finder for them."""
         return _install_file_finder, (
             {name: each.__file__ for name, each in sys.modules.items() if name.startswith(_OWN)},
         )
@@ -317,6 +319,7 @@ def _install_file_finder(files: Mapping[str, str]) -> OwnFiles:
 
     class Finder(MetaPathFinder):
         def find_spec(self, fullname: str, path: Any, target: Any = None) -> ModuleSpec | None:
+            """Return the import spec of one of the user's recorded files, or None for any other module."""
             if fullname not in files:
                 return None
             path = files[fullname]
@@ -514,6 +517,7 @@ def _adapter(hint: Any) -> TypeAdapter[Any]:
 
 @functools.cache
 def _cached_adapter(hint: Any) -> TypeAdapter[Any]:
+    """Return a cached pydantic `TypeAdapter` for a type hint, with arbitrary types allowed."""
     return TypeAdapter(hint, config=ConfigDict(arbitrary_types_allowed=True))
 
 

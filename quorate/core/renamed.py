@@ -22,6 +22,7 @@ def renamed_members(**names: str) -> Callable[[type[T]], type[T]]:
     """
 
     def decorate(owner: type[T]) -> type[T]:
+        """Add read-only aliases for the class's old member names, and forward overrides that use the old names."""
         for old, new in names.items():
             is_on_class = isinstance(inspect.getattr_static(owner, new, None), classmethod | staticmethod)
             alias = _ClassAlias if is_on_class else property
@@ -39,6 +40,7 @@ class _ClassAlias:
         self._read = read
 
     def __get__(self, instance: object, owner: type) -> Any:
+        """Return the aliased member of the instance, or of the class if accessed on the class."""
         return self._read(owner if instance is None else instance)
 
 
@@ -59,6 +61,7 @@ def _forward_overrides(owner: Any, methods: dict[str, str]) -> None:
     previous = vars(owner).get("__init_subclass__")
 
     def __init_subclass__(subclass: Any, /, **options: Any) -> None:
+        """Copy methods that a subclass defines under old names to their new names, with a deprecation warning."""
         if previous is None:
             super(owner, subclass).__init_subclass__(**options)
         else:
@@ -78,6 +81,8 @@ def renamed_arguments(**names: str) -> Callable[[Callable[P, T]], Callable[P, T]
     """
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        """Wrap a function so that it also accepts the old names of its keyword arguments."""
+
         @functools.wraps(function)
         def call_with_new_names(*args: P.args, **kwargs: P.kwargs) -> T:
             if not names.keys().isdisjoint(kwargs):
@@ -96,10 +101,12 @@ def with_renamed_arguments(**names: str) -> Callable[[type[T]], type[T]]:
     """
 
     def decorate(owner: type[T]) -> type[T]:
+        """Patch the class's constructor so that it also accepts the old names of its keyword arguments."""
         construct = vars(owner)["__init__"]
 
         @functools.wraps(construct)
         def __init__(*args: Any, **kwargs: Any) -> None:
+            """Call the original constructor with old keywords renamed; if both names are given, the old one wins."""
             if not names.keys().isdisjoint(kwargs):
                 for old in names.keys() & kwargs.keys():
                     kwargs.pop(names[old], None)

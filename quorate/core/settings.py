@@ -35,6 +35,7 @@ class _Settings(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Copy the settings, also accepting the old names of renamed keys in `update`."""
         new = {old: name for name, old in old_keys(type(self)).items()}
         return super().model_copy(update={new.get(key, key): each for key, each in (update or {}).items()}, deep=deep)
 
@@ -186,6 +187,7 @@ class EarlyStoppingSettings(_Settings):
 
     @model_validator(mode="after")
     def _require_metric(self) -> Self:
+        """Raise `RecipeError` if `validation` is set without a `metric`."""
         if self.validation is not None and self.metric is None:
             raise RecipeError("[early_stopping] has `validation`, but no `metric` to measure on it", 'metric = "loss"')
         return self
@@ -327,12 +329,14 @@ class StudySettings(_Settings):
 
     @model_validator(mode="after")
     def _require_several_folds(self) -> Self:
+        """Raise `RecipeError` if the cross-validation has exactly one fold."""
         if self.folds == 1:
             raise RecipeError("a cross-validation needs at least 2 folds, and [study] has `folds = 1`", "folds = 5")
         return self
 
     @model_validator(mode="after")
     def _require_valid_grid(self) -> Self:
+        """Check that the Kaplan-Meier `times` ascend, and that curves are not configured with `describe` off."""
         times = self.times
         if not all(0 <= a < b for a, b in pairwise([*times, float("inf")])) or len(times) > 1000 or times == (0,):
             raise RecipeError(
@@ -396,6 +400,7 @@ class FederationSettings(_Settings):
     @field_validator("hours")
     @classmethod
     def _validate_hours(cls, text: str | None) -> str | None:
+        """Check that `hours`, if set, parses as a daily time window."""
         if text is not None:
             from quorate.core.hours import Hours
 

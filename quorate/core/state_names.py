@@ -67,6 +67,7 @@ def new_worker_state(own: Tree) -> Tree:
     """Return a new worker's initial state: another worker's, with residuals zeroed so that they aren't sent twice."""
 
     def clone_without_residuals(tree: Tree) -> Tree:
+        """Clone a state tree recursively, replacing the residual tensors with zeros."""
         return {
             name: clone_without_residuals(each)
             if not isinstance(each, Tensor)

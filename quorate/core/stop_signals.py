@@ -36,6 +36,7 @@ class StopSignals:
     """
 
     def __init__(self) -> None:
+        """Initialize the record of received signals, and read how many seconds a signal may be deferred."""
         self.seconds = _read_seconds()
         """Seconds for which a signal may be deferred."""
         self.deferred = False

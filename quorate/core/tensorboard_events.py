@@ -20,6 +20,7 @@ class TensorBoardEvents:
     """
 
     def __init__(self, folder: Path, after: int) -> None:
+        """Create an event file; for a resumed run, make TensorBoard discard old events after step `after`."""
         from tensorboardX.proto.event_pb2 import Event, SessionLog
         from tensorboardX.record_writer import RecordWriter
 

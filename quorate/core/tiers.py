@@ -48,6 +48,7 @@ class Tier(BaseModel):
 
     @model_validator(mode="after")
     def _validate_speed(self) -> Tier:
+        """Check that exactly one of `speed` and `measured_factor` is set."""
         if (self.speed is None) == (self.measured_factor is None):
             raise ValueError(f'tier "{self.name}" needs `speed`, e.g. "5 Gflop/s", or `measured_factor`, e.g. 10.0')
         return self
@@ -67,6 +68,7 @@ class Tiers(BaseModel):
 
     @model_validator(mode="after")
     def _validate_names_and_uplinks(self) -> Tiers:
+        """Check that tier names are unique, and that every tier but the last has an uplink."""
         names = [each.name for each in self.tier]
         if len(set(names)) < len(names):
             raise ValueError(f'two tiers have the name "{next(each for each in names if names.count(each) > 1)}"')

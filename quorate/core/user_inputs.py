@@ -68,6 +68,7 @@ def _wrap(owner: Any, name: str, notice: Callable[..., None]) -> None:
 
     @functools.wraps(original, updated=())
     def wrapper(*arguments: Any, **options: Any) -> Any:
+        """Call `notice`, then the original function, with the same arguments."""
         notice(*arguments, **options)
         return original(*arguments, **options)
 
@@ -81,6 +82,7 @@ def _wrap(owner: Any, name: str, notice: Callable[..., None]) -> None:
 
 @functools.cache
 def _install_hook() -> None:
+    """Install the Python audit hook that tracks the inputs of the user's code, once per process."""
     sys.addaudithook(_notice_event)
 
 

@@ -62,6 +62,7 @@ def _read_version(path: str) -> tuple[int, int] | None:
 
 
 def _get_spec(name: str) -> Any:
+    """Return the import spec of an already imported module, or None."""
     return getattr(sys.modules.get(name), "__spec__", None)
 
 

@@ -43,12 +43,14 @@ class NullRecorder:
     """Records nothing, and starts from the beginning."""
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        """Return step 0 and the given states unchanged, as there is no checkpoint."""
         return 0, shared, own
 
     def should_checkpoint(self, step: int) -> bool:
         return False
 
     def evaluates(self, step: int) -> bool:
+        """Return False: the model is not evaluated at any step."""
         return False
 
     def commit(
@@ -61,10 +63,10 @@ class NullRecorder:
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
-        pass
+        """Ignore a finished step."""
 
     def leave(self, rank: int, now: float) -> None:
-        pass
+        """Ignore a worker's departure."""
 
 
 class PeerError(RunError):

@@ -62,6 +62,7 @@ class Slowdown:
     """
 
     def __init__(self, changes: Sequence[tuple[float, float, float]]) -> None:
+        """Build a piecewise constant factor from (start, end, factor) intervals; overlapping factors multiply."""
         self._times = [-inf, *sorted({time for start, end, _ in changes for time in (start, end)})]
         self._factors = [1.0] * len(self._times)
         for start, end, factor in changes:
@@ -104,6 +105,7 @@ class FaultSchedule:
     """
 
     def __init__(self, cluster: Cluster, size: int) -> None:
+        """Validate the cluster's fault events, and derive network partitions, slowdowns and absences from them."""
         self.events, self.size, self.detection = cluster.event, size, cluster.detection
         for event in self.events:
             _require_ranks(event, size)

@@ -47,6 +47,7 @@ class Trace:
     """
 
     def __init__(self, size: int, transfers: bool = False) -> None:
+        """Create zeroed counters of traffic and of computing and sending time for `size` workers."""
         self.size = size
         self.seconds = 0.0
         self.sent_bytes = [0] * size

@@ -45,6 +45,7 @@ class PreAggregatedRule:
     opens: Visibility = Visibility.INDIVIDUAL
 
     def __post_init__(self) -> None:
+        """Reject a pre-aggregator that mixes updates if the aggregator trusts one worker's own update."""
         mixing = next((aggregator_name(each) for each in self.before if rows_after(each, 1) is not None), None)
         require(
             mixing is None or trusted_argument(self.aggregator) is None,
@@ -55,6 +56,7 @@ class PreAggregatedRule:
 
     @property
     def __name__(self) -> str:
+        """The names of the aggregator and the pre-aggregators, last applied first, joined by "after"."""
         return " after ".join(aggregator_name(each) for each in (self.aggregator, *reversed(self.before)))
 
     @property

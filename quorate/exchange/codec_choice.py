@@ -175,6 +175,7 @@ class Choice:
         return shown
 
     def __str__(self) -> str:
+        """Format the chosen codec and the reason, followed by a table of the candidates."""
         cells = [HEADINGS, *self.cells()]
         widths = [max(len(line[column]) for line in cells) for column in range(len(HEADINGS))]
         lines = ["  ".join(text.ljust(width) for text, width in zip(each, widths, strict=True)) for each in cells]

@@ -238,6 +238,7 @@ def _bytes_table(costs: Sequence[MessageCost], n: int) -> Table:
     shown = _empty_table("for an update of", [each.update for each in costs])
 
     def add(label: str, written: Callable[[float], str], values: Sequence[float]) -> None:
+        """Add a table row with a label and the values formatted by `written`."""
         shown.add_row(label, *map(written, values))
 
     add("a worker sends" + ("" if costs[0].exact else ", about"), units.size, [each.sent for each in costs])
@@ -251,6 +252,7 @@ def _bytes_table(costs: Sequence[MessageCost], n: int) -> Table:
 
 
 def _percent(share: float) -> str:
+    """Format a fraction as a percentage with three significant digits."""
     return f"{100 * share:.3g} %"
 
 

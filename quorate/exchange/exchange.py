@@ -101,6 +101,7 @@ class Exchange:
     is_scaled: Callable[[], bool] | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
+        """Check that the exchange's components are compatible with each other."""
         require_compatible(self)
 
     def laid_out(self, layout: object) -> Exchange:
@@ -189,6 +190,7 @@ class Exchange:
 
     @cached_property
     def _without_marks(self) -> Exchange:
+        """A copy of this exchange whose layout lists no parameters as often unused."""
         assert self.layout is not None
         return replace(self, layout=replace(self.layout, often_unused=frozenset()))
 
@@ -206,6 +208,7 @@ class Exchange:
 
     @cached_property
     def _without_scaling(self) -> Exchange:
+        """A copy of this exchange with `is_scaled` unset."""
         return replace(self, is_scaled=None)
 
     async def _exchange_with_coding_time(
@@ -221,6 +224,7 @@ class Exchange:
 
     @cached_property
     def _without_coding_time(self) -> Exchange:
+        """A copy of this exchange without the `on_coding` callback, which reports coding time."""
         return replace(self, on_coding=None)
 
     def _select_method(self, update: Tensor) -> Callable[..., Coroutine[Any, Any, tuple[Tensor, State]]]:
@@ -343,6 +347,7 @@ class Exchange:
         messages = await node.all_gather(message, like)
 
         def aggregate() -> Tensor:
+            """Check the shapes of the gathered messages, decode each, and combine the updates."""
             checked = enumerate(require_shapes(messages, like, self.codec))
             updates = [self.decode(message, update, at._replace(rank=rank)) for rank, message in checked]
             is_first = last is None or bool(last[:1].isnan().any())  # checkpoints hold NaN before the first step

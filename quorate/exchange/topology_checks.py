@@ -109,6 +109,7 @@ def summarize(topology: Topology, size: int, *, push: bool = False) -> Lines:
 
 @lru_cache(maxsize=16)
 def _cached_summary(function: Topology, settings: tuple[tuple[str, Any], ...], size: int, push: bool) -> Lines:
+    """Validate a topology and return its summary lines, cached by settings and size."""
     return _summary(function, dict(settings), size, push)
 
 
@@ -119,6 +120,7 @@ def _summary(function: Topology, settings: dict[str, Any], size: int, push: bool
     topology: Topology = partial(function, **settings) if settings else function
 
     def validated_row(rank: int, size: int, step: int) -> Neighbors:
+        """Return a worker's validated row of the mixing matrix at a step."""
         return row(topology, rank, size, step)
 
     declared = declared_period(function, size)

@@ -122,6 +122,7 @@ def compute_gap(steps: Sequence[Matrix]) -> float:
 
 
 def _symmetric(one: Matrix) -> bool:
+    """Return whether a matrix equals its transpose, up to a small tolerance."""
     return bool(abs(one - one.T).max() < _NOTHING)
 
 

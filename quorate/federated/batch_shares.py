@@ -83,6 +83,7 @@ class BatchShares:
     """
 
     def __init__(self, size: int, batch: int, micro_batch: int, smallest: int = 1) -> None:
+        """Prepare to divide each step's `batch` samples among `size` clients by their measured speed."""
         self._size, self._batch, self._micro, self._smallest = size, batch, micro_batch, smallest
         self._measured: dict[int, _Measured] = {}
         self._since: dict[int, float] = {}  # when each request was sent, and its number of samples

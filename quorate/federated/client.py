@@ -343,6 +343,7 @@ class Client:
         request = task.request
 
         def own_participant() -> Participant:
+            """Return this client's secure-aggregation `Participant` for the request's round."""
             return self._participant(task.client, request.round)
 
         self.statistics.describe_request(request.kind)  # or refuse it
@@ -470,6 +471,7 @@ class Client:
 
     @cached_property
     def _all_samples(self) -> Tensor:
+        """The indices of all training samples."""
         return torch.arange(self.training.samples)
 
     def _training_indices(self, client: int, shard: Tensor, fold: Fold | None = None) -> Tensor:
@@ -641,6 +643,7 @@ class _RunningClient:
     """Drives a client's generator, and holds its pending local work and finally its outcome or error."""
 
     def __init__(self, generator: Work, state: Tree) -> None:
+        """Start a client's generator, and run it until it requests local work or ends."""
         self._generator, self.state = generator, state
         self.work: LocalWork | None = None
         self.outcome: Outcome | None = None
@@ -754,6 +757,7 @@ def uplink_context(training: Training, size: int, name: str, client: int, round:
 
 @cache
 def _uplink_stream(rand: Rand, name: str) -> Rand:
+    """Derive and cache the random stream for the client-to-server tensor called `name`."""
     return rand.fold("uplink", name)
 
 

@@ -64,6 +64,7 @@ class ClientManager:
         most: int | None = None,
         discounted: bool = False,
     ) -> None:
+        """Build the server's model, and set up the recipe's privacy accounting and secure aggregation."""
         downlink, algorithm, size = Exchange(settings.downlink), settings.algorithm, server.size
         clients = Client(training, algorithm, settings.local, exchange, downlink, size, held_out=settings.held_out)
         self.model = ServerModel(training, exchange, downlink, algorithm, settings.outer_optimizer, size, replies)
@@ -129,6 +130,7 @@ class ClientManager:
             )
 
     def _meets_requirements(self, facts: Mapping[str, float]) -> bool:
+        """Return whether a client's reported facts reach all minimums of the `require` setting."""
         require = self.settings.require or {}
         enough = facts.get("samples", math.inf) >= least_samples(require)
         return enough and all(facts.get(name, -math.inf) >= least for name, least in require.items())
@@ -417,6 +419,7 @@ class ClientManager:
         return self._accept_or_reject(reply) if settled is None else settled
 
     def _accept_or_reject(self, reply: Reply) -> bool:
+        """Validate and possibly audit a reply, accept or refuse it, and return whether it was accepted."""
         error = self.model.validate(reply)
         if error is not None:
             self._server.refuse(reply, error, malicious=True)
@@ -477,6 +480,7 @@ class ClientManager:
         return {"audited": float(done)}
 
     def _measure_speed(self, reply: Reply) -> None:
+        """Record a client's response time and steps per second in the server's client statistics."""
         since, steps = self.model.known.since.get(reply.client), reply.numbers["steps"]
         if since is not None:
             seconds = self._server.now() - since

@@ -106,12 +106,14 @@ class Comparison:
         train: Train | None = None,
         keeps_models: bool = False,
     ) -> None:
+        """Sample the clients on which the federation is compared with local and centralised training."""
         self._clients, self._shards, self._settings = clients, shards, settings
         self._train, self._keeps_models = train or clients.train, keeps_models
         self._sample = sample_clients(len(shards), settings.clients, clients.training.rand)
 
     @cached_property
     def _test_data(self) -> list[ClientTestData]:
+        """Each client's own test data, in the order of the clients."""
         own = self._clients.evaluator.find_test_data
         return [own(client, shard) for client, shard in enumerate(self._shards)]
 
@@ -133,6 +135,7 @@ class Comparison:
         return {f"clients_{name}": values[name] for name in ("mean", "worst_decile", "best_decile")}
 
     def _evaluate(self, parameters: Tensor, clients: Sequence[int]) -> Values:
+        """Return a model's metric on each client's own test data, omitting clients without a value."""
         values = self._clients.evaluator.values(parameters, [self._test_data[client] for client in clients])
         return {client: value for client, value in zip(clients, values, strict=True) if value is not None}
 
@@ -265,6 +268,7 @@ class _Progress:
     """
 
     def __init__(self, folder: Path, plan: str) -> None:
+        """Load the latest checkpoint of a comparison from `folder`, if it was saved for the same `plan`."""
         self._folder, self._plan = folder, plan
         kept = checkpoint.latest(folder, 1)
         self._tree: Tree = {}

@@ -79,6 +79,7 @@ def _concurrent_clients(program: Any, size: int) -> int:
 
 
 def _downlink_exchange(program: Any) -> Exchange:
+    """Return an `Exchange` with the program's server-to-client codec; uncompressed if there is none."""
     codec = program.keywords.get("downlink")
     return Exchange() if codec is None else Exchange(codec)
 

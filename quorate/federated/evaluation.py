@@ -135,6 +135,7 @@ class ClientEvaluator:
     """
 
     def __init__(self, training: Training, held_out: float = 0.0) -> None:
+        """Choose the metric (accuracy if the task has it, else loss), and index test samples by key and class."""
         task = training.task
         self._training, self._held_out = training, held_out
         self.name = "accuracy" if "accuracy" in task.metrics else "loss"
@@ -297,6 +298,7 @@ class _TestSamplesByKey:
     """The test samples of each key, for clients that have all training samples of their keys."""
 
     def __init__(self, train: Data, test: Data) -> None:
+        """Count the training samples of each key and sort the test samples by key, if both sets have keys."""
         self._key = None if test.key is None else train.key
         if self._key is None or test.key is None:
             return

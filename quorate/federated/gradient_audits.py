@@ -37,6 +37,7 @@ class GradientAudits:
     def __init__(
         self, server: Server, clients: Client, decode: Callable[[Reply], Tensor], per_step: float, tolerance: float
     ) -> None:
+        """Create an auditor that recomputes clients' gradients with any simulated attack turned off."""
         honest = replace(clients.uplink, adversary=None, on_update=None, on_scores=None)
         shards = [torch.arange(0)] * server.size  # not used: each client has all samples
         self._auditor = Auditor(replace(clients, uplink=honest), shards, tolerance)

@@ -41,9 +41,11 @@ class _FederatedModel:
 
     @property
     def argument_shapes(self) -> Shapes:
+        """The shape of the query's only argument, the flat model parameters."""
         return {_PARAMETERS: (self.parameters,)}
 
     def predict(self, site: Site, arguments: Arrays) -> tuple[Records, Floats]:
+        """Return a site's test rows and their predictions, given the model parameters in `arguments`."""
         assert site.predict is not None
         return site.test, convert_outputs(site.predict(arguments[_PARAMETERS], site.test), self.schema)
 
@@ -56,9 +58,11 @@ class _OwnModel:
 
     @property
     def argument_shapes(self) -> Shapes:
+        """The shapes of the query's arguments: none, since each site uses its own model."""
         return {}
 
     def predict(self, site: Site, arguments: Arrays) -> tuple[Records, Floats]:
+        """Return a site's test rows and the predictions of its locally trained model; NaN if it has none."""
         if site.predict_alone is None:
             outputs = np.full((len(site.test), len(self.schema.target.categories) or 1), np.nan)
         else:
@@ -84,4 +88,5 @@ def compare_with_own_models(schema: Schema, parameters: Tensor, validation: Vali
 
 
 def _to_arguments(parameters: Tensor) -> Arrays:
+    """Wrap model parameters as the arguments of a statistics query, in a float64 array."""
     return {_PARAMETERS: parameters.detach().cpu().double().numpy()}

@@ -21,6 +21,7 @@ class MemberCards:
     """The server's record of its clients' public keys."""
 
     def __init__(self, server: Server) -> None:
+        """Create an empty record of the clients' public keys, and of the signed cards for changed keys."""
         self._server = server
         self._keys: dict[str, float] | None = None  # of clients, as the others know them
         self._cards: dict[str, str] = {}  # of clients whose keys have changed

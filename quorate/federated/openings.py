@@ -33,19 +33,29 @@ class AuditedClients(Protocol):
     """What openings need of a `quorate.federated.client.Client`, which documents these attributes."""
 
     @property
-    def size(self) -> int: ...
+    def size(self) -> int:
+        """The number of clients."""
+        ...
 
     @property
-    def protected(self) -> ProtectedUpdates | None: ...
+    def protected(self) -> ProtectedUpdates | None:
+        """The secure-aggregation encoding of updates; None if the server reads each update."""
+        ...
 
     @property
-    def simulated_secrets(self) -> SimulatedSecrets: ...
+    def simulated_secrets(self) -> SimulatedSecrets:
+        """The secure-aggregation keys of simulated clients."""
+        ...
 
     @property
-    def withholds_loss(self) -> bool: ...
+    def withholds_loss(self) -> bool:
+        """Whether replies omit the training loss."""
+        ...
 
     @property
-    def withholds_measures(self) -> bool: ...
+    def withholds_measures(self) -> bool:
+        """Whether replies omit the metrics of the model that the client has received."""
+        ...
 
 
 class Opening(NamedTuple):

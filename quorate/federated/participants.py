@@ -35,6 +35,7 @@ class Participants:
     """Detects when a client number has been taken over by a different participant."""
 
     def __init__(self, server: Server) -> None:
+        """Create an empty map from client numbers to the participants that hold them."""
         self._server = server
         self._of = dict[int, int]()
 

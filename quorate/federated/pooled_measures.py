@@ -136,10 +136,12 @@ def _regression_metrics(schema: Schema) -> dict[str, PooledMeasure]:
 
 
 def _is_in_range(sums: Tensor) -> bool:
+    """Return whether all sums are non-negative and small enough for secure aggregation to encode."""
     return bool(((sums >= 0) & (sums <= _LARGEST)).all())
 
 
 def _stack(*numbers: Tensor | float) -> Tensor:
+    """Collect scalars into a one-dimensional float64 tensor."""
     return torch.tensor([float(each) for each in numbers], dtype=torch.float64)
 
 
@@ -158,6 +160,7 @@ def _sum_losses(loss: Callable[[Tensor, Tensor], Tensor], output: Tensor, y: Ten
 
 
 def _sum_brier_scores(scored: list[int], output: Tensor, y: Tensor) -> Tensor:
+    """Return the summed squared error of the `scored` classes' probabilities, and the number of rows."""
     is_class = y[:, None] == torch.tensor(scored)
     return _stack((output.softmax(dim=1)[:, scored] - is_class.double()).square().sum(), len(y))
 
@@ -171,6 +174,7 @@ def _sum_confidences(output: Tensor, y: Tensor) -> Tensor:
 
 
 def _compute_calibration_error(total: Tensor) -> Tensor:
+    """Compute the expected calibration error from per-bin sums of confidences and correct predictions."""
     confidences, right = total[:-1].view(2, -1).unbind()
     return (confidences - right).abs().sum() / total[-1]
 
@@ -194,6 +198,7 @@ def _compute_auc(total: Tensor) -> Tensor:
 
 
 def _compute_r2(total: Tensor) -> Tensor:
+    """Compute R^2 from the clients' pooled sums; NaN if the targets are nearly constant."""
     errors, rows, squares, above, below = total.unbind()
     spread = squares - (above - below).square() / rows
     return torch.where(spread > 1e-9 * squares, 1 - errors / spread, math.nan)

@@ -54,6 +54,7 @@ class PrivateMean:
     """
 
     def __init__(self, privacy: Privacy, clients: int) -> None:
+        """Set up fixed or adaptive clipping, and draw the key of the tree noise."""
         settings = privacy.settings
         assert settings.clip_norm is not None
         self._privacy, self._settings, self._clients = privacy, settings, clients
@@ -157,6 +158,7 @@ class Accounts:
     """
 
     def __init__(self, privacy: Privacy, selection: Selection, rounds: int, batch: int | str, epochs: int) -> None:
+        """Store the sampling scheme and training settings by which clients' privacy budgets are charged."""
         self._privacy, self._settings = privacy, privacy.settings
         self._sampling = SAMPLINGS.get(selection_name(selection))
         self._rounds, self._batch, self._epochs = rounds, batch, epochs
@@ -165,6 +167,7 @@ class Accounts:
 
     @property
     def _budget(self) -> Budget:
+        """The run's privacy budget, which must exist."""
         budget = self._privacy.budget
         assert budget is not None, "an engine runs a recipe with differential privacy without a ledger"
         return budget

@@ -168,6 +168,7 @@ def train_privately(
 
 
 def _require_distinct(shard: Tensor) -> None:
+    """Raise `RecipeError` if a shard repeats a sample index, which would break DP-SGD's guarantee."""
     if len(shard.unique()) < len(shard):
         raise RecipeError(
             "DP-SGD protects an example only if it appears at most once in a step, but this local training repeats"

@@ -137,6 +137,7 @@ class ProtectedUpdates:
 
     @cached_property
     def _pooled(self) -> PooledMeasure | None:
+        """The task's early-stopping metric that is computed from sums over all clients, or None."""
         return find_pooled_measure(self.training.task)
 
     @property

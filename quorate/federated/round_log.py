@@ -45,6 +45,7 @@ class RoundLog:
     """
 
     def __init__(self, folder: Path | None = None, after: int = 0, publish: Publish | None = None) -> None:
+        """Start the log, removing the lines of rounds later than `after` from the folder's `rounds.jsonl`."""
         self._path, self._publish = None if folder is None else folder / FILE, publish
         if self._path is not None:
             write_lines(self._path, [line for line in read_lines(self._path) if line["round"] <= after])

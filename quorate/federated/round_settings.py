@@ -91,6 +91,7 @@ class RoundSettings:
     tolerance: float = 0.0
 
     def __post_init__(self) -> None:
+        """Validate the settings, and let the algorithm check the local training settings."""
         if self.rounds < 1:
             raise RecipeError(f"`rounds` must be at least 1; got {self.rounds}", "rounds = 100")
         if not 0 <= self.held_out < 1:
@@ -135,6 +136,7 @@ def with_round_settings(function: Callable[..., T]) -> Callable[..., T]:
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> T:
+        """Collect the shared keyword arguments into a `RoundSettings`, and pass it on as `settings`."""
         shared = {name: kwargs.pop(name) for name in common if name in kwargs}
         return function(*args, settings=RoundSettings(**shared), **kwargs)
 

@@ -71,6 +71,7 @@ class RoundingMonitor:
             self._warn(round, resolution, f"{part} of the updates so far is rounding error")
 
     def _warn(self, round: int, resolution: float, effect: str) -> None:
+        """Warn that secure aggregation rounds updates too coarsely, and mark the warning as given."""
         settings, self._warned = self._settings, True
         name = "value_range" if settings.clip_norm is None else "clip_norm"
         more_bits = "`bits = 32`, or " if settings.bits < 32 else ""

@@ -67,6 +67,7 @@ class SecureRounds:
         discounted: bool,
         accept: Callable[[Reply], bool],
     ) -> None:
+        """Set up the server's side of secure aggregation, for sums of at most `most` updates."""
         self._server, self._protected, self._patience = server, protected, patience
         self._weight = MAX_WEIGHT if discounted else 1
         self._terms = most * self._weight

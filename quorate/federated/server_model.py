@@ -259,6 +259,7 @@ class ServerModel:
         return decoded
 
     def _forget_replies(self) -> None:
+        """Clear the cache of validated replies."""
         self._validated.clear()
         self._cached_bytes = 0
 
@@ -406,6 +407,7 @@ class ServerModel:
         return math.hypot(*lengths)
 
     def _sum_pieces(self, name: str, replies: Sequence[Reply], weights: Sequence[float]) -> Iterator[Tensor]:
+        """Yield, in chunks, the weighted sum of the update `name` over replies that are stored in files."""
         return sum_pieces(cast(Sequence[ReplyInFile], replies), weights, name, self._templates[name])
 
     def _norm(self, reply: Reply) -> float:
@@ -455,6 +457,7 @@ class ServerModel:
         return validated.decoded.pop(name, None) if validated is not None and validated.reply is reply else None
 
     def _context(self, name: str, reply: Reply) -> StepContext:
+        """Return the codec's `StepContext` for the update `name` of a reply's client and round."""
         return uplink_context(self._training, self._size, name, reply.client, reply.round)
 
 

@@ -30,6 +30,7 @@ class ServerOptimizer:
         return {"steps": torch.zeros((), dtype=torch.int64), "optimizer": {}}
 
     def step(self, parameters: Tensor, pseudo_gradient: Tensor, state: Tree) -> tuple[Tensor, Tree]:
+        """Apply one optimizer step at the scheduled learning rate; return the new parameters and state."""
         steps, own = leaf(state, "steps"), branch(state, "optimizer")
         factor = self.learning_rate(int(steps), 1)
         parameters, own = self.update(parameters, pseudo_gradient, own, factor)

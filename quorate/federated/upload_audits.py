@@ -49,6 +49,7 @@ class UploadAudits:
     """
 
     def __init__(self, server: Server, auditors: Auditors, share: float) -> None:
+        """Restore the pending audits and the transcript digests from the server's durable notes."""
         self._server, self._auditors, self._share = server, auditors, share
         self.done = 0
         """The number of audits since this was set to 0."""

@@ -31,6 +31,7 @@ class WeightUnit:
     """
 
     def __init__(self, server: Server, protected: ProtectedUpdates, mixes_rounds: bool) -> None:
+        """Restore the divisor of the clients' weights in secure sums from the server's notes; 1 by default."""
         self._server, self._protected, self._mixes_rounds = server, protected, mixes_rounds
         noted = json.loads(server.noted(UNIT) or "{}")
         self._round: int | None = noted.get("round")
@@ -54,6 +55,7 @@ class WeightUnit:
         self._store()
 
     def _store(self) -> None:
+        """Save the round, its weight unit and the heaviest client in the server's durable notes."""
         self._server.note(UNIT, json.dumps({"round": self._round, "unit": self._unit, "heaviest": self._heaviest}))
 
     def _choose(self, selected: Collection[int]) -> float:
@@ -72,6 +74,7 @@ class WeightUnit:
         return own if unit > own * _MOST_UNUSED[self._protected.settings.bits] else unit
 
     def _samples(self, client: int) -> float:
+        """Return the number of samples that a client has reported, or 0."""
         return self._server.facts(client).get("samples", 0.0)
 
     def fits(self, round: int, client: int) -> bool:
@@ -92,4 +95,5 @@ class WeightUnit:
 
 
 def _power_of_two_above(weight: float) -> float:
+    """Return the smallest power of two that is at least `weight`; 1 if `weight` is not positive."""
     return float(2.0 ** math.ceil(math.log2(weight))) if weight > 0 else 1.0

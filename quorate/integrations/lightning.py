@@ -191,9 +191,11 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
     """The trainer's first callback. Lightning calls a strategy's hooks last, too late for the user's hooks."""
 
     def on_validation_start(self, trainer: Trainer, pl_module: Any) -> None:
+        """Call the strategy's `on_validation_start` before the user's hooks run."""
         trainer.strategy.on_validation_start()
 
     def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
+        """Synchronise the workers' models, and weight-averaging callbacks' copies, before the user's hooks."""
         if trainer.strategy.loop is not None:
             trainer.strategy.loop.synchronize()
             _average_copies(trainer.strategy.loop, trainer)

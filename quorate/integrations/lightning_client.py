@@ -157,6 +157,7 @@ class _Rounds:
                 part.load_state_dict(saved)
 
         def record_loss(trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
+            """Record a batch's loss, undoing the division for gradient accumulation; else the logged `train_loss`."""
             loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
             if loss is not None:  # Lightning has divided it
                 losses.append(float(loss.detach()) * trainer.accumulate_grad_batches)
@@ -283,4 +284,5 @@ def _list_optimizers(trainer: Any) -> list[Any]:
 
 
 def _as_list(given: Any) -> list[Any]:
+    """Convert a list or tuple to a list, None to an empty list, and any other value to a one-item list."""
     return [] if given is None else list(given) if isinstance(given, list | tuple) else [given]

@@ -83,6 +83,7 @@ def start_thread(target: Callable[[], object], name: str, log: Log = log_to_stde
     """Call a function in a daemon thread, and report if it raises an exception; see `start_task`."""
 
     def run() -> None:
+        """Call the target; report any exception as the thread's failure, and re-raise the exception."""
         try:
             target()
         except BaseException as error:

@@ -27,6 +27,7 @@ class Refused(Exception):
     """An exception that makes the handler answer a request with an HTTP error status."""
 
     def __init__(self, status: HTTPStatus, problem: str, hint: str | None = None) -> None:
+        """Store the HTTP error status, the problem and the hint with which a request is answered."""
         super().__init__(problem)
         self.status, self.problem, self.hint = status, problem, hint
 

@@ -30,17 +30,20 @@ class LimitedServer(ThreadingHTTPServer):
     def __init__(
         self, address: tuple[str, int], handler: type[BaseHTTPRequestHandler], most: int, refusal: bytes = b""
     ) -> None:
+        """Listen on an address for at most `most` concurrent connections; further ones receive `refusal`."""
         self._free, self._refusal = threading.BoundedSemaphore(most), refusal
         self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         super().__init__(address, handler)
 
     def server_bind(self) -> None:  # the original asks the name service for this machine's name
+        """Bind the socket without the base class's DNS lookup of the host name."""
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self.socket.bind(self.server_address)
         self.server_address = self.socket.getsockname()
         self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
 
     def process_request(self, request: Any, client_address: Any) -> None:
+        """Serve a connection in a new thread, or send the refusal and close it if the limit is reached."""
         if not self._free.acquire(blocking=False):
             with suppress(OSError):
                 request.sendall(self._refusal)
@@ -49,6 +52,7 @@ class LimitedServer(ThreadingHTTPServer):
         super().process_request(request, client_address)
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
+        """Serve a connection, then release its slot in the connection limit."""
         try:
             super().process_request_thread(request, client_address)
         finally:
@@ -82,6 +86,7 @@ class PublicServer(LimitedServer):
     def __init__(
         self, address: tuple[str, int], handler: type[BaseHTTPRequestHandler], tls: ssl.SSLContext, limits: Limits
     ) -> None:
+        """Listen on an address for HTTPS connections of untrusted clients, within the given limits."""
         self._tls, self._limits, self._lock = tls, limits, threading.Lock()
         self._of_network: Counter[str] = Counter()
         self._deadlines: dict[socket.socket, float] = {}

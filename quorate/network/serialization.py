@@ -129,6 +129,7 @@ class Blob:
     """
 
     def __init__(self, messages: Mapping[str, Message], chunk: int) -> None:
+        """Lay out the messages' tensors as one byte string, sorted by name, without concatenating them."""
         self.specs, self.chunk = message_specs(messages), chunk
         rows, self.bytes = byte_ranges(self.specs)
         self._parts = [
@@ -174,6 +175,7 @@ class Blob:
 
 
 def _sha256(pieces: Sequence[bytes | memoryview]) -> str:
+    """Return the hexadecimal SHA-256 digest of the concatenated pieces."""
     digest = hashlib.sha256()
     for piece in pieces:
         digest.update(piece)
@@ -272,6 +274,7 @@ def start_write_back(file: IO[bytes]) -> None:
 
 @cache
 def _find_sync_file_range() -> Any:
+    """Return the C library's `sync_file_range` function, or None if the platform lacks it."""
     return getattr(ctypes.CDLL(None), "sync_file_range", None)
 
 

@@ -40,6 +40,7 @@ class FixedPoint:
     terms: int
 
     def __post_init__(self) -> None:
+        """Check that `bits` leaves enough quantisation levels for a sum of `terms` updates."""
         if self.levels < _LEAST_LEVELS:
             raise RecipeError(
                 f"{self.bits} bits are too few for a sum of {self.terms} updates: each would have"

@@ -51,6 +51,7 @@ class KeyEncryption:
     """The secret exponent of a party, for one intersection. Points are x-coordinates, (n, 32), uint8."""
 
     def __init__(self) -> None:
+        """Draw a new secret exponent for commutative encryption on the elliptic curve."""
         self._exponent = ec.generate_private_key(_CURVE)
 
     def encrypt(self, keys: Sequence[str]) -> tuple[Tensor, Tensor]:
@@ -120,11 +121,13 @@ def _decode_point(x: bytes) -> ec.EllipticCurvePublicKey:
 
 
 def _points_to_bytes(points: Tensor) -> list[bytes]:
+    """Split a uint8 tensor (n, 32) of curve points into one byte string for each point."""
     content = points.contiguous().numpy().tobytes()
     return [content[start : start + POINT_BYTES] for start in range(0, len(content), POINT_BYTES)]
 
 
 def _points_to_tensor(rows: Sequence[bytes]) -> Tensor:
+    """Stack encoded curve points into a uint8 tensor (n, 32)."""
     if not rows:
         return torch.empty(0, POINT_BYTES, dtype=torch.uint8)
     return torch.frombuffer(bytearray().join(rows), dtype=torch.uint8).view(-1, POINT_BYTES)

@@ -98,6 +98,7 @@ class Plan:
     trains: bool = True
 
     def __post_init__(self) -> None:
+        """Derive `workload` from the plan's flags if it is not given; the default is "replicated"."""
         kinds = {"federated": self.federated, "divided": self.divided, "columns": self.by_columns}
         chosen = self.workload or next((name for name, holds in kinds.items() if holds), "replicated")
         object.__setattr__(self, "workload", chosen)
@@ -116,6 +117,7 @@ def with_plan(plan: Callable[..., Plan]) -> Callable[[P], P]:
     """
 
     def declare(program: P) -> P:
+        """Store the planning function in the program's `plan` attribute."""
         program.plan = plan  # type: ignore[attr-defined]
         return program
 
@@ -131,6 +133,7 @@ def with_ending(model: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[[P],
     """
 
     def declare(program: P) -> P:
+        """Store the coroutine that builds the final model in the program's `ending` attribute."""
         program.ending = model  # type: ignore[attr-defined]
         return program
 
@@ -155,6 +158,7 @@ def with_model_check(check: Callable[..., object]) -> Callable[[P], P]:
     """
 
     def declare(program: P) -> P:
+        """Store the model validator in the program's `check_model` attribute."""
         program.check_model = check  # type: ignore[attr-defined]
         return program
 

@@ -67,6 +67,7 @@ class ActivationChannel:
         self._node, self._exchange, self._rand = node, Exchange(codec, on_coding=on_coding), rand
 
     def _context(self, step: int, rank: int, tag: int) -> StepContext:
+        """Return the codec's `StepContext` for a step and rank, with a random stream specific to the tag."""
         return StepContext(step, rank, self._node.size, self._rand.fold("activations", tag))
 
     def send(self, dst: int, tensor: Tensor, step: int, tag: int) -> Awaitable[None]:

@@ -180,6 +180,7 @@ class Chooser:
         return min(longest_period(steps, len(timings.members)), max(1, self.steps - done))
 
     def _forecaster(self, timings: Timings) -> Forecaster:
+        """Build a `Forecaster` of each training strategy's step time from measured timings."""
         return Forecaster(self.training, self.exchange, self.total, timings, self.overlaps)
 
     def _best_future_cost(self, timings: Timings, limits: Limits) -> float:

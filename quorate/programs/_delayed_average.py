@@ -47,6 +47,7 @@ class DelayedAverage:
     def __init__(
         self, node: Node, training: Training, exchange: Exchange, overlap: int, shared: Tree, own: Tree
     ) -> None:
+        """Restore the last average, the codec's state and any pending average from the committed state."""
         self._node, self._training, self._exchange, self._overlap = node, training, exchange, overlap
         self._average = leaf(shared, "average")
         self._codec_state: State = branch(own, "exchange")

@@ -43,6 +43,7 @@ class DeltaCodec:
         return str(self.codec)
 
     def bound(self, d: int) -> float:
+        """Return the wrapped codec's bound on the relative squared error for vectors of length `d`."""
         return self.codec.bound(d)
 
     def wire(self, before: MessageProperties) -> MessageProperties:
@@ -50,6 +51,7 @@ class DeltaCodec:
         return replace(self.codec.wire(before), summable=False)
 
     def laid_out(self, layout: Layout) -> Self:
+        """Return a copy whose wrapped codec is adapted to a model's parameter layout."""
         return replace(self, codec=self.codec.laid_out(layout))
 
     def init(self, like: Tensor) -> State:
@@ -57,6 +59,7 @@ class DeltaCodec:
         return {"public": like.clone(), "codec": self.codec.init(like)}
 
     def emits(self, like: Tensor) -> Message:
+        """Return templates with the shapes and dtypes of the wrapped codec's message."""
         return self.codec.emits(like)
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
@@ -73,9 +76,11 @@ class DeltaCodec:
         return head, side, state
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
+        """Decode a message into the parameter difference, not the full parameters."""
         return self.codec.decode(head, side, like, at)
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
+        """Add `share` times the decoded parameter difference to `total`, in place."""
         self.codec.add(total, head, side, share, at)
 
 

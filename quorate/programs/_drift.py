@@ -81,6 +81,7 @@ class DriftMonitor:
     """
 
     def __init__(self, like: Tensor, buffers: int, state: Tree) -> None:
+        """Draw the fixed random signs for gradient sketches, and restore the sketches from `state` if given."""
         self._entries = len(like) - buffers
         rows = self._entries * (2 if like.is_complex() else 1) // _WIDTH
         bits = torch.empty(rows, dtype=torch.float32).bernoulli_(generator=Rand(0).fold("drift").generator())

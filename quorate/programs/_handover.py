@@ -35,6 +35,7 @@ class GroupTraining:
     """
 
     def __init__(self, training: Training, members: Sequence[int], total: int) -> None:
+        """Wrap a `Training` so that only `members` train, sharing `total` samples in each step."""
         self._training, self._members, self.samples = training, members, total
 
     def __getattr__(self, name: str) -> Any:
@@ -57,6 +58,7 @@ class OwnDataTraining:
     """
 
     def __init__(self, training: Training, batch: int) -> None:
+        """Wrap a `Training`, raising its smallest batch size to at least half of `batch`."""
         self._training, self.smallest_batch = training, max(training.smallest_batch, batch // 2)
 
     def __getattr__(self, name: str) -> Any:
@@ -79,6 +81,7 @@ class HandoverNode:
     def __init__(
         self, worker: Node, training: Training, optimizer: Optimizer, total: int, done: int, shared: Tree, own: Tree
     ) -> None:
+        """Wrap a worker's node, and restore the state, timings and drift monitor that pass between programs."""
         self.worker, self._training, self._optimizer, self._total = worker, training, optimizer, total
         self.done, self.shared, self.own = done, dict(shared), dict(own)
         self.shared |= branch(self.own, _GROUP)
@@ -94,6 +97,7 @@ class HandoverNode:
         self._loss = nan
 
     def __getattr__(self, name: str) -> Any:
+        """Forward other attributes to the node of the group that currently trains."""
         return getattr(self._group, name)
 
     @property

@@ -43,6 +43,7 @@ class LoadBalancer:
     def __init__(
         self, node: Node, training: Training, batch: int | Literal["full"], active: bool, shared: Tree, own: Tree
     ) -> None:
+        """Restore the workers' measured speeds and compute their batch sizes, if load balancing applies."""
         self._node, self._training, self._batch = node, training, batch
         self._active = active and node.size > 1 and (batch != "full" or training.any_data)
         if not self._active:

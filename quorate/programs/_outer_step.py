@@ -26,6 +26,7 @@ class OuterStep:
     buffers: int
 
     def __call__(self, parameters: Tensor, gradient: Tensor, state: Tree) -> tuple[Tensor, Tree]:
+        """Step the outer optimizer in place on `parameters[start:stop]`; return all parameters and the state."""
         fragment = parameters[self.start : self.stop]
         state = state or self.optimizer.init(fragment)
         _, state = outer_step(self.optimizer, fragment, gradient, state, self.buffers)

@@ -44,18 +44,23 @@ class PartPasses:
         return PipelinePass(function, kind.value, part, micro_batch)
 
     def forward(self, *args: Any, **cost: Any) -> Awaitable[Any]:
+        """Schedule the stage's forward pass on this worker, labelled for the trace."""
         return self.node.compute(self._label_for_trace(self.stage.forward), *args, **cost)
 
     def backward(self, *args: Any, **cost: Any) -> Awaitable[Any]:
+        """Schedule the stage's backward pass on this worker, labelled for the trace."""
         return self.node.compute(self._label_for_trace(self.stage.backward), *args, **cost)
 
     def input_gradient(self, *args: Any, **cost: Any) -> Awaitable[Any]:
+        """Schedule the half of the backward pass that computes the gradient of the stage's input."""
         return self.node.compute(self._label_for_trace(self.stage.input_gradient), *args, **cost)
 
     def weight_gradient(self, *args: Any, **cost: Any) -> Awaitable[None]:
+        """Schedule the half of the backward pass that computes the gradients of the stage's weights."""
         return self.node.compute(self._label_for_trace(self.stage.weight_gradient), *args, **cost)
 
     def outputs(self, *args: Any, **cost: Any) -> Awaitable[Any]:
+        """Schedule `ModelStage.outputs` on this worker, without a label in the trace."""
         return self.node.compute(self.stage.outputs, *args, **cost)
 
     async def add_up(self, gradient: Tensor) -> Tensor:
@@ -91,6 +96,7 @@ class GroupPasses(PartPasses):
     """
 
     def __init__(self, node: Node, stage: ModelStage, group: Node, layers: DividedLayers) -> None:
+        """Index the tensor-parallel segments by pipeline part, and compute this worker's share of their work."""
         super().__init__(node, stage)
         self.group, self.layers, share = group, layers, layers.shares[group.rank]
         self._of_part: dict[int, list[int]] = {part: [] for part in range(len(layers.parts))}
@@ -135,6 +141,7 @@ class GroupPasses(PartPasses):
         *,
         samples: float,
     ) -> GroupForward:
+        """Run a part's segments forward, summing the outputs of sharded segments over the group."""
         passes = list[tuple[int, ForwardPass]]()
         for number, segment in self._segments(part):
             uses, cost = self._names_in_segment(number, shared), samples * self._work[number]
@@ -154,6 +161,7 @@ class GroupPasses(PartPasses):
         *,
         samples: float,
     ) -> Any:
+        """Backpropagate through the segments, add weight gradients to `total`, and return the input gradient."""
         while done.passes:
             number, one = done.passes.pop()
             later, cost = (
@@ -165,6 +173,7 @@ class GroupPasses(PartPasses):
         return derivative
 
     async def input_gradient(self, done: GroupForward, derivative: Any, *, samples: float) -> Any:
+        """Backpropagate through the segments for the input gradient only, keeping the saved passes."""
         for number, one in reversed(done.passes):
             cost = samples * self._work[number]
             derivative = await self.node.compute(self.stage.input_gradient, one, derivative, samples=cost)
@@ -181,6 +190,7 @@ class GroupPasses(PartPasses):
     async def weight_gradient(
         self, done: GroupForward, total: GradientSum, of_later: Mapping[str, Tensor], *, samples: float
     ) -> None:
+        """Add each segment's weight gradients to `total`, consuming the saved passes."""
         while done.passes:
             number, one = done.passes.pop()
             later, cost = (
@@ -190,6 +200,7 @@ class GroupPasses(PartPasses):
             await self.node.compute(self.stage.weight_gradient, one, total, later, samples=cost)
 
     async def outputs(self, part: int, parameters: Tensor, x: Any, *, samples: float) -> Tensor:
+        """Compute a part's outputs without saving passes, summing those of sharded segments over the group."""
         for number, segment in self._segments(part):
             cost = samples * self._work[number]
             x = await self.node.compute(self.stage.outputs, number, parameters, x, samples=cost)
@@ -223,6 +234,7 @@ class GroupPasses(PartPasses):
         return update
 
     async def squared_norm(self, gradient: Tensor) -> Tensor:
+        """Return the squared gradient norm over the whole group, counting replicated entries once."""
         squares = await super().squared_norm(gradient)
         if self.group.rank:  # the first worker counts what all hold
             for entries, _ in self._common:
@@ -230,6 +242,7 @@ class GroupPasses(PartPasses):
         return await self.group.all_reduce(squares)
 
     def entries(self) -> Mapping[str, Entries]:
+        """Return, by parameter name, the entries of each sharded tensor that this worker holds."""
         share, found = self.layers.shares[self.group.rank], dict[str, Entries]()
         held = {name for name, _ in self.stage.module.named_parameters(remove_duplicate=False)}
         for name in held:

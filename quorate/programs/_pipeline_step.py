@@ -59,6 +59,7 @@ class StageWorker:
     _sending: list[Awaitable[None]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
+        """Find the weights that are tied across pipeline parts, and the index of each part's last unit."""
         part = {unit: number for number, units in enumerate(self.units) for unit in units}
         owner = {name: part[unit] for name, unit in self.training.unit_of.items()}
         self._ties = [(alias, name, owner[alias], owner[name]) for alias, name in self.training.tied.items()]

@@ -39,6 +39,7 @@ class Deadline:
     """
 
     def __init__(self, node: Node, end: int) -> None:
+        """Start tracking, on one worker, which synchronisations have reached their quorum."""
         self._node, self._end, self._last = node, end, -1
 
     def has_passed(self, synchronisation: int) -> bool:
@@ -74,6 +75,7 @@ class Synchroniser:
         quorum: int,
         grace: float,
     ) -> None:
+        """Prepare rank 0 to combine updates once `quorum` workers have sent one and the grace period is over."""
         self._node, self._exchange, self._training = node, exchange, training
         self._server = replace(exchange, adversary=None, on_update=None)
         self.codec_state = codec_state

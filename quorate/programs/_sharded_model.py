@@ -40,6 +40,7 @@ class ShardedModel:
     def __init__(
         self, node: Node, training: DividedTraining, divide: Callable[[Layout, int], list[int]], *, keep: bool
     ) -> None:
+        """Build the model part by part, keeping only this worker's shard of each part's initial parameters."""
         self._node, self._training, self._keep = node, training, keep
         names = _group_units_into_parts(training)
         self.parts, self.sizes, self.initial = list[GatheredPart](), list[list[int]](), list[Tensor]()

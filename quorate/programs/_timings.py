@@ -98,6 +98,7 @@ class Forecaster:
     """
 
     def __init__(self, training: Training, exchange: Exchange, total: int, timings: Timings, overlaps: bool) -> None:
+        """Estimate the communication and coding time of each candidate exchange from measured timings."""
         size, like = len(timings.members), training.initial()
         ways = [replace(way, left_out=timings.left_out) for way in candidate_exchanges(exchange, training.layout, size)]
         silent = replace(exchange, on_update=None, on_scores=None)
@@ -195,6 +196,7 @@ async def measure_speeds(
     sizes = [max(each, training.smallest_batch) for each in split_by_speed(total, shares, training.smallest_batch)]
 
     async def time_gradient(sizes: list[int]) -> float:
+        """Return the seconds that this worker needs for a gradient on its batch of `sizes[rank]` samples."""
         samples, began = training.divided_batch(node.rank, done, sizes, [0] * node.size), node.now()
         await node.compute(training.gradient, parameters, samples, samples=samples.size)
         return node.now() - began
@@ -233,6 +235,7 @@ async def _time_all_reduces(node: Node, training: Training) -> list[float]:
     like = training.initial()
 
     async def time_all_reduce(count: int) -> float:
+        """Return the seconds that an all-reduce of `count` elements takes."""
         began = node.now()
         await node.all_reduce(torch.zeros(count, device=like.device))
         return node.now() - began

@@ -131,6 +131,7 @@ class Way:
         return cls(alone, period, *names, until, seconds, gain, overlap, tuple(rest[1:]), int(reason), evidence)
 
     def __str__(self) -> str:
+        """Describe the training strategy in words, with its speed-up and the reason for choosing it."""
         reason = f"; {_REASONS[self.reason].format(self.evidence)}" if self.reason else ""
         if self.alone >= 0:
             return f"rank {self.alone} trains alone, which is faster than together{reason}"

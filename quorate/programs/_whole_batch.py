@@ -49,6 +49,7 @@ class WholeBatch:
         gathers: bool = True,
         active: bool = True,
     ) -> None:
+        """Decide whether each worker's loss is normalised by the combined batch of all workers."""
         self._node, self._training, self._size, self._gathers = node, training, size, gathers
         self._active = active and not training.in_loop and training.joins_batches
         self._weighs = self._active and takes_mean(exchange)

@@ -66,6 +66,7 @@ def bipartition(topology: Topology, size: int) -> list[int]:
 
 
 def _plan(size: int, *, topology: Topology, barrier: int = 100, exchange: Exchange | None = None, **_: Any) -> Plan:
+    """Reject codecs, split the topology into active and passive workers, and return the program's `Plan`."""
     active = bipartition(topology, size).count(0)
     if exchange is not None and not isinstance(exchange.codec, Identity):
         raise RecipeError(
@@ -146,6 +147,7 @@ class _Replica:
     """A worker's parameters, which both its own training and its neighbours change."""
 
     def __init__(self, node: Node, parameters: Tensor) -> None:
+        """Hold a worker's parameters, which both local training and averaging with neighbours change."""
         self._node, self.parameters = node, parameters
 
     async def reply_to(self, peers: list[int]) -> None:

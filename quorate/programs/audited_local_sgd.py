@@ -49,6 +49,7 @@ from quorate.training.training import Training
 def _plan(
     size: int, *, s: int = 1, check: float = 0.1, tau: int = 8, exchange: Exchange | None = None, **_: Any
 ) -> Plan:
+    """Require an honest majority, and return a `Plan` that needs exact recomputation on equal machines."""
     require_honest_majority(size, s, exchange)
     when = "after every period" if check == 1 else f"with probability {check:g} per period"
     return Plan(
@@ -139,6 +140,7 @@ async def audited_local_sgd(
 
 
 def _is_byzantine(adversary: Adversary | None, at: StepContext) -> bool:
+    """Return whether the simulated adversary controls the context's rank at the context's step."""
     return adversary is not None and at.rank in adversary.byzantine(at.step, at.size)
 
 
@@ -185,6 +187,7 @@ def _forge_change(adversary: Adversary, change: Tensor, at: StepContext) -> Tens
 
 
 def _count_period_samples(training: Training, period: range, batch: int | Literal["full"], worker: int) -> int:
+    """Return the total size of a worker's batches over the steps of a period."""
     return sum(training.original_batch(worker, step, batch).size for step in period)
 
 

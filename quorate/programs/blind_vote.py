@@ -93,6 +93,7 @@ def _plan(
     exchange: Exchange | None = None,
     **_: Any,
 ) -> Plan:
+    """Assign the ranks' roles, validate the fixed-point range and screening, and return the `Plan`."""
     roles = assign_roles(size, s)
     encoding = FixedPoint(32, largest, len(roles.groups))
     if not 0 < largest / encoding.levels <= MAX_STEP:

@@ -51,6 +51,7 @@ from quorate.training.training import Training
 def _plan(
     size: int, *, code: Code, exchange: Exchange | None = None, digests: bool = True, exclude: bool = False, **_: Any
 ) -> Plan:
+    """Validate the exchange, and return a `Plan` that summarises the code's redundant work and messages."""
     held = len(code.batches(size, 0))
     if exchange is not None:
         robust = 'leave out [aggregator], or name = "detox" in [code]'

@@ -41,6 +41,7 @@ NESTEROV = Momentum()
 
 
 def _plan(size: int, *, period: Period, quorum: int = 0, exchange: Exchange | None = None, **_: Any) -> Plan:
+    """Validate period, quorum and exchange; return a `Plan` in which all ranks except 0 may leave."""
     if stateful(period).needs:
         raise RecipeError(
             "`decoupled_diloco` needs a fixed period, not an adaptive one", '[period]\nname = "every"\ntau = 50'
@@ -60,6 +61,7 @@ def _plan(size: int, *, period: Period, quorum: int = 0, exchange: Exchange | No
 
 
 def _majority(size: int) -> int:
+    """Return the smallest number of workers that is more than half of `size`."""
     return size // 2 + 1
 
 
@@ -144,6 +146,7 @@ class _Replica:
     """The outer parameters, which are equal on all workers, and this worker's local ones."""
 
     def __init__(self, node: Node, training: Training, exchange: Exchange, shared: Tree, own: Tree) -> None:
+        """Restore the outer and local parameters, counters, and optimizer and codec state from the trees."""
         self._node, self._training, self._exchange = node, training, exchange
         self.parameters, self.local = leaf(shared, "parameters"), leaf(own, "local")
         self.synchronisations = int(leaf(shared, "synchronisations"))

@@ -43,6 +43,7 @@ AVERAGE = Sgd()
 
 
 def _plan(size: int, *, period: Period, overlap: int = 0, keep: float = 0.5, fragments: int = 1, **_: object) -> Plan:
+    """Validate period, overlap, `keep` and `fragments`; return a `Plan` in which all ranks train."""
     if stateful(period).needs:
         raise RecipeError("`diloco` needs a fixed period, not an adaptive one", '[period]\nname = "every"\ntau = 50')
     require_valid_overlap(overlap)
@@ -215,6 +216,7 @@ class _Replica:
         shared: Tree,
         own: Tree,
     ) -> None:
+        """Restore outer and local parameters, each fragment's state, and pending outer gradients."""
         self._node, self._training, self._exchanges, self._optimizer = node, training, exchanges, optimizer
         self._places, self._keep = places, keep
         self.parameters, self.local = leaf(shared, "parameters"), leaf(own, "local")

@@ -30,6 +30,7 @@ from quorate.training.training import Training
 
 
 def _plan(size: int, *, period: Period, barrier: int = 100, exchange: Exchange | None = None, **_: Any) -> Plan:
+    """Validate period and exchange; return an asynchronous `Plan` in which rank 0 holds the center."""
     if stateful(period).needs:
         raise RecipeError(
             "`downpour` can't use an adaptive period, which measures when all workers average: it never averages over"

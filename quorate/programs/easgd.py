@@ -40,6 +40,7 @@ def _plan(
     exchange: Exchange | None = None,
     **_: Any,
 ) -> Plan:
+    """Validate period, `beta` and codec; return the `Plan` of synchronous or asynchronous EASGD."""
     if stateful(period).needs:
         raise RecipeError(
             "`easgd` can't use an adaptive period, which measures when all workers average: it never averages over all"

@@ -43,6 +43,7 @@ def _plan(
     exchange: Exchange | None = None,
     **_: object,
 ) -> Plan:
+    """Validate the buffer, concurrency, staleness, audit and privacy settings; return a federated `Plan`."""
     check_audits(settings, exchange, size)
     check_privacy(exchange, settings, size, buffer, late=True, key="buffer")
     private = check_differential_privacy(exchange, settings, late=True)
@@ -150,6 +151,7 @@ class _Buffer:
     def __init__(
         self, server: Server, clients: ClientManager, concurrency: int, size: int, max_staleness: int, least: int
     ) -> None:
+        """Prepare to keep `concurrency` clients training, and to collect `size` replies for each model update."""
         self._server, self._clients = server, clients
         self._concurrency, self._size, self._max_staleness = concurrency, size, max_staleness
         self._least, self._complete = least, False

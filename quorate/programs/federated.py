@@ -52,6 +52,7 @@ def _plan(
     exchange: Exchange | None = None,
     **_: object,
 ) -> Plan:
+    """Validate the cohort, quorum, audit and privacy settings, and return a federated `Plan`."""
     check_audits(settings, exchange, size)
     if not 1 <= cohort <= size:
         raise RecipeError(f"`cohort` is a number of the {size} clients, at least 1; got {cohort}", f"cohort = {size}")

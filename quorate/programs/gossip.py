@@ -47,6 +47,7 @@ def _plan(
     exchange: Exchange | None = None,
     **_: Any,
 ) -> Plan:
+    """Validate the topology, and its compatibility with a lossy codec; return the program's `Plan`."""
     summary = summarize(topology, size)
     if exchange is None or is_lossless(exchange.codec):
         return Plan(size, collective=False, summary=summary)

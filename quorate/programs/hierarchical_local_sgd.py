@@ -44,6 +44,7 @@ AVERAGE, UNCOMPRESSED = Sgd(), Identity()
 
 
 def _plan(size: int, *, exchange: Exchange, period: Period, site_period: Period, sites: Sites, **_: object) -> Plan:
+    """Require fixed periods and plain averaging; return a fixed-size `Plan` that lists the sites."""
     if stateful(period).needs or stateful(site_period).needs:
         raise RecipeError(
             "`hierarchical_local_sgd` needs fixed periods, not adaptive ones", '[period]\nname = "every"\ntau = 32'
@@ -202,6 +203,7 @@ class _Stages:
         return self.parts[self.site.rank]
 
     def _context(self, node: Node, step: int, *purpose: str | int) -> StepContext:
+        """Return the `StepContext` of an exchange on `node`, with a random stream specific to `purpose`."""
         return StepContext(step, node.rank, node.size, self.training.rand.fold(*purpose))
 
     async def average_within_site(self, own: Tree, step: int) -> Tree:

@@ -33,6 +33,7 @@ from quorate.training.training import Training
 
 
 def _plan(size: int, *, period: Period, overlap: int = 0, **_: object) -> Plan:
+    """Validate `overlap` against the period, and return a `Plan` in which all ranks train."""
     require_valid_overlap(overlap)
     if overlap and stateful(period).needs:
         raise RecipeError(

@@ -66,6 +66,7 @@ def _plan(
     optimizer: Optimizer | None = None,
     **_: Any,
 ) -> Plan:
+    """Validate the mesh, optimizer, micro-batches, codec and schedule; return the pipeline's `Plan`."""
     copies, stages, within = mesh.shape(size)
     if within > 1 and optimizer is not None and not optimizer.without_clipping.elementwise:
         raise RecipeError(

@@ -31,6 +31,7 @@ from quorate.training.training import Training
 
 
 def _plan(size: int, *, topology: Topology, exchange: Exchange | None = None, **_: Any) -> Plan:
+    """Require a lossless codec, validate the directed topology, and return the program's `Plan`."""
     if exchange is not None and not is_lossless(exchange.codec):
         raise RecipeError(
             f"`push_sum` needs a lossless codec, because the sum over all workers must be kept; {exchange.codec} would"

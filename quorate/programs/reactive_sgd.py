@@ -51,6 +51,7 @@ from quorate.training.training import Training
 
 
 def _plan(size: int, *, s: int = 1, check: float = 1.0, exchange: Exchange | None = None, **_: Any) -> Plan:
+    """Require an honest majority, and return a `Plan` that needs equal machines to check gradients."""
     require_honest_majority(size, s, exchange)
     when = "in every step" if check == 1 else f"with probability {check:g} per step"
     return Plan(

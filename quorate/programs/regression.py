@@ -57,6 +57,7 @@ class FittedStudy(NamedTuple):
 def _plan(
     size: int, *, study: StudySettings, cohort: int | None = None, exchange: Exchange | None = None, **others: Any
 ) -> Plan:
+    """Validate the cohort and the study's settings; return a federated `Plan` for a regression fit."""
     settings, models, cohort = read_settings(others), list_models(study, size), size if cohort is None else cohort
     if not 1 <= cohort <= size:
         raise RecipeError(f"`cohort` is a number of the {size} sites, at least 1; got {cohort}", "leave out `cohort`")

@@ -54,6 +54,7 @@ _DIVIDED = {
 def _plan(
     size: int, *, shards: Shards = "states", shares: Sequence[float] = (), exchange: Exchange | None = None, **_: Any
 ) -> Plan:
+    """Validate `shares` and the exchange; return a fixed-size `Plan` that says which state is sharded."""
     if shares and (len(shares) != size or min(shares) < 0 or not 0 < sum(shares) < float("inf")):
         raise RecipeError(
             f"`shares` needs one non-negative number for each of the {size} workers, not all 0; got {list(shares)}",

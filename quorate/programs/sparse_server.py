@@ -56,6 +56,7 @@ from quorate.training.optimizer import Optimizer
 
 
 def _plan(size: int, *, optimizer: Optimizer, exchange: Exchange | None = None, **settings: Any) -> Plan:
+    """Return the parameter servers' `Plan`; require an elementwise optimizer, no codec, and the mean."""
     plan = server_plan(size, optimizer=optimizer, backup=0, **settings)
     if not optimizer.elementwise:
         raise RecipeError(
@@ -111,6 +112,7 @@ async def sparse_server(
     shard, service, is_dense = None, None, storage == "dense"
 
     def make_table() -> EmbeddingTable | DenseTable:
+        """Build this server's dense or hashed shard of the embedding table, restoring any saved rows."""
         state, saved = initial_optimizer_state(optimizer, no_rows), branch(own, "table")
         if is_dense:
             ids = range(hosts.index(node.rank), training.layout.rows, servers)

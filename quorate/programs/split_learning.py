@@ -45,6 +45,7 @@ PARAMETERS, GRADIENT, SERVER_PART, FINAL = 1, 2, 3, 4  # tags
 def _plan(
     size: int, *, optimizer: Optimizer, parallel: bool, last: int, exchange: Exchange | None = None, **_: Any
 ) -> Plan:
+    """Validate the settings; return a `Plan` in which the last rank is the server and the rest are clients."""
     if size < 2:
         raise RecipeError("split learning needs a client and a server, got 1 worker", "workers = 2")
     require_activations_only("split_learning", optimizer, exchange)

@@ -26,6 +26,7 @@ from quorate.training.training import Training
 
 
 def _plan(size: int, **_: Any) -> Plan:
+    """Return a `Plan` in which all `size` ranks train and update their parameters in place."""
     plain_step = PlainStepSetup(min(size, 2), min(size, 2), settings={"load_balancing": False})
     return Plan(size, plain_step=plain_step, updates_in_place=True)
 

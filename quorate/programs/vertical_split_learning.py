@@ -68,6 +68,7 @@ def _plan(
     exchange: Exchange | None = None,
     **_: Any,
 ) -> Plan:
+    """Validate optimizer and exchange; return a `Plan` for data split by columns, with a privacy summary."""
     require_activations_only("vertical_split_learning", optimizer, exchange)
     noisy = f" with noise of standard deviation {noise:g}" if noise else ""
     traced = "follow from the seed: rank 0 can compute columns from activations, and the others labels"

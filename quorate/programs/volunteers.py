@@ -58,6 +58,7 @@ def _plan(
     exchange: Exchange | None = None,
     **_: object,
 ) -> Plan:
+    """Validate the batch, staleness and audit settings, and return the program's `Plan`."""
     if batch < 1:
         raise RecipeError(f"`batch` is the number of samples per step, at least 1; got {batch}", "batch = 1024")
     if not 1 <= micro_batch <= batch:

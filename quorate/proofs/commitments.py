@@ -177,6 +177,7 @@ class Commitments:
     """
 
     def __init__(self, folder: Path, initial: Tensor, names: Sequence[str], after: int = 0) -> None:
+        """Drop commitments of rounds later than `after` from the file, and resume the hash chain from there."""
         self._path, self._names = folder / FILE, names
         done = [each for each in read(self._path, CommittedRound) if each.round <= after] if self._path.exists() else []
         write_atomically(self._path, "".join(f"{each.model_dump_json()}\n" for each in done).encode())

@@ -48,14 +48,17 @@ class Prover:
     """
 
     def __init__(self, folder: Path, procedure: Procedure) -> None:
+        """Open a worker's proof in `folder`, to answer questions about its states in a dispute."""
         self.folder, self.proof, self._procedure = folder, Proof(folder, procedure), procedure
         self._cached: tuple[int, State] | None = None
         self.claim = self.proof.claim
 
     def digest(self, step: int) -> bytes:
+        """Return the digest of the training state after `step` steps."""
         return digest_of_state(self.state(step))
 
     def state(self, step: int) -> State:
+        """Return the training state after `step` steps, replaying from the preceding checkpoint or the cache."""
         job = self.claim.job
         number = job.checkpoints - 1 if step == job.steps else step // job.every
         first = job.checkpoint_step(number)

@@ -91,6 +91,7 @@ class Loop:
         initialize: Callable[[nn.Module], None] = reset_weights,
         settings: Mapping[str, Any] | None = None,
     ) -> None:
+        """Wrap a model, optimizer, data and step function as a training procedure that can be replayed."""
         if not (hasattr(data, "x") and hasattr(data, "y")):
             raise DataError(
                 f"the samples of a proven loop must be in a `quorate.Data`, not in a {type(data).__name__}",
@@ -104,6 +105,7 @@ class Loop:
 
     @property
     def declared(self) -> Mapping[str, Any]:
+        """The settings that a proof declares: model, optimizer, batch size and learning-rate schedule."""
         groups = [
             {name: value.tolist() if isinstance(value, Tensor) else value for name, value in group.items()}
             | {"params": len(group["params"]), "lr": rate}
@@ -166,6 +168,7 @@ class Loop:
                 }
 
     def replay(self, state: State, first: int, last: int, rand: Rand, every: int) -> State:
+        """Load `state`, train from step `first` to step `last`, and return the resulting state."""
         self.load(state)
         for x, y in self.batches(first, last, rand):
             self._step(self.model, self.optimizer, x, y)
@@ -206,6 +209,7 @@ class LoopRecording:
     """An iterable over the batches of a recorded loop, which adds a checkpoint every few steps; see `record`."""
 
     def __init__(self, loop: Loop, recording: Recording, rand: Rand) -> None:
+        """Load the recording's last checkpoint into the loop, or initialise the loop and record checkpoint 0."""
         self._loop, self._recording, self._rand = loop, recording, rand
         checkpoint = recording.last()
         if checkpoint is None:
@@ -305,6 +309,7 @@ def _unused_step(*_: Any) -> None:
 
 
 def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[Tensor]:
+    """Yield the parameters of all of an optimizer's parameter groups."""
     for group in optimizer.param_groups:
         yield from group["params"]
 

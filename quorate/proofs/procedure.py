@@ -112,6 +112,7 @@ def bind_replay(procedure: Procedure, job: Job, number: int, names: Iterable[str
     own, first, last = list(names), job.checkpoint_step(number), job.checkpoint_step(number + 1)
 
     def replay(state: State) -> State:
+        """Recompute the segment from a start state; both states have the form that `group_weights` returns."""
         start = dict(zip(own, state.values(), strict=True))
         return group_weights(procedure, procedure.replay(start, first, last, job.rand, job.every))
 

@@ -61,6 +61,7 @@ class Recording:
     def __init__(
         self, folder: Path, job: Job, platform: Determinism, disk_limit: int | None = None, compress: bool = False
     ) -> None:
+        """Begin or resume an unfinished proof in `folder`, and start the thread that writes checkpoints."""
         self.folder, self.job = folder, job
         begun = read_document(folder / UNFINISHED, UnfinishedProof) if (folder / UNFINISHED).exists() else None
         version = VERSION if begun is None else begun.quorate

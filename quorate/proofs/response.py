@@ -56,6 +56,7 @@ class Proof:
     """
 
     def __init__(self, folder: Path, procedure: Procedure, claim: Claim | None = None) -> None:
+        """Read a proof's claim and leaves from `folder`, and build the Merkle tree of its checkpoints."""
         self.claim = claim or read_document(folder / claims.FILE, Claim)
         self.procedure, self._store = procedure, CheckpointStore(folder / CHECKPOINTS)
         self.leaves = read_leaves(folder / LEAVES, self.claim.job.checkpoints)
@@ -63,6 +64,7 @@ class Proof:
         self.root = self._tree.root
 
     def opening(self, number: int) -> list[bytes]:
+        """Return the Merkle inclusion proof of checkpoint `number`."""
         return self._tree.opening(number)
 
     def is_stored(self, number: int) -> bool:
@@ -134,6 +136,7 @@ class ReceivedResponse:
     """
 
     def __init__(self, folder: Path, challenge: Challenge, unsealer: Unsealer | None = None) -> None:
+        """Read a response's index, checking that the decryption key and the claim match the challenge."""
         self._folder, self._challenge, self._unsealer = folder, challenge, unsealer
         if challenge.seal is not None and (unsealer is None or unsealer.public.hex() != challenge.seal):
             problem = "the key is missing" if unsealer is None else "the key belongs to another challenge"
@@ -154,6 +157,7 @@ class ReceivedResponse:
         return [bytes.fromhex(each) for each in siblings]
 
     def state(self, number: int, initial: State) -> State:
+        """Read checkpoint `number`, decrypting it if sealed, and check that its tensors fit `initial`."""
         sealed = self._challenge.seal is not None
         path = self._folder / _checkpoint_file_name(number, sealed)
         if (

@@ -296,6 +296,7 @@ class _Verifier:
         tolerance: Tolerance | None,
         doubt: str | None,
     ) -> None:
+        """Store the claim and its checkpoints, and recompute the initial state from the job's seed."""
         self._claim, self._checkpoints, self._procedure, self._tolerance = claim, checkpoints, procedure, tolerance
         self._job, self._rand, self._doubt = claim.job, claim.job.rand, doubt
         self._initial = procedure.begin(self._rand)

@@ -199,6 +199,7 @@ def _make_coding_timer(recipe: Recipe, size: int) -> Callable[[str, Exchange, in
 
 
 def _cluster_link_model(cluster: Cluster, size: int) -> LinkModel:
+    """Build a `LinkModel` for `size` workers with equal links from a cluster's description."""
     return LinkModel.from_description(size, *equal_links(cluster, size), cluster.transport)
 
 

@@ -92,6 +92,7 @@ def resize_together(where: Path, recipe: Recipe, rank: int, size: int, log: Call
     _send_missing_files(where, recipe, before, step, {0: held}, files)
 
     def resize_here() -> None:
+        """Resize the run in this rank's folder to `size` workers, and log the state that is discarded."""
         for lost in resize(where, size):
             log(f"changing to {size} workers discards: {lost}")
 
@@ -128,6 +129,7 @@ def _gather_file_lists(where: Path, recipe: Recipe, size: int, replace: bool = T
     """
 
     def gather() -> Files:
+        """All-gather each rank's checkpoint files as a set of `(step, writer)` pairs."""
         found = gather_json(sorted(checkpoint.files(where / "checkpoints", size)), "the list of checkpoints")
         return [{(int(step), int(writer)) for step, writer in each} for each in found]
 

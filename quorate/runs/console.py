@@ -16,6 +16,7 @@ class TextConsole(Console):
     """A console that shows control characters as escape sequences. Colours come from styles only."""
 
     def __init__(self, **options: Any) -> None:
+        """Create a Rich console with soft wrapping, and without markup, emoji or highlighting by default."""
         super().__init__(**{"markup": False, "emoji": False, "highlight": False, "soft_wrap": True, **options})
 
     def render_str(self, text: str, **options: Any) -> Text:

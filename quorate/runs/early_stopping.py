@@ -199,6 +199,7 @@ class BestModel:
 
     @property
     def _validated(self) -> str:
+        """The name of the early-stopping metric on validation data, such as `validation_loss`."""
         return f"validation_{str(self.settings.metric).removeprefix('test_')}"
 
     def evaluated(self, step: int, parameters: Tensor, measures: Mapping[str, float], *, last: bool = False) -> None:

@@ -92,6 +92,7 @@ class MembershipRecorder:
     """Adds departures to a run's recorder, for programs that continue without the workers that leave."""
 
     def __init__(self, record: RunRecorder, where: Path, size: int, log: Log) -> None:
+        """Wrap a run's recorder, and drop the events after its last step from `events.jsonl`."""
         self._record, self._where, self._present, self._log = record, where, size, log
         self.restore, self.commit = record.restore, record.commit
         self.should_checkpoint, self.evaluates = record.should_checkpoint, record.evaluates
@@ -118,6 +119,7 @@ class _EpochRecorder:
     """
 
     def __init__(self, run: OpenRun, trace: Trace, resumed: tuple[Checkpoint, EpochState] | None) -> None:
+        """Prepare to record membership epochs; clear the event log, or truncate it to the resumed checkpoint."""
         self._run, self._where, self._trace, self._log = run, run.where, trace, run.log
         self._resumed = None if resumed is None else resumed[0]
         self._members: tuple[int, ...] = ()
@@ -298,6 +300,7 @@ class RecordedEpochs(NullRecorder):
     """
 
     def __init__(self, recorder: Recorder, layout: object) -> None:
+        """Wrap one recorder so that it receives the commits of all membership epochs."""
         self._recorder, self._layout = recorder, layout
         self.should_checkpoint, self.evaluates = recorder.should_checkpoint, recorder.evaluates  # type: ignore[method-assign]
         self._epoch: EpochState | None = None
@@ -344,6 +347,7 @@ class DividedSamples:
     """Training data, divided among the members that train."""
 
     def __init__(self, training: ElasticTraining, recipe: Recipe) -> None:
+        """Wrap an elastic run's training, whose data are divided among the members that train."""
         self._training, self._recipe, self.samples_used = training, recipe, training.samples_used
 
     def divide(self, step: int, position: int, size: int) -> None:
@@ -352,6 +356,7 @@ class DividedSamples:
 
 
 def _rank_names(ranks: Iterable[int]) -> list[str]:
+    """Return a label such as "rank 3" for each rank."""
     return [f"rank {rank}" for rank in ranks]
 
 
@@ -362,9 +367,11 @@ def _describe_changes(event: Mapping[str, Any]) -> str:
 
 
 def _append_event(where: Path, event: Mapping[str, Any]) -> None:
+    """Append an event to the run folder's `events.jsonl`."""
     append_line(where / "events.jsonl", to_json(event))
 
 
 def _write_events(where: Path, events: list[dict[str, Any]]) -> None:
+    """Overwrite the run folder's `events.jsonl`, without creating an empty file."""
     if events or (where / "events.jsonl").exists():
         write_lines(where / "events.jsonl", events)

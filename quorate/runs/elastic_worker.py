@@ -89,6 +89,7 @@ class ElasticMember:
     """
 
     def __init__(self, address: str, batch: int = 0, data: Path | None = None, own_terminal: bool = False) -> None:
+        """Fetch the recipe from the coordinator at `address`, load the task, and create the elastic worker."""
         store = connect(address)
         try:
             run = json.loads(store.get("run"))
@@ -153,10 +154,12 @@ class ElasticMember:
             self._engine.run(program)
 
     def _record_update(self, update: Tensor, at: StepContext) -> None:
+        """Pass an update to the run's recorder, if this worker has one open."""
         if self._records is not None:
             self._records.record.watch(update, at)
 
     def _record_scores(self, scores: OutlierScores) -> None:
+        """Pass the workers' outlier scores to the run's recorder, if this worker has one open."""
         if self._records is not None:
             self._records.record.judge(scores)
 
@@ -172,9 +175,11 @@ class ElasticMember:
 
     @property
     def last_batch(self) -> int | None:
+        """The last step, from 0, whose batch was loaded in this membership epoch, or None."""
         return self.training.last_batch
 
     def samples_used(self, step: int) -> int:
+        """Return the number of samples that all workers have used in the first `step` steps."""
         return self.training.samples_used(step)
 
     def divide(self, step: int, position: int, batch_sizes: list[int]) -> None:

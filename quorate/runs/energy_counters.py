@@ -21,6 +21,7 @@ class EnergyCounters:
     """
 
     def __init__(self, folder: Path = POWERCAP) -> None:
+        """Read the initial RAPL counters, or mark energy as unavailable if they can't be read."""
         self._joules: float | None = 0.0
         self._read = time.monotonic()
         self._last: dict[Path, int] = {}

@@ -105,6 +105,7 @@ def _with_shapes(final: Final) -> Final:
 
 
 def _data_folder(facts: Mapping[str, Any], given: Path | None) -> Path | None:
+    """Return the given data folder, otherwise the one recorded for the run, or None."""
     return given or (Path(facts["data"]) if facts["data"] else None)
 
 
@@ -451,6 +452,7 @@ class _Logits(nn.Module):
     """
 
     def __init__(self, model: nn.Module, names: Iterable[str]) -> None:
+        """Wrap a model with a `forward` that returns only logits, and whose signature has the given names."""
         super().__init__()
         self.model = model
 
@@ -513,6 +515,7 @@ def test_data(final: Final) -> tuple[Tensor, Tensor]:
 
 
 def _write_export_file(where: Path, content: bytes) -> Path:
+    """Write the bytes atomically, after checking that the path may be replaced, and return the path."""
     require_replaceable(where)
     try:
         write_atomically(where, content)

@@ -105,6 +105,7 @@ def receive_run_folder(
     """
 
     def is_published() -> bool:
+        """Call `check`, then return whether rank 0 has announced the run folder in the store."""
         check()
         return bool(store.check(["folder"]))
 

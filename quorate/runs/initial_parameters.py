@@ -30,6 +30,7 @@ class InitialParameters:
     """
 
     def __init__(self, training: Training, folder: Path) -> None:
+        """Move large initial CPU parameters to a memory-mapped temporary file in `folder`, to free memory."""
         self._initial = initial = training.initial()
         self._file: IO[bytes] | None = None
         if not is_large(initial.nbytes) or initial.device.type != "cpu":

@@ -45,5 +45,6 @@ def _describe_segment(layers: DividedLayers, segment: Segment) -> str:
 
 
 def _abbreviate_names(names: list[str]) -> str:
+    """Join the first few names with commas, and append the number of omitted ones."""
     more = len(names) - _SHOWN
     return ", ".join(names[:_SHOWN]) + (f" and {more} more" if more > 0 else "")

@@ -61,6 +61,7 @@ def save_part(folder: Path, rank: int, part: PartOfModel) -> None:
 
 
 def _part_path(folder: Path, rank: int) -> Path:
+    """Return the path of the safetensors file with a rank's part of the model."""
     return folder / f"part-{rank:05d}.safetensors"
 
 

@@ -350,4 +350,5 @@ class Records:
 
     @property
     def _workload(self) -> workloads.Workload:
+        """Return the workload for the run's recipe and number of workers."""
         return workloads.workload_for_recipe(self.run.recipe, self.run.size)

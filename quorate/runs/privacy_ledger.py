@@ -33,6 +33,7 @@ class _ReportingBudget(Budget):
     charged: Charged
 
     def charge(self, round: int, draw: int, charges: Sequence[Charge]) -> None:
+        """Charge the privacy budget, then pass the accepted charges to the `charged` callback."""
         super().charge(round, draw, charges)
         self.charged(charges)
 
@@ -45,6 +46,7 @@ def with_simulated_noise(exchange: Exchange, rand: Rand) -> Exchange:
     key = rand.fold("privacy").seed.to_bytes(32, "big")
 
     def randomness(*names: str | int) -> Randomness:
+        """Return a reproducible random stream, derived from the seed's key and the given names."""
         return keyed_stream(key, *names)
 
     return replace(exchange, privacy=replace(privacy, randomness=randomness))
@@ -177,6 +179,7 @@ def record_end(exchange: Exchange, where: Path, rounds: int) -> None:
 
 
 def _is_noisy(privacy: Privacy) -> bool:
+    """Return whether either of the two noise multipliers is positive."""
     return privacy.settings.noise_multiplier > 0 or privacy.settings.example_noise_multiplier > 0
 
 
@@ -186,5 +189,6 @@ def ledger_path(recipe: Recipe, folder: Path) -> Path:
 
 
 def _make_budget(recipe: Recipe, ledger: Ledger, run: str, clients: list[str], repeatable: bool) -> Budget:
+    """Build the clients' privacy budget from the recipe's rounds, `delta` and `max_epsilon`."""
     settings, rounds = recipe.privacy, int(recipe.program.keywords["rounds"])
     return Budget(ledger, run, clients, rounds, settings.delta, settings.max_epsilon, repeatable)

@@ -257,6 +257,7 @@ def _make_checkpoint_announcer(store: Store, rank: int, size: int) -> Callable[[
     """Return a function that announces this rank's checkpoint step, and returns the last step that all ranks have."""
 
     def announce(step: int) -> int:
+        """Publish this rank's checkpoint step, and return the last step that all ranks have, or 0."""
         keys = [f"checkpoint/{each}" for each in range(size)]
         try:
             store.set(keys[rank], str(step))

@@ -294,6 +294,7 @@ class RunRecorder:
         self._write(folder, step, self._writer, self._writers, each.shared, own, facts)
 
     def _report_progress(self, step: int) -> None:
+        """Pass the step and the last evaluation to the progress callback; ignore `OSError` while stopping."""
         if self._progress is None:
             return
         try:
@@ -412,6 +413,7 @@ class IntervalRecorder(NullRecorder):
         return is_due(self._settings.checkpoint, step)
 
     def evaluates(self, step: int) -> bool:
+        """Return whether an evaluation is due at this step."""
         return is_due(self._settings.evaluate, step)
 
 

@@ -85,5 +85,6 @@ def _state_after_resize(own: Mapping[int, Tree], rank: int, before: int) -> Tree
 
 
 def _has_residual(own: Tree) -> bool:
+    """Return whether a rank's exchange state holds a non-zero error-feedback residual."""
     held: list[tuple[str, Tensor]] = list(leaves(branch(own, state_names.EXCHANGE)))
     return any("residual" in name.split(".") and bool(torch.count_nonzero(tensor)) for name, tensor in held)

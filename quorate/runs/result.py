@@ -117,6 +117,7 @@ class Run:
         return "\n".join(summary(facts["result"], facts))
 
     def _repr_html_(self) -> str:
+        """Render the run for a notebook: a regression's results, or the summary with the recorded metrics."""
         from quorate.runs.report.sketch import sketch
 
         if (study := self.study) is not None and study.regression is not None:

@@ -478,6 +478,7 @@ class _Callable(ModuleType):
     """A module that can be called: `quorate.run` was this module before it became a function."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Run:
+        """Start a run by forwarding all arguments to `start`, so that the module works as a function."""
         return start(*args, **kwargs)
 
 

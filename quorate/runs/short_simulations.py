@@ -32,6 +32,7 @@ class ShortSimulations:
     """
 
     def __init__(self, recipe: Recipe, size: int, training: PreparedTask, *, trains: bool = False) -> None:
+        """Prepare short simulations; gradients are repeated unless `trains` or the program needs real ones."""
         self._recipe, self._size, self._cluster = recipe, size, recipe.cluster
         self._training = adapt_to_membership(recipe, size, training)
         self._exchange = build_run_exchange(recipe, size, training)

@@ -46,6 +46,7 @@ class StopCheckpoint:
         log: Callable[[str], None],
         peers: StopAgreement | None = None,
     ) -> None:
+        """Prepare, but don't start, the thread that watches for stop signals to request a last checkpoint."""
         self._signals, self._barrier, self._last, self._log, self._peers = signals, barrier, last, log, peers
         self.step: int | None = None
         """The step of the checkpoint, once it is chosen."""
@@ -134,6 +135,7 @@ class StopCheckpoint:
         self._log_safely(f"stopping after step {self.step}, with a checkpoint; another Ctrl-C stops at once")
 
     def _log_safely(self, text: str) -> None:
+        """Log the text, ignoring the `OSError` of a closed terminal."""
         with suppress(OSError):  # after SIGHUP, the terminal is gone
             self._log(text)
 

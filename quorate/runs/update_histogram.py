@@ -123,6 +123,7 @@ class Histograms:
     """
 
     def __init__(self, lines: JsonLines | None, interval: int) -> None:
+        """Prepare to write a histogram of rank 0's update to `lines` every `interval` steps."""
         self._lines, self._interval = lines, interval
         self._last = lines.last if lines is not None else 0
         self._pieces: list[Tensor] = []

@@ -34,6 +34,7 @@ class RunningMeasures:
     """Accumulates log loss and AUC over any number of rows in fixed memory; log odds within about 0.0001 are ties."""
 
     def __init__(self) -> None:
+        """Create empty accumulators for the log loss, and for the histograms from which the AUC is computed."""
         self.rows, self._loss = 0, 0.0
         self._counts = np.zeros((2, _BINS), np.int64)
 
@@ -64,6 +65,7 @@ class ClickModel:
     """
 
     def __init__(self, run: Path) -> None:
+        """Load and validate the trained parameter table of a finished `streamed_clicks` run."""
         self._run, self._facts = run, run_folder.read(run)
         if self._facts["status"] != "finished":
             raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {quote_path(run)}")

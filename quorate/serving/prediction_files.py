@@ -131,6 +131,7 @@ def _to_workbook(path: Path, table: Table) -> bytes:
 
 
 def _write_cell(sheet: Any, row: int, column: int, cell: Any) -> None:
+    """Write a worksheet cell as a finite number or as literal text, never as a formula."""
     if not isinstance(cell, str) and math.isfinite(cell):
         sheet.write(row, column, cell)
     elif (text := str(cell)).startswith("<r>") and text.endswith("</r>"):  # XlsxWriter would take it for its own XML
@@ -184,6 +185,7 @@ def write(path: Path, output: Tensor | None, prediction: Tensor) -> None:
 
 
 def _write(path: Path, content: bytes) -> None:
+    """Write a file atomically, and raise `DataError` if that fails."""
     try:
         write_atomically(path, content)
     except OSError as error:

@@ -74,13 +74,16 @@ class _RunningTotal:
     """A running total over the lines of a growing JSON lines file; each line is read once."""
 
     def __init__(self, path: Path, value: Callable[[dict[str, Any]], int]) -> None:
+        """Follow a growing JSON lines file, to sum `value(line)` over its lines."""
         self._total, self._value = 0, value
         self._file = Followed(path, 1, self._add)
 
     def _add(self, line: dict[str, Any]) -> None:
+        """Add the value extracted from one parsed JSON line to the total."""
         self._total += self._value(line)
 
     def __call__(self) -> int:
+        """Read the lines appended to the file since the last call, and return the updated total."""
         self._file.lines()
         return self._total
 
@@ -95,6 +98,7 @@ def watch_queue(queue: Queue) -> Watched:
     problems = _problem_counter(queue.folder)
 
     def metrics() -> Iterator[Metric]:
+        """Yield Prometheus metrics on the queue's training runs, sites, certificates, rounds and problems."""
         entries, sites = queue.entries(), queue.sites()
         states = Counter[str](each.state for each in entries)
         yield Metric("trainings", "Training runs in the queue, by state.", "state", states)
@@ -118,6 +122,7 @@ def watch_site(site: Site, identity: ClientIdentity, is_connected: Callable[[], 
     )
 
     def metrics() -> Iterator[Metric]:
+        """Yield Prometheus metrics on the site's connection, runs, bytes, epsilon, certificate and problems."""
         states, spent = Counter[str](each.state for each in site.trainings()), site.spent_epsilon()
         yield Metric(
             "connected", "Whether the last attempt to reach the server succeeded.", "", {"": float(is_connected())}
@@ -139,6 +144,7 @@ class _Collector:
     """Adapts the metrics to the collector interface of `prometheus_client`."""
 
     def __init__(self, watched: Watched) -> None:
+        """Adapt the watched metrics to the collector interface of `prometheus_client`."""
         self._watched = watched
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
@@ -160,13 +166,16 @@ class _Handler(RequestHandler):
     timeout = _SECONDS
 
     def check_sender(self) -> None:
+        """Refuse a request whose `Host` or `Origin` header is not allowed."""
         self.server.hosts.require_host(self.headers)
         self.server.hosts.require_origin(self.headers)
 
     def methods(self, path: str) -> Sequence[str]:
+        """Return the allowed HTTP methods: only GET, for every path."""
         return ("GET",)
 
     def route(self, method: str, path: str) -> None:
+        """Serve Prometheus metrics at `/metrics` and the health check at `/health`; refuse other paths."""
         if path == "/metrics":
             registry = CollectorRegistry()
             registry.register(_Collector(self.watched))
@@ -179,6 +188,7 @@ class _Handler(RequestHandler):
             raise Refused(HTTPStatus.NOT_FOUND, "the available paths are /metrics and /health")
 
     def refuse(self, refused: Refused) -> None:
+        """Send a refusal's problem and hint as a plain-text HTTP error."""
         hint = "" if refused.hint is None else f"; {refused.hint}"
         self.send(refused.status, "text/plain", f"{refused.problem}{hint}\n".encode())
 

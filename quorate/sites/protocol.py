@@ -56,6 +56,7 @@ class Decision(_Message):
     @field_validator("why", mode="before")
     @classmethod
     def _shorten(cls, why: object) -> object:
+        """Truncate the reason `why` to its maximum length before validation."""
         return why[:_WHY] if isinstance(why, str) else why
 
 
@@ -123,6 +124,7 @@ def handler(identity: ServerIdentity, answer: Callable[[int, Report], Awaitable[
     """
 
     async def attend(data: bytes, context: Any) -> bytes:
+        """Authenticate the client by its certificate, validate its report, and return the answer as JSON."""
         (pem,) = context.auth_context().get("x509_pem_cert", [b""])
         try:
             number, _ = identity.authenticate_client(pem)
@@ -154,6 +156,7 @@ class Connection:
     """
 
     def __init__(self, identity: ClientIdentity, settings: FederationSettings) -> None:
+        """Store a client's identity and settings for calls to a queue server, without connecting yet."""
         self._identity, self._settings, self._first = identity, settings, 0
 
     async def report(self, report: Report) -> Notice:

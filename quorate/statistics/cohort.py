@@ -163,6 +163,7 @@ def _withhold_pooled(layout: Layout, rule: CellRule, pooled: _Pooled, plan: _Pla
     rows[1:, layout.parts[-len(LEFT_OUT)].start :] = np.nan
 
     def add_totals(counts: Floats, sizes: Floats, pooled_cells: slice) -> Floats:
+        """Extend a table of counts with a last row of pooled counts and a last column of group sizes."""
         return np.column_stack([np.vstack([counts, rows[0, pooled_cells]]), np.append(sizes, totals[0, 0])])
 
     for part in layout.parts[1 : len(layout.variables)] if classes else ():
@@ -200,6 +201,7 @@ def _list_rows(layout: Layout, columns: _Columns, occurs: Mask) -> Iterator[Coho
     """
 
     def build_counts(counts: Floats, with_shares: bool = True) -> tuple[Cell, ...]:
+        """Return a table cell for each count, optionally with its share of the column's total."""
         shares = counts / np.where(with_shares & (columns.totals[:, 0] > 0), columns.totals[:, 0], np.nan)
         return tuple(Cell(count=_to_int(a), share=_to_float(b)) for a, b in zip(counts, shares, strict=True))
 
@@ -225,6 +227,7 @@ def _list_rows(layout: Layout, columns: _Columns, occurs: Mask) -> Iterator[Coho
 
 
 def _list_notes(layout: Layout, min_cell: int, columns: _Columns, occurs: Mask) -> Iterator[str]:
+    """Yield the footnotes of the cohort table, such as why cells are withheld or rounded."""
     variables = slice(layout.parts[len(layout.variables) - 1].stop)
     yield "The table describes all rows, including incomplete and held-out ones. Percentages are of a column's rows."
     if np.isnan(columns.rows[:, variables]).any():
@@ -253,8 +256,10 @@ def _list_notes(layout: Layout, min_cell: int, columns: _Columns, occurs: Mask) 
 
 
 def _to_float(value: float) -> float | None:
+    """Return the value as a Python float, or None if it is not finite."""
     return float(value) if np.isfinite(value) else None
 
 
 def _to_int(value: float) -> int | None:
+    """Return the value rounded to an integer, or None if it is not finite."""
     return round(float(value)) if np.isfinite(value) else None

@@ -29,6 +29,7 @@ def assign_folds(records: Records, schema: Schema, folds: int, rand: Rand) -> In
     generator = rand.fold(digest).generator()
 
     def shuffle(length: int) -> Integers:
+        """Return a random permutation of `range(length)` as a NumPy array."""
         return torch.randperm(length, generator=generator).numpy()
 
     shuffled = shuffle(count)

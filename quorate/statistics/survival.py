@@ -131,17 +131,21 @@ class _FollowUp:
 
     @property
     def argument_shapes(self) -> Shapes:
+        """Return no shapes, since this query takes no arguments from the server."""
         return {}
 
     @property
     def summed_shapes(self) -> Shapes:
+        """Return the shape of the counts that are summed over sites: one for each candidate time grid."""
         return {"beyond": (len(_STEPS),)}
 
     @property
     def own_shapes(self) -> Shapes:
+        """Return no shapes, since a site reports nothing outside the sum over sites."""
         return {}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        """Count a site's people whose longest follow-up exceeds the end of each candidate time grid."""
         records = join_records(site, self.schema)
         longest = np.zeros(records.count_people())
         np.fmax.at(longest, records.person, records.time)
@@ -167,19 +171,23 @@ class _ExitCounts:
 
     @property
     def argument_shapes(self) -> Shapes:
+        """Return the shape of the server's argument `step`, which is needed only without fixed times."""
         return {} if self.times else {"step": (1,)}
 
     @property
     def summed_shapes(self) -> Shapes:
+        """Return the shapes (groups, 2, slots) of the counts that are summed over sites."""
         groups = 1 if self.group is None else len(self.schema.predictors[self.group].categories) + 2
         shape = (groups, 2, 2 * (len(self.times) or _INTERVALS) + 2)
         return {"rows": shape, "people": shape} if self.schema.has_groups else {"rows": shape}
 
     @property
     def own_shapes(self) -> Shapes:
+        """Return no shapes, since a site reports nothing outside the sum over sites."""
         return {}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        """Count a site's events and censorings by group and by slot of the time grid."""
         records, shape = join_records(site, self.schema), self.summed_shapes["rows"]
         grid = _build_grid(self.times, 0 if self.times else arguments["step"][0])
         slot = np.searchsorted(grid, records.time, "left") + np.searchsorted(grid, records.time, "right")
@@ -365,6 +373,7 @@ def _add_interval(survival: float, variance: float) -> Estimate:
 
 
 def _describe_method(min_cell: int, is_off_grid: bool, has_groups: bool) -> str:
+    """Return the note that explains how the Kaplan-Meier curves were computed and approximated."""
     sentences = ["Numbers at risk count the rows that are still followed after each time."]
     if is_off_grid:
         sentences.append("Rows that are censored between two times of the grid count half in that interval.")

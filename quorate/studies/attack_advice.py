@@ -101,6 +101,7 @@ def summarize_advice(
 
 
 def _to_dict(found: Interval | None) -> dict[str, float | None] | None:
+    """Convert a confidence interval to a dict with its level, replacing non-finite values with None."""
     if found is None:
         return None
     return {key: value if isfinite(value) else None for key, value in asdict(found).items()} | {"level": LEVEL}
@@ -275,4 +276,5 @@ def format_difference(found: Interval | None, criterion: Criterion, *, in_words:
 
 
 def _quote(names: Sequence[str]) -> str:
+    """Join the names with commas, each in backticks."""
     return ", ".join(f"`{name}`" for name in names)

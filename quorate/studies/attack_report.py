@@ -126,6 +126,7 @@ def _backdoor_attacks(rows: Row) -> list[str]:
 
 
 def _format_success(share: float | None) -> Text:
+    """Format an attack's success rate as a percentage, in red if high and in green if low."""
     if share is None:
         return Text("-", "dim")
     return Text(f"{100 * share:.0f}", "red" if share >= BROKEN else "green" if share <= CLOSE else "")

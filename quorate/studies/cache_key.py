@@ -74,6 +74,7 @@ class _Setup:
 
     @classmethod
     def from_recipe(cls, recipe: Recipe, data: Path | None) -> _Setup:
+        """Extract the recipe's task table, program name, component references and folders for the cache key."""
         tables = json.dumps([recipe.tables["task"], {"name": recipe.tables["program"]["name"]}], default=str)
         components = tuple(dict.fromkeys(_list_components(tomllib.loads(recipe.to_toml()))))
         return cls(tables, components, recipe.folder, data)
@@ -177,6 +178,7 @@ def _renumber_given_objects(value: Any, components: tuple[str, ...]) -> Any:
 
 
 def _find_component(name: str, folder: Path) -> Any:
+    """Load the object that a component reference names; return None if it can't be resolved."""
     try:
         return registry.attribute("component", name, folder)
     except QuorateError:  # a text that only looks like a component

@@ -91,6 +91,7 @@ def _build_machine(
     idle: float | None,
     busy: float | None,
 ) -> Machine:
+    """Build a `Machine` from its measured link, seconds per sample, memory, and idle and busy power."""
     return Machine(
         seconds_per_sample=speed,
         encoding=encoding,

@@ -87,6 +87,7 @@ class _Digester:
         self._seen: dict[int, tuple[int, Any]] = {}  # holds each object, so that its id is not given to another
 
     def _update_hash(self, *words: object) -> None:
+        """Feed the ASCII representation of the arguments into the SHA-256 hash."""
         self.hash.update(ascii(words).encode())
 
     def _require_current(self, module: Any) -> None:
@@ -326,6 +327,7 @@ def _is_importable(value: Any) -> bool:
 
 
 def _walk_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield a code object and, recursively, all code objects nested in its constants."""
     yield code
     for each in code.co_consts:
         if isinstance(each, CodeType):

@@ -21,6 +21,7 @@ class PartStore:
     """
 
     def __init__(self, path: Path, name: str, **common: str) -> None:
+        """Load the JSON lines that match all `common` fields, keyed by the value of their field `name`."""
         self._path, self._name, self._common = path, name, common
         self.lines = {line[name]: line for line in read_lines(path, warn=False) if common.items() <= line.items()}
 

@@ -91,6 +91,7 @@ class _Recording:
     """The files that one computation has read so far."""
 
     def __init__(self, files: dict[str, str], on_file: Callable[[str, str], None], ignored: tuple[str, ...]) -> None:
+        """Set up a record of the files that one computation reads, with the callback `on_file`."""
         self.files, self._on_file, self.ignored = files, on_file, ignored
         self._seen, self._in_folder = set[str](), Counter[str]()
 
@@ -172,6 +173,7 @@ def remember_files(group: str, files: Mapping[str, str]) -> None:
 
 @functools.cache
 def _install_hook() -> None:
+    """Install, once per process, the Python audit hook that notices file accesses."""
     sys.addaudithook(_notice_event)
 
 

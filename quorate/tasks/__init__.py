@@ -152,6 +152,7 @@ class Task:
         ) -> None: ...
 
     def __post_init__(self) -> None:
+        """Turn a module into a factory and datasets into `Data`; validate metric names and column order."""
         if isinstance(self.model, nn.Module):
             from quorate.tasks.models.module_copies import ModuleCopies
 
@@ -227,6 +228,7 @@ def logits(output: Any) -> Tensor:
 
 
 def _describe_type(output: Any) -> str:
+    """Return the name of a value's type with an article, for error messages."""
     return f"a `{type(output).__name__}`"
 
 

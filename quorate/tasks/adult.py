@@ -116,6 +116,7 @@ def _one_hot(category: Tensor, count: int) -> Tensor:
 
 
 def _build_model(features: int, hidden: int) -> nn.Module:
+    """Build a two-class MLP with one hidden layer, or a linear classifier if `hidden` is 0."""
     if not hidden:
         return nn.Sequential(nn.Linear(features, 2))
     return nn.Sequential(nn.Linear(features, hidden), nn.ReLU(), nn.Linear(hidden, 2))

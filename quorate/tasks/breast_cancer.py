@@ -36,6 +36,7 @@ def breast_cancer(*, hidden: int = 0) -> Task:
     x, y = ((x - x[~test].mean(0)) / x[~test].std(0)).float(), y.long()
 
     def build_model() -> nn.Module:
+        """Build a two-class MLP with one hidden layer, or a linear classifier if `hidden` is 0."""
         if not hidden:
             return nn.Sequential(nn.Linear(30, 2))
         return nn.Sequential(nn.Linear(30, hidden), nn.ReLU(), nn.Linear(hidden, 2))

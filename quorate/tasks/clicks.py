@@ -36,6 +36,7 @@ class FactorizationMachine(nn.Module):
     """
 
     def __init__(self, bits: int, factors: int, bias: float) -> None:
+        """Create embedding tables of `2**bits` rows; with `factors=0`, the model is a logistic regression."""
         super().__init__()
         self.bias = nn.Parameter(torch.tensor(bias))
         self.weight = nn.Embedding(2**bits, 1)
@@ -45,6 +46,7 @@ class FactorizationMachine(nn.Module):
             nn.init.normal_(self.factors.weight, std=INITIAL_STD)
 
     def forward(self, x: Tensor) -> Tensor:
+        """Return the log odds (n,) of a click from the hashed feature indices (n, fields)."""
         output: Tensor = self.bias + self.weight(x).sum(dim=(-2, -1))
         if self.factors is None:
             return output

@@ -22,6 +22,7 @@ def digits_cnn() -> Task:
 
 
 def _build_model() -> nn.Module:
+    """Build a CNN with two convolutional and two linear layers, (n, 1, 8, 8) -> (n, 10)."""
     return nn.Sequential(
         nn.Conv2d(1, 16, 3, padding=1),
         nn.ReLU(),

@@ -25,6 +25,7 @@ class Centroids(nn.Module):
         self.centroids = nn.Parameter(start.clone())
 
     def forward(self, x: Tensor) -> Tensor:
+        """Return the squared Euclidean distances (n, k) of the samples (n, features) to the centroids."""
         return (x.unsqueeze(-2) - self.centroids).square().sum(dim=-1)
 
 

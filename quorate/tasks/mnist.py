@@ -67,6 +67,7 @@ def _read_split(home: Path, part: str, model: Model) -> Data:
 
 
 def _build_model(model: Model) -> nn.Module:
+    """Build the named MNIST classifier: a CNN with two convolutions, or an MLP with two hidden layers."""
     if model == "cnn":
         return nn.Sequential(
             nn.Conv2d(1, 32, 5, padding=2),

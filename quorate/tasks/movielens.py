@@ -40,6 +40,7 @@ class MatrixFactorization(nn.Module):
             nn.init.normal_(factors.weight, std=INITIAL_STD)
 
     def forward(self, x: Tensor) -> Tensor:
+        """Predict the ratings (n,) for pairs (n, 2) of user and movie indices."""
         user, movie = x[..., 0], x[..., 1]
         biases: Tensor = self.user_bias(user) + self.movie_bias(movie)
         fit: Tensor = (self.user(user) * self.movie(movie)).sum(dim=-1)

@@ -33,6 +33,7 @@ class SingleUserFactorization(nn.Module):
         nn.init.zeros_(self.movie_bias.weight)
 
     def forward(self, x: Tensor) -> Tensor:
+        """Predict the user's ratings (n,) for movie indices (n,)."""
         bias: Tensor = self.movie_bias(x).squeeze(-1)
         fit: Tensor = self.movie(x) @ self.user
         return self.mean + self.user_bias + bias + fit

@@ -106,11 +106,13 @@ class DeferredRecords(Records):
         return found
 
     def __getattr__(self, name: str) -> Any:
+        """Read and cache the predictors on the first access to `values`."""
         if name != "values":
             raise AttributeError(name)
         return vars(self).setdefault(name, vars(self)["_read"]())
 
     def select(self, rows: Integers | NDArray[np.bool_]) -> Records:
+        """Return the records of the given rows, without loading predictors that have not been read yet."""
         if "values" in vars(self):
             return super().select(rows)
         read = partial(_select_values, self, rows)
@@ -118,6 +120,7 @@ class DeferredRecords(Records):
 
 
 def _select_values(records: Records, rows: Integers | NDArray[np.bool_]) -> Floats:
+    """Return the predictor values of the given rows."""
     return records.values[rows]
 
 

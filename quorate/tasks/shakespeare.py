@@ -35,6 +35,7 @@ class NextCharacter(nn.Module):
         self.scores = nn.Linear(hidden, characters)
 
     def forward(self, x: Tensor) -> Tensor:
+        """Return next-character logits (n, characters, length) for character indices (n, length)."""
         states, _ = self.recurrent(self.embedding(x))
         scores: Tensor = self.scores(states)
         return scores.transpose(-1, -2)
@@ -138,5 +139,6 @@ def _keep_top_speakers(texts: dict[str, str], speakers: int | None) -> dict[str,
 
 
 def _subset(data: Data, chosen: Tensor) -> Data:
+    """Return the chosen samples together with their partition keys and origins."""
     assert data.key is not None
     return Data(data.x[chosen], data.y[chosen], data.key[chosen]).set_origins(data.origins, chosen)

@@ -164,4 +164,5 @@ def _find_files(data: Path | None, names: str | Sequence[str]) -> list[Path]:
 
 
 def _join_names(names: Sequence[str]) -> str:
+    """Join names with commas; return "none" if there are no names."""
     return ", ".join(names) or "none"

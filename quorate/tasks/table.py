@@ -215,6 +215,7 @@ def _build_roles(
     rows: Mapping[str, Any] | None = None,
     categories: Mapping[str, Sequence[str]] | None = None,
 ) -> Roles:
+    """Combine a recipe's column names and row conditions into `Roles`, rejecting empty `predictors`."""
     if predictors is not None and not predictors:
         raise RecipeError("`predictors` is empty", "list at least one column, or leave it out to use all")
     return Roles(target, owner, group, time, tuple(predictors or ()), parse_conditions(rows or {}), categories or {})

@@ -226,6 +226,7 @@ class Words(nn.Module):
     """The mean of the vectors of a text's tokens, followed by a linear layer; (n, tokens) -> (n, classes)."""
 
     def __init__(self, rows: int, width: int, classes: int) -> None:
+        """Build a bag-of-words classifier: an embedding table (rows, width) and a linear output layer."""
         super().__init__()
         self.vectors, self.classes = nn.Embedding(rows, width), nn.Linear(width, classes)
         nn.init.normal_(self.vectors.weight, std=0.1)

@@ -127,6 +127,7 @@ class FeedForward(nn.Module):
         _initialise(self, _init_std(width), scale)
 
     def forward(self, x: Tensor) -> Tensor:
+        """Apply layer norm, the MLP and dropout; add the residual input if `adds_x` is true."""
         change: Tensor = self.dropout(self.output(functional.gelu(self.hidden(self.norm(x)))))
         return x + change if self.adds_x else change
 
@@ -147,6 +148,7 @@ class Head(nn.Linear):
         nn.init.normal_(self.weight, std=_init_std(width))
 
     def forward(self, x: Tensor) -> Tensor:
+        """Return logits (n, characters, length), with zeros for the characters that other workers compute."""
         return functional.pad(super().forward(x), self.others).transpose(-1, -2)
 
     def keep_share(self, share: Share) -> None:

@@ -141,6 +141,7 @@ def vertical_table(
         return NewRows(x, y, *keys, labels)
 
     def model() -> nn.Module:
+        """Build a `PartyModel` with one hidden layer for each party that has columns, and an MLP on top."""
         parts = {
             name: (bins * len(own), nn.Sequential(nn.Linear(bins * len(own), hidden), nn.ReLU())) if own else None
             for name, own in columns.items()

@@ -45,6 +45,7 @@ class Accuracy:
     is_masked: bool = False
 
     def __call__(self, output: Any, y: Tensor) -> float:
+        """Return the fraction of correct predictions, or nan if all labels are ignored."""
         correct, total = self.count(output, y)
         return correct / total if total else float("nan")
 

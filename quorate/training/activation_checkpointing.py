@@ -40,6 +40,7 @@ class ActivationCheckpoints:
     """
 
     def __init__(self, model: nn.Module, chosen: Literal[True] | Sequence[str], changing: Collection[str] = ()) -> None:
+        """Select the named modules to recompute (True: the model's blocks), and check that they are stateless."""
         self.modules = _find_blocks(model) if chosen is True else _find_named(model, chosen)
         self._verified = set[bool]()
         self._differing: str | None = None
@@ -119,6 +120,7 @@ def _sample_entries(output: Any) -> list[Tensor]:
 
 
 def _are_close(first: Sequence[Tensor], second: Sequence[Tensor]) -> bool:
+    """Return whether corresponding tensors have equal shapes and differ, in relative norm, only by rounding."""
     return [each.shape for each in first] == [each.shape for each in second] and all(
         (one - other).norm() <= _ROUNDING * one.norm() for one, other in zip(first, second, strict=True)
     )
@@ -168,6 +170,7 @@ def _keep_outermost(modules: dict[str, nn.Module]) -> dict[str, nn.Module]:
     """Drop the modules that are nested in another of the given modules."""
 
     def is_inner(name: str) -> bool:
+        """Return whether an ancestor of the named module is among the given modules."""
         return any(name[:place] in modules for place, letter in enumerate(name) if letter == ".")
 
     return {name: each for name, each in modules.items() if not is_inner(name)}

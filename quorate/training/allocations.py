@@ -33,6 +33,7 @@ class Allocations(TorchDispatchMode):
     """
 
     def __init__(self, weigh: Callable[[Tensor, int], float] = lambda tensor, size: size) -> None:
+        """Reset the memory counters; `weigh` maps a tensor and its storage's bytes to the size to be counted."""
         super().__init__()  # type: ignore[no-untyped-call]
         self.held = self.peak = self.heap = self.mapped = self._in_heap = self._resident = 0.0
         self.operators = 0
@@ -40,9 +41,11 @@ class Allocations(TorchDispatchMode):
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
+        """Return False, so that PyTorch does not import its compiler to disable it for this dispatch mode."""
         return False  # otherwise, the first operator imports the compiler, which takes two seconds
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run the operator, and count the memory of each new storage in its result until the storage is freed."""
         result = func(*args, **(kwargs or {}))
         if func.is_view or not (created := list(_find_dense(result))):
             return result
@@ -77,6 +80,7 @@ class Allocations(TorchDispatchMode):
         self.mapped = max(self.mapped, self.held - self._in_heap)
 
     def _free(self, key: int, size: float, _: object) -> None:
+        """Stop tracking a freed storage, and subtract its size from the counters (a weak reference's callback)."""
         del self._alive[key]
         self._add(-size, size < LARGEST_IN_HEAP)
 

@@ -21,6 +21,7 @@ class Backward:
     """
 
     def __init__(self, layout: Layout, parameters: Mapping[str, nn.Parameter]) -> None:
+        """Prepare backward passes for the trained parameters, whose gradients are arranged by `layout`."""
         self._layout, self._parameters = layout, parameters
         self._bytes_before = [offset * layout.dtype.itemsize for name, _, offset in layout.places if name in parameters]
         self._unused: frozenset[str] | None = None

@@ -76,6 +76,7 @@ def stacked_gradients(gradient: Gradient, parameters: Tensor, indices: Tensor) -
     objective.resume_training()
 
     def loss(parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
+        """Compute one model's loss on its batch as a pure function of its parameters."""
         return cast(Tensor, functional_call(objective, parameters, (inputs, targets)))
 
     views = {

@@ -30,6 +30,7 @@ class DataShards:
     """
 
     def __init__(self, data: Data, partition: Partition, size: int, rand: Rand) -> None:
+        """Partition the sample indices among `size` workers, and compute each worker's fraction of the samples."""
         if size < 1:
             raise RecipeError(f"a run needs at least one worker, got {size}", "use `--simulate 8`")
         self._rand = rand

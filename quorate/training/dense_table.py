@@ -30,6 +30,7 @@ class DenseTable:
     def __init__(
         self, initial: Callable[[Tensor], Tensor], initial_state: Tree, ids: range, saved: Tree | None = None
     ) -> None:
+        """Preallocate an embedding row and optimizer state for each id, and restore the `saved` rows, if any."""
         self._initial, self._range = initial, ids
         self._like = initial(torch.empty(0, dtype=torch.int64))
         self._initial_state = {name: tensor for name, tensor in leaves(initial_state) if tensor.dim()}
@@ -88,9 +89,11 @@ class DenseTable:
         return {"ids": ids, "rows": rows, "state": state}
 
     def _storage_positions(self, ids: Tensor) -> Tensor:
+        """Convert global row ids to positions in this server's array of records."""
         return ids if self._range.step == 1 else ids // self._range.step
 
     def _is_untouched(self, records: np.ndarray) -> np.ndarray:
+        """Return a mask of the records that still start with the marker of an uninitialized row."""
         found: np.ndarray = records.view(self._marker)[:: records.itemsize // self._marker.itemsize] == -1
         return found
 

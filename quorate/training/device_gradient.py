@@ -28,6 +28,7 @@ class DeviceGradient(Gradient):
         return find_device(self.objective)
 
     def __call__(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
+        """Compute loss and gradient on the model's device, and return the gradient on the parameters' device."""
         moved = parameters.to(self.device)
         loss, gradient = super().__call__(moved, batch)
         if moved is not parameters and not torch.equal(written := moved.to(parameters.device), parameters):
@@ -35,6 +36,7 @@ class DeviceGradient(Gradient):
         return loss, gradient.to(parameters.device)
 
     def descend(self, parameters: Tensor, batch: Batch, lr: float, decay: float = 0.0) -> float:
+        """Take one SGD step on the model's device, copy the result into `parameters`, and return the loss."""
         moved = parameters.to(self.device)
         loss = super().descend(moved, batch, lr, decay)
         if moved is not parameters:
@@ -42,6 +44,7 @@ class DeviceGradient(Gradient):
         return loss
 
     def probe(self, parameters: Tensor, batch: Batch) -> None:
+        """Run the one-time trial pass that detects the use of random numbers, on the model's device."""
         super().probe(parameters.to(self.device), batch)
 
     def adopt(self, parameters: Tensor) -> None:
@@ -72,6 +75,7 @@ def move_loss(loss: Callable[..., Tensor], device: torch.device | str) -> Callab
     if isinstance(loss, partial) and any(isinstance(each, Tensor) for each in (*loss.args, *loss.keywords.values())):
 
         def move(value: Any) -> Any:
+            """Move a tensor to the target device; return any other value unchanged."""
             return value.to(device) if isinstance(value, Tensor) else value
 
         moved = partial(loss.func, *map(move, loss.args), **{name: move(each) for name, each in loss.keywords.items()})

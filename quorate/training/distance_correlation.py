@@ -76,6 +76,7 @@ class DistanceCorrelationLoss:
     """
 
     def __init__(self, model: nn.Module, weights: Mapping[str, float]) -> None:
+        """Look up the layers that `weights` names; raise `RecipeError` for an unknown name."""
         layers = {name: module for name, module in model.named_modules() if name}
         for name in weights:
             if name not in layers:
@@ -90,6 +91,7 @@ class DistanceCorrelationLoss:
         outputs = dict[str, Any]()
 
         def _make_capture_hook(name: str) -> Callable[..., None]:
+            """Return a forward hook that stores a layer's output under `name`."""
             return lambda module, args, output: outputs.update({name: output})
 
         hooks = [layer.register_forward_hook(_make_capture_hook(name)) for name, layer in self._layers.items()]

@@ -53,6 +53,7 @@ class DividedLayers:
     """
 
     def __init__(self, training: DividedTraining, parts: Sequence[Sequence[str]], weights: Sequence[float]) -> None:
+        """Plan how layers are sharded by the workers' weights, keeping layers with conflicting ties whole."""
         self.training, self.parts = training, parts
         self.shares = [Share(rank, tuple(weights)) for rank in range(len(weights))]
         self.rules, self.segments = dict[str, Rule](), list[Segment]()
@@ -160,11 +161,13 @@ class ShareOfModel:
     """One worker's tensor-parallel shard of a model; `ModelStage` uses it like a `DividedTraining`."""
 
     def __init__(self, layers: DividedLayers, share: Share) -> None:
+        """Select one worker's shard from a tensor-parallel plan, without building any layers."""
         self._layers, self._share, self._whole = layers, share, layers.training
         self._part = {unit: part for part, units in enumerate(layers.parts) for unit in units}
 
     @property
     def gradient(self) -> Gradient:
+        """The `Gradient` object of the whole, unsharded model."""
         return self._whole.gradient
 
     @property

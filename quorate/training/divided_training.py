@@ -48,6 +48,7 @@ class DividedTraining(Training):
     """The units of a pretrained language model, which the model identifies itself while its weights are loaded."""
 
     def _build_model(self, device: torch.device | str) -> nn.Module:
+        """Build the whole model on the "meta" device, ignoring `device`, and find a pretrained model's units."""
         _require_divisible(self)
         with suppress(Exception), torch.device(META):  # a model that reads its weights from a file can't be made there
             model = self.task.model()
@@ -93,6 +94,7 @@ class DividedTraining(Training):
 
     @property
     def _whole(self) -> nn.Module:
+        """The whole model, on the "meta" device."""
         return self.gradient.objective.model
 
     def _meta_inputs(self, samples: int) -> Any:
@@ -190,6 +192,7 @@ class DividedTraining(Training):
 
     @cached_property
     def _outputs(self) -> dict[int, Sequence[Activations]]:
+        """A cache of the units' outputs on the "meta" device, by number of samples."""
         return {}
 
     def build(self, names: Collection[str]) -> Chain:

@@ -90,6 +90,7 @@ class ElasticTraining(Training):
     has_common_batches = False
 
     def __init__(self, task: Task, rand: Rand, batch: int | Literal["full"]) -> None:
+        """Prepare the task with all training data in one shard, and create the `ElasticSampler` for its batches."""
         super().__init__(task, lambda data, size, rand: [torch.arange(len(data))], 1, rand)
         self._batch = batch
         self.last_batch: int | None = None
@@ -144,9 +145,11 @@ class ElasticTraining(Training):
         return self._make_batch(rank, step, size)
 
     def _make_batch(self, rank: int, step: int, size: int | Literal["full"]) -> Batch:
+        """Return a worker's batch for a step from the elastic sampler, ignoring `size`."""
         return Batch(self.cursor.slice(rank, step), self._sizes[rank], ("forward", rank, step), self.rand)
 
     def _batch_size(self, rank: int, size: int | Literal["full"]) -> int:
+        """Return the batch size that is currently assigned to a worker, ignoring `size`."""
         return self._sizes[rank]
 
     def divided_batch(self, rank: int, step: int, sizes: Sequence[int], drawn: Sequence[int]) -> Batch:

@@ -75,6 +75,7 @@ class SparseTraining:
     """Where gradients are computed."""
 
     def __init__(self, task: SparseTask, partition: Partition, size: int, rand: Rand) -> None:
+        """Shard the in-memory or streamed training data, and find the embedding rows that evaluation needs."""
         train = task.train
         self._shares = (
             DataShards(train, partition, size, rand) if isinstance(train, Data) else StreamShards(train, size)

@@ -36,6 +36,7 @@ class Sgd:
     epochs: int = 1
 
     def __post_init__(self) -> None:
+        """Check that `lr`, `batch` and `epochs` are positive."""
         if not 0 < self.lr < float("inf"):
             raise RecipeError(f"`lr` must be a positive number; got {self.lr}", "lr = 0.1")
         if self.batch is not None and self.batch < 1:

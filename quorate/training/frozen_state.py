@@ -38,6 +38,7 @@ class UndoneWrites(CallMode):
     """
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
+        """Index the watched tensors by storage, so that in-place writes can be detected and later undone."""
         super().__init__()
         self._tensors = {name: (each, each.data) for name, each in tensors.items() if _is_plain(each)}
         self._by_storage = dict[int, list[str]]()
@@ -89,6 +90,7 @@ class FrozenSamples:
     """
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
+        """Select the plain, contiguous frozen tensors whose entries are sampled to detect changes."""
         self._tensors = {name: each for name, each in tensors.items() if _is_plain(each) and each.is_contiguous()}
 
     def read(self) -> list[Tensor]:

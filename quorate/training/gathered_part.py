@@ -46,6 +46,7 @@ class GatheredPart:
     """
 
     def __init__(self, training: DividedTraining, number: int, names: Sequence[str], last: int, module: Chain) -> None:
+        """Wrap the named units as a one-part `ModelStage`, whose parameters are supplied for each pass."""
         self.names, self._number, self._training = names, number, training
         self._stage = ModelStage(training, {number: names}, last, module)
         self.layout = self._stage.layout

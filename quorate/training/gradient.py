@@ -89,6 +89,7 @@ class Objective(nn.Module):
         l2: float,
         distance_correlation: Mapping[str, float] | None = None,
     ) -> None:
+        """Combine a model with its loss and penalties, call custom `train` methods, and record all modules' modes."""
         super().__init__()
         self.model, self.loss, self.l2 = model, loss, l2
         self.no_peek = DistanceCorrelationLoss(model, distance_correlation) if distance_correlation else None
@@ -182,6 +183,7 @@ class Gradient:
         settings: TrainingSettings | None = None,
         buffer_factor: Callable[[Batch], float] | float | None = None,
     ) -> None:
+        """Bind the objective's parameters and buffers to the flat layout, and set up the backward pass."""
         self.objective, self.layout, self.data = objective, layout, data
         self.settings = settings or TrainingSettings()
         self.buffer_factors = 1.0 if buffer_factor is None else buffer_factor
@@ -285,6 +287,7 @@ class Gradient:
         self._probed = True
 
     def _copy_constant_buffers(self) -> dict[str, Tensor]:
+        """Return clones of the buffers that are not part of the flat parameter vector, by name."""
         return {name: each.clone() for name, each in self.objective.named_buffers() if name not in self._buffers}
 
     def _require_unchanged(self, buffers: Mapping[str, Tensor]) -> None:
@@ -514,6 +517,7 @@ class Gradient:
         return value, [gradient / scale for gradient in flat] if scale != 1 else flat
 
     def _loss(self, x: Any, y: Any, observer: Observer | None = None) -> Any:
+        """Run the model and its loss on a batch, in the configured precision."""
         return _compute_loss(self.objective, self.settings, x, y, observer)
 
     def buffer_factor(self, batch: Batch) -> float:
@@ -546,6 +550,7 @@ def report_failure() -> Iterator[None]:
 
 
 def _compute_loss(objective: Objective, settings: TrainingSettings, x: Any, y: Any, observer: Observer | None) -> Any:
+    """Run the objective on a batch, under autocast unless the configured precision is float32."""
     arguments = (x, y) if observer is None else (x, y, observer)
     if settings.precision == "float32":
         return objective(*arguments)

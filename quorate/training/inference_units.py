@@ -39,6 +39,7 @@ class InferenceUnits:
     """
 
     def __init__(self, model: nn.Module, task: Task) -> None:
+        """Split a trained model into units in evaluation mode, and check them against the model on test samples."""
         x, y = next(iter(task.test.batches(2)))
         if not isinstance(x, Tensor):
             raise RecipeError("this model takes several inputs, so it can't be divided", "`quorate serve` without --as")

@@ -16,6 +16,7 @@ class Fields(dict[str, Any]):
     """A dict with attribute access, which holds the attributes of an output object that is not a mapping."""
 
     def __getattr__(self, name: str) -> Any:
+        """Return the dict's item of this name, or raise `AttributeError`."""
         try:
             return self[name]
         except KeyError as error:
@@ -96,6 +97,7 @@ def take_rows(output: Any, rows: slice) -> Any:
 
 
 def _tensors(output: Any) -> list[Tensor]:
+    """Return all tensors in a nested output of mappings, tuples and lists, as a flat list."""
     if isinstance(output, Tensor):
         return [output]
     parts = output.values() if isinstance(output, Mapping) else output if isinstance(output, tuple | list) else ()

@@ -101,6 +101,7 @@ class Trial(ReductionMode):
     """An `Observer` that records the reductions in one batch's forward pass, and the provenance of its tensors."""
 
     def __init__(self, x: Any, y: Any, samples: int) -> None:
+        """Begin an empty record of a batch's reductions, and tag the batch's tensors as inputs or targets."""
         super().__init__()
         self.y, self.samples = y, samples
         self.seen = dict[Site, _Seen]()

@@ -95,6 +95,7 @@ class Weighting(ReductionMode):
     """
 
     def __init__(self, terms: Sequence[Term], y: Any, samples: int, whole: Normalizers | None) -> None:
+        """Compute the normaliser of each loss term from the targets `y` of one part of a batch, where possible."""
         super().__init__()
         self._terms, self._samples, self._whole = terms, samples, whole
         self._numbers = {term.site: number for number, term in enumerate(terms)}
@@ -192,6 +193,7 @@ class LossWeights:
             return None
 
         def count(_: Any, y: Any) -> tuple[float, ...]:
+            """Return the normaliser of each loss term, computed from the targets `y`."""
             return tuple(Weighting(terms, y, 1, None).counts)
 
         first = count(*self._read[0])

@@ -119,6 +119,7 @@ class _Mean:
     """Accumulates a loss or metric as a weighted mean of its values on chunks of outputs."""
 
     def __init__(self, measure: Measure, is_loss: bool) -> None:
+        """Begin an empty running mean of a loss or metric, and detect whether the loss is a sum or a custom one."""
         self._measure, self._sum, self._weight = measure, 0.0, 0.0
         self._adds_up = is_loss and is_sum(measure)
         self.may_be_padded = is_loss and not (measure is own_loss or unwrap_loss(measure) or _is_mean(measure))
@@ -188,4 +189,5 @@ def _compute_padded_loss(loss: Measure, pieces: Sequence[tuple[Any, Tensor]], pa
 
 
 def _describe_error(error: BaseException) -> str:
+    """Return a Quorate error's problem without its hint, or a description of any other exception."""
     return error.problem if isinstance(error, QuorateError) else describe_exception(error)

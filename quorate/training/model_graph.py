@@ -160,6 +160,7 @@ class _Tracer(fx.Tracer):
     """
 
     def __init__(self, example: Any, entered: Collection[str]) -> None:
+        """Store the example inputs, and the names of the submodules to trace into (`entered`)."""
         super().__init__()
         self._entered, self._computing = entered, False
         several = example if isinstance(example, tuple) else (example,)
@@ -167,23 +168,29 @@ class _Tracer(fx.Tracer):
         self._by_name = isinstance(example, Mapping)
 
     def create_args_for_root(self, root_fn: Any, is_module: bool, concrete_args: Any = None) -> tuple[Any, list[Any]]:
+        """Create a placeholder for each example input; return a function that calls the model on them."""
         given = {name: self.create_proxy("placeholder", name, (), {}) for name in self._inputs}
 
         def forward(model: nn.Module) -> Any:
+            """Call the model on the placeholders, by keyword if the example input is a mapping."""
             return root_fn(model, **given) if self._by_name else root_fn(model, *given.values())
 
         return forward, [self.root]
 
     def is_leaf_module(self, m: nn.Module, module_qualified_name: str) -> bool:
+        """Treat every module as a leaf, except `nn.Sequential` and the modules that are named in `entered`."""
         return not isinstance(m, nn.Sequential) and module_qualified_name not in self._entered
 
     def call_module(self, m: nn.Module, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Record a module's call, or run the module directly while a node is being evaluated."""
         return forward(*args, **kwargs) if self._computing else super().call_module(m, forward, args, kwargs)
 
     def getattr(self, attr: str, attr_val: Any, parameter_proxy_cache: dict[str, Any]) -> Any:
+        """Trace an attribute access, or return the real value while a node is being evaluated."""
         return attr_val if self._computing else super().getattr(attr, attr_val, parameter_proxy_cache)
 
     def create_node(self, kind: str, target: Any, *args: Any, **named: Any) -> fx.Node:
+        """Create a graph node, evaluate it on the "meta" device, and store the value in `node.meta`."""
         node = super().create_node(kind, target, *args, **named)
         self._computing = True
         try:
@@ -207,6 +214,7 @@ class _Tracer(fx.Tracer):
         return node.target(*args, **kwargs) if callable(node.target) else None
 
     def to_bool(self, obj: fx.Proxy) -> bool:
+        """Return the truth of a proxy's example value; raise `Untraceable` if that value is a tensor."""
         value = obj.node.meta[_VALUE]
         if isinstance(value, Tensor):
             raise Untraceable(
@@ -216,6 +224,7 @@ class _Tracer(fx.Tracer):
         return bool(value)
 
     def iter(self, obj: fx.Proxy) -> Iterator[Any]:
+        """Iterate over a proxy of a non-tensor sequence by indexing, using the length of its example value."""
         value = obj.node.meta[_VALUE]
         if isinstance(value, Tensor):
             return super().iter(obj)
@@ -229,6 +238,7 @@ def _attribute(model: nn.Module, path: str) -> Any:
 
 
 def _is_layer(node: fx.Node) -> bool:
+    """Return whether a graph node is the call of a submodule."""
     return node.op == "call_module"
 
 

@@ -47,6 +47,7 @@ class GradientSum:
     """
 
     def __init__(self, layout: Layout, like: Tensor) -> None:
+        """Allocate a flat buffer for accumulating gradients, with a view for each parameter."""
         self.flat = empty_sum(like)
         self.views = layout.parameters.views(self.flat[: layout.parameters.numel])
         self.parameters = list[nn.Parameter]()
@@ -78,22 +79,36 @@ class UnitSource(Protocol):
     """The interface that builds a stage's units: a `DividedTraining`, or one worker's shard of its layers."""
 
     @property
-    def gradient(self) -> Gradient: ...
+    def gradient(self) -> Gradient:
+        """The `Gradient` object of the whole model, which holds the task's objective."""
+        ...
 
     @property
-    def device(self) -> torch.device: ...
+    def device(self) -> torch.device:
+        """The device on which the units compute."""
+        ...
 
     @property
-    def tied(self) -> Mapping[str, str]: ...
+    def tied(self) -> Mapping[str, str]:
+        """Parameters that are tied to one in an earlier unit, as alias -> original name in the state dict."""
+        ...
 
-    def build(self, names: Collection[str]) -> Chain: ...
+    def build(self, names: Collection[str]) -> Chain:
+        """Build the named units with their initial parameters, as one module."""
+        ...
 
-    def layout_of(self, names: Collection[str]) -> Layout: ...
+    def layout_of(self, names: Collection[str]) -> Layout:
+        """Return the flat layout of the parameters of the named units."""
+        ...
 
-    def unit(self, part: Chain, name: str) -> nn.Module: ...
+    def unit(self, part: Chain, name: str) -> nn.Module:
+        """Return the named unit from a model part that `build` has returned."""
+        ...
 
     @property
-    def unit_of(self) -> Mapping[str, str]: ...
+    def unit_of(self) -> Mapping[str, str]:
+        """A mapping from the state dict name of each parameter and buffer to the name of its unit."""
+        ...
 
 
 class ModelStage:
@@ -108,6 +123,7 @@ class ModelStage:
     def __init__(
         self, training: UnitSource, parts: Mapping[int, Sequence[str]], last: int, module: Chain | None = None
     ) -> None:
+        """Build the units of this worker's parts unless `module` is given, and tie their shared parameters."""
         names = [unit for part in sorted(parts) for unit in parts[part]]
         self._training, self._last, self._objective = training, last, training.gradient.objective
         self.module, self._names = module or training.build(names), dict(parts)

@@ -30,6 +30,7 @@ def note_evaluation_mode(task: Task, model: nn.Module) -> Task:
 
 
 def _is_trained_in_evaluation_mode(module: nn.Module) -> bool:
+    """Return whether a trainable module and one of its batch norm or dropout layers are in evaluation mode."""
     if module.training or not any(each.requires_grad for each in module.parameters()):
         return False
     parts = [each for each in module.modules() if each is not module and not each.training]

@@ -96,6 +96,7 @@ class Optimizer:
             raise RecipeError(f"`clip_norm` must be positive; got {self.clip_norm}", "clip_norm = 1.0")
 
     def __post_init__(self) -> None:
+        """Validate the optimizer's name and settings, if necessary by a trial step on a dummy parameter."""
         self._require_positive_clip_norm()
         if self.name.lower() in _UNSUPPORTED:
             raise RecipeError(f"optimizer `{self.name}` {_UNSUPPORTED[self.name.lower()]}", "use `sgd` or `adam`")
@@ -208,6 +209,7 @@ class Update:
 
     @cached_property
     def _by_frozen(self) -> dict[frozenset[str] | None, Self]:
+        """A cache of variants of this update, by the set of frozen parameter names in their layout."""
         return {}
 
     def __call__(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float = 1.0) -> tuple[Tensor, Tree]:

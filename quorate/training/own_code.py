@@ -49,9 +49,11 @@ class NoOptimizer(Optimizer):
         """Check nothing: there are no settings."""
 
     def build(self, parameters: Any) -> NoReturn:
+        """Raise an error instead of building an optimizer, because the task's own code trains the model."""
         refuse_steps()
 
     def update(self, layout: Layout) -> NoReturn:
+        """Raise an error instead of returning an `Update`, because the task's own code trains the model."""
         refuse_steps()
 
 

@@ -50,6 +50,7 @@ class OwnOptimizer(Optimizer):
     scheduler_interval: int = 1
 
     def __post_init__(self) -> None:
+        """Check that `scheduler_interval` is at least 1, skipping the base class's checks."""
         self._require_positive_clip_norm()
         if self.scheduler_interval < 1:
             raise RecipeError(
@@ -246,6 +247,7 @@ class OwnUpdate(Update):
         return state if _step_count(state) == step else {**state, _STEPS: torch.tensor(step)}
 
     def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> tuple[Tensor, Tree]:
+        """Step the user's optimizer on the flat parameters in place, with learning rates scaled by `factor`."""
         named, optimizer, _ = self._made
         steps, learnt = _step_count(state), branch(state, _GROUPS)
         groups = [
@@ -339,6 +341,7 @@ def _from_tensors(state: Tree) -> dict[str, Any]:
 
 
 def _step_count(state: Tree) -> int:
+    """Return the number of steps that an optimizer state records; 0 if the state has no counter."""
     return int(leaf(state, _STEPS)) if _STEPS in state else 0
 
 

@@ -171,6 +171,7 @@ def _trace_fake(task: Task, model: nn.Module, data: Data, samples: int, run: _Ru
     mode = FakeTensorMode(allow_non_fake_inputs=True)
 
     def make_fake(tensor: Tensor, rows: int | None = None) -> Tensor:
+        """Return a fake tensor of the same shape and dtype, with `rows` as its first dimension if given."""
         with mode:
             return torch.empty(tensor.shape if rows is None else (rows, *tensor.shape[1:]), dtype=tensor.dtype)
 
@@ -221,14 +222,17 @@ class _Pass(Allocations):
     """
 
     def __init__(self, factor: Callable[[Tensor], float], make_fake: Callable[[Tensor], Tensor] | None = None) -> None:
+        """Set up the tracking of a pass's allocations, scaling each tensor's size by `factor`."""
         super().__init__(self._weigh_tensor)
         self._factor, self._make_fake, self._created = factor, make_fake, 0
 
     def _weigh_tensor(self, tensor: Tensor, size: int) -> float:
+        """Count a new tensor's bytes, and return its estimated size for the requested batch."""
         self._created += size
         return size * self._factor(tensor)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run and track an operator, faking a huge result if possible; raise `_TooLarge` if a limit is exceeded."""
         if self.operators > _MOST_OPERATORS or (self._make_fake is None and self._created > _MOST_CREATED):
             raise _TooLarge
         if not types and _count_result(func, args) > _MOST_REAL // 8:  # such as a mask of all pairs of tokens

@@ -26,6 +26,7 @@ class RepeatedGradient(Gradient):
     """
 
     def __init__(self, gradient: Gradient, initial: Tensor) -> None:
+        """Wrap a `Gradient` with an empty cache of results, whose capacity depends on the model's size."""
         super().__init__(gradient.objective, gradient.layout, gradient.data, gradient.settings)
         self._gradient, self._initial = gradient, initial
         self.loss_weights = gradient.loss_weights

@@ -38,6 +38,7 @@ class ReplicatedBatches:
     """
 
     def __init__(self, gradient: Gradient, rand: Rand, samples: int) -> None:
+        """Put the first `samples` training samples into one shard, from which all workers draw the same batches."""
         self._gradient, self._rand, self._samples = gradient, rand, samples
         data = gradient.data
         self._shares = DataShards(Data(data.x[:samples], data.y[:samples], None, data.sampling_weights), iid, 1, rand)

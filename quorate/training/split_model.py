@@ -219,6 +219,7 @@ class JoinedParts:
     """
 
     def __init__(self, parts: Sequence[ModelPart]) -> None:
+        """Merge the parts' layouts and initial parameters into one flat vector, in the whole model's order."""
         found = [
             (whole, number, own, name, shape)
             for number, part in enumerate(parts)

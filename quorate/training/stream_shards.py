@@ -25,6 +25,7 @@ class StreamShards:
     """
 
     def __init__(self, stream: SampleStream, size: int) -> None:
+        """Divide the stream into `size` ranges of consecutive rows of nearly equal length, one for each worker."""
         if len(stream) < size:
             raise RecipeError(f"{size} workers can't share {len(stream)} training rows", f"workers = {len(stream)}")
         self._stream = stream

@@ -81,6 +81,7 @@ class Training:
     def __init__(
         self, task: Task, partition: Partition, size: int, rand: Rand, device: torch.device | str = "cpu"
     ) -> None:
+        """Shard the task's data among `size` workers, and build the model, its flat layout and its `Gradient`."""
         self._shares = DataShards(task.train, keep_groups(partition, task), size, rand)
         self.task, self.size, self.rand = task, size, rand
         self.samples = len(task.train)
@@ -261,6 +262,7 @@ class Training:
         return self._make_batch(rank, step, size)
 
     def _make_batch(self, rank: int, step: int, size: int | Literal["full"]) -> Batch:
+        """Return the `Batch` with a worker's sample indices and random stream for a step."""
         return Batch(
             self._shares.indices(rank, step, size), self._batch_size(rank, size), ("forward", rank, step), self.rand
         )
@@ -300,6 +302,7 @@ class Training:
         return last[2]
 
     def _batch_size(self, rank: int, size: int | Literal["full"]) -> int:
+        """Return the requested batch size, capped at the size of the worker's shard; "full" means the shard."""
         return self._sizes[rank] if size == "full" else min(size, self._sizes[rank])
 
     def divided_batch(self, rank: int, step: int, sizes: Sequence[int], drawn: Sequence[int]) -> Batch:

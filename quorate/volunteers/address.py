@@ -25,6 +25,7 @@ class JoinAddress(NamedTuple):
     code: str
 
     def __str__(self) -> str:
+        """Format the address as HOST:PORT/CODE."""
         return f"{format_address(self.host, self.port)}/{self.code}"
 
 

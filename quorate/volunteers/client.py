@@ -94,6 +94,7 @@ class Contribution:
             self.computed += self.ended - start
 
     def __str__(self) -> str:
+        """Describe the number of contributed samples and, if known, the fraction of time spent computing."""
         samples = f"{self.samples:,.0f} samples"
         if self.began is None or not self.updates:
             return samples
@@ -148,6 +149,7 @@ def join(
 
 
 def _require_version(offer: messages.Offer) -> None:
+    """Raise `RunError` unless the server's enrolment and training protocol versions equal this client's."""
     if (offer.protocol, offer.training_protocol) != (messages.PROTOCOL, TRAINING_PROTOCOL):
         raise RunError(
             f"the server uses a different protocol: it runs quorate {offer.quorate[:40]}, and this is {VERSION}",
@@ -219,6 +221,7 @@ def _make_progress_logger(file: messages.DataFile, log: Log) -> Callable[[int], 
     last = time.monotonic()
 
     def report(there: int) -> None:
+        """Log the number of bytes downloaded so far, unless the last report was too recent."""
         nonlocal last
         if time.monotonic() - last >= _REPORT_SECONDS:
             last = time.monotonic()
@@ -294,6 +297,7 @@ def _saved_name(home: Path) -> str:
 
 
 def _describe_threads(settings: VolunteerSettings) -> str:
+    """Return the configured number of threads as text, such as "one thread" or "4 threads"."""
     return "one thread" if settings.threads == 1 else f"{settings.threads} threads"
 
 
@@ -344,6 +348,7 @@ def _deduplicate_log(log: Log) -> Log:
     last = ""
 
     def add(text: str) -> None:
+        """Log a line unless it equals the previous line."""
         nonlocal last
         if text != last:
             log(text)
@@ -357,6 +362,7 @@ def _make_update_counter(contribution: Contribution, log: Log) -> Callable[[Mapp
     last = -_REPORT_SECONDS
 
     def count_update(numbers: Mapping[str, float]) -> None:
+        """Add an accepted update and its samples to the contribution, and periodically log the total."""
         nonlocal last
         contribution.samples += numbers.get("samples", 0.0)
         contribution.updates += 1

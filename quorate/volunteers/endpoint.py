@@ -76,6 +76,7 @@ class EnrolmentEndpoint:
     _document: dict[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        """Create the enroller, connect its register to the server, and serialize the offer for volunteers."""
         self._metrics = credits.RecordedMetrics(metrics_path(self.where, 0))
         self._places = VolunteerPlaces(self.server, self.hold, fixed=bool(self.recipe.privacy.secure_aggregation))
         self._enroller = Enroller(self.identity.folder, self.recipe.workers, self._places)
@@ -138,6 +139,7 @@ class EnrolmentEndpoint:
             return self._document
 
     def _status_and_exclusions(self) -> tuple[Status, Mapping[int, str]]:
+        """Return the server's status, and the reason for each exclusion by client number."""
         return self.server.status(), self.server.places.exclusions()
 
     def _build_document(self, status: Status, exclusions: Mapping[int, str]) -> dict[str, Any]:
@@ -151,4 +153,5 @@ class EnrolmentEndpoint:
 
 
 def _json_answer(message: BaseModel) -> Answer:
+    """Serialize a message as an HTTP response of type `application/json`."""
     return Answer("application/json", message.model_dump_json().encode())

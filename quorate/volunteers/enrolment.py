@@ -41,6 +41,7 @@ class Enroller:
     """
 
     def __init__(self, folder: Path, size: int, places: VolunteerPlaces, per_hour: int = PER_HOUR) -> None:
+        """Load the register of volunteers from `folder`, and set up the hourly rate limit for enrolments."""
         self._folder, self._size, self._places = folder, size, places
         self._rate, self._lock = RateLimit(per_hour, 3600.0), threading.Lock()
         self.register = Register(folder)
@@ -141,6 +142,7 @@ class Enroller:
         return None
 
     def _require_not_excluded(self, volunteer: Volunteer | None, registry: Registry) -> None:
+        """Raise `RunError` if a known volunteer was excluded by the server or has a revoked client number."""
         if volunteer is not None:
             reason = volunteer.exclusion(self._places.exclusions(), _revoked_numbers(registry))
             if reason is not None:
@@ -188,10 +190,12 @@ class Enroller:
 
 
 def _revoked_numbers(registry: Registry) -> set[int]:
+    """Return the client numbers that the registry marks as revoked."""
     return {number for number, client in enumerate(registry.clients) if client.state == "revoked"}
 
 
 def _exclusion_error(why: str) -> RunError:
+    """Return a `RunError` that tells a volunteer the reason for its exclusion."""
     return RunError(f"this volunteer is excluded: {why}")
 
 

@@ -39,6 +39,7 @@ class EnrolmentClient:
     """
 
     def __init__(self, address: JoinAddress) -> None:
+        """Fetch the federation's CA certificate from the server, and create a TLS context that trusts only it."""
         self.address = address
         self.authority = self._fetch_authority()
         """The federation's certificate authority, PEM."""
@@ -120,6 +121,7 @@ class EnrolmentClient:
             connection.close()
 
     def _request(self, tls: ssl.SSLContext, method: str, path: str, body: bytes | None = None) -> bytes:
+        """Send an HTTPS request and return the response's body; raise an error if it is refused or too long."""
         response, connection = self._open(tls, method, path, body)
         try:
             content = response.read(MAX_ANSWER + 1)
@@ -136,6 +138,7 @@ class EnrolmentClient:
     def _open(
         self, tls: ssl.SSLContext, method: str, path: str, body: bytes | None = None, headers: Mapping[str, str] = {}
     ) -> tuple[http.client.HTTPResponse, http.client.HTTPSConnection]:
+        """Send an HTTPS request, and return the unread response together with its open connection."""
         connection = http.client.HTTPSConnection(*self.address[:2], context=tls, timeout=_TIMEOUT)
         try:
             connection.request(method, path, body, dict(headers))
@@ -151,6 +154,7 @@ class EnrolmentClient:
             raise self._unreachable_error(error) from error
 
     def _unreachable_error(self, error: Exception) -> RunError:
+        """Convert a connection failure to an `_Unreachable` error that names the server's address and the cause."""
         reason = (error.strerror if isinstance(error, OSError) else None) or str(error) or type(error).__name__
         return _Unreachable(
             f"no connection to {format_address(*self.address[:2])}: {reason}",

@@ -58,6 +58,7 @@ class _Handler(RequestHandler):
     error_statuses: ClassVar = {TooMany: HTTPStatus.TOO_MANY_REQUESTS, QuorateError: HTTPStatus.BAD_REQUEST}
 
     def route(self, method: str, path: str) -> None:
+        """Dispatch a GET or POST request, and send the route's content or file; refuse unknown paths with 404."""
         if method == "GET":
             answer = self.routes.get(path)
         else:
@@ -70,10 +71,12 @@ class _Handler(RequestHandler):
             self.send(HTTPStatus.OK, answer.kind, answer.content)
 
     def refuse(self, refused: Refused) -> None:
+        """Send an error response with the refusal's status, and its problem and hint as JSON."""
         refusal = Refusal(error=refused.problem[:2000], hint=refused.hint and refused.hint[:2000])
         self.send(refused.status, "application/json", refusal.model_dump_json().encode())
 
     def length_refusal(self, length: str | None) -> Refused:
+        """Return the 400 error for a request whose Content-Length is missing, invalid or too large."""
         problem = f"a request must state its length, at most {MAX_REQUEST} bytes"
         return Refused(HTTPStatus.BAD_REQUEST, problem, "Content-Length: N")
 

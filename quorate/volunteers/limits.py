@@ -29,6 +29,7 @@ class RateLimit:
     """
 
     def __init__(self, most: int, seconds: float, clock: Callable[[], float] = monotonic) -> None:
+        """Allow each address at most `most` events within any window of `seconds` seconds."""
         self.most, self.seconds, self._clock = most, seconds, clock
         self._events: dict[str, deque[float]] = {}
         self._lock = threading.Lock()

@@ -41,6 +41,7 @@ def _summary_facts(document: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _format_count(samples: float) -> str:
+    """Format a sample count with thousands separators, or in scientific notation from 1e13 on."""
     return f"{samples:,.0f}" if samples < 1e13 else f"{samples:.1e}"
 
 

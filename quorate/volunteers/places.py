@@ -38,6 +38,7 @@ class VolunteerPlaces:
         """Give newly registered clients their numbers, replacing any previous holders."""
 
         def hand_over() -> None:
+            """Assign each registration's client number to its new holder on the server."""
             for registration in registrations:
                 self.server.places.hand_over(registration)
 

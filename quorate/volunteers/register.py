@@ -87,6 +87,7 @@ class Register:
     """
 
     def __init__(self, folder: Path) -> None:
+        """Load the volunteers from `folder`, reconcile them with the client registry, and save any changes."""
         self._folder, self.volunteers = folder, read(folder)
         """All volunteers, in the order of their last enrolment."""
         registry = client_registry.read(folder)

@@ -104,6 +104,7 @@ class FailureDetector:
         observed: Callable[[], None] = lambda: None,
         requests_to_join: Callable[[], bool] = lambda: True,
     ) -> None:
+        """Poll the coordinator's store once, then start the detector's background thread."""
         self._store, self._name, self._observed, self._requests_to_join = store, name, observed, requests_to_join
         self._announced, self._announcements, self._next_announcement = "", 0, 0.0
         self.finished = False

@@ -102,6 +102,7 @@ class Coordinator:
     """
 
     def __init__(self, host: str, minimum: int) -> None:
+        """Start a torchft lighthouse and a `TCPStore` on free ports of `host`, for at least `minimum` workers."""
         server = _import_torchft().LighthouseServer
         try:
             self._lighthouse = server(
@@ -157,6 +158,7 @@ class Membership:
         present: bool = True,
         log: Callable[[str], None] = lambda text: None,
     ) -> None:
+        """Register this worker with the coordinator at `address`, and start the heartbeat thread."""
         self.address, self.batch, self.host = address, batch, socket.gethostname()
         self.store, self.detector_store = connect(address), connect(address)
         try:
@@ -180,6 +182,7 @@ class Membership:
         self._thread.start()
 
     def _send_heartbeats(self) -> None:
+        """Send heartbeats to the lighthouse until stopped, except while absent or unable to observe the run."""
         while not self._stop.is_set():
             sent = time.monotonic()
             # A worker that can't observe that the others continue without it must not delay them by its heartbeats.

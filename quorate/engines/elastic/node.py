@@ -104,6 +104,7 @@ class ElasticNode(ProcessNode):
         trace: Trace,
         timeout: float = 300.0,
     ) -> None:
+        """Set up this process's node for one membership epoch, starting at the last committed step."""
         super().__init__(trace=trace, timeout=timeout)
         self.message_timeout = duration(timeout)
         self._membership, self._detector, self._view, self._data = membership, detector, view, data
@@ -140,6 +141,8 @@ class ElasticNode(ProcessNode):
         record: Callable[[float], None] | None = None,
         members: Sequence[int] | None = None,
     ) -> Work[T]:
+        """Start a communication call after checking the epoch, and time its waits for the failure detector."""
+
         def begin_timed() -> _TimedWork:
             """Start the call, recording its waiting time for the failure detector."""
             self.check_epoch()
@@ -159,9 +162,11 @@ class ElasticNode(ProcessNode):
         return connected
 
     def require_alive(self, ranks: Sequence[int]) -> None:
+        """Raise if the membership epoch has ended, regardless of `ranks`."""
         self.check_epoch()
 
     def require_running(self, ranks: Sequence[int]) -> None:
+        """Raise if the membership epoch has ended, regardless of `ranks`."""
         self.check_epoch()
 
     def _end_sends(self) -> None:

@@ -29,6 +29,7 @@ class Unreachable(RunError):
     """
 
     def __init__(self, address: str, refused: bool) -> None:
+        """Build the error for a coordinator that has ended (`refused`) or that can't be reached."""
         what = "has ended" if refused else "can't be reached"
         super().__init__(
             f"the coordinator of the elastic run at {address} {what}",
@@ -78,6 +79,7 @@ def with_timeout(seconds: float, function: Callable[[], T]) -> T:
     results: list[T | Exception] = []
 
     def call() -> None:
+        """Call the function, and append its result, or its `OSError` or `RuntimeError`, to `results`."""
         try:
             results.append(function())
         except (OSError, RuntimeError) as error:

@@ -123,6 +123,7 @@ class ElasticWorker:
     def __init__(
         self, settings: Settings, data: ShardedData, committed: CommittedState, recorder: ElasticRecorder
     ) -> None:
+        """Connect to the coordinator, and wait for the run's initial members."""
         self._settings, self._data, self.committed, self._recorder = settings, data, committed, recorder
         self._last_trace: tuple[Trace, Epoch] | None = None
         self._view: MembershipView | None = None
@@ -322,6 +323,7 @@ class ElasticWorker:
         self._absences, self._outside, self._returned = self._absences + 1, True, 0.0
 
     def _log_left_out(self, broken: Sequence[BrokenLink], left_out: list[str]) -> None:
+        """Log an event with the excluded workers and the broken network links."""
         self._detector.log_event({"left_out": left_out, "links": [str(link) for link in broken]})
 
     def _join(self, epoch: Epoch) -> ElasticNode:

@@ -47,6 +47,7 @@ class ClientAvailability:
     def __init__(
         self, size: int, cluster: Cluster, rand: Rand, availability: Availability | None = None, finishes: bool = False
     ) -> None:
+        """Combine the availability model with the cluster's faults, rejecting events that fail the server."""
         self._size, self._finishes = size, finishes
         self._presences: list[Presence] | None = None
         if availability is not None:
@@ -119,6 +120,7 @@ class ClientAvailability:
         return time
 
     def _is_available_at(self, client: int, time: float) -> bool:
+        """Return whether a client is present at `time` by the availability model, with no detected absence."""
         absent = any(each.detected <= time < each.end for each in self._absences.get(client, ()))
         return not absent and (self._presences is None or self._presences[client].present(time))
 

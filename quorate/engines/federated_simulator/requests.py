@@ -281,6 +281,7 @@ class RequestSimulator:
 
 
 def _rows_to_tensor(rows: Sequence[Sequence[float]], width: int) -> Tensor:
+    """Convert rows of numbers to a float64 tensor of shape (n, width), also if there are no rows."""
     return torch.tensor(rows, dtype=torch.float64).reshape(-1, width)
 
 
@@ -343,23 +344,28 @@ def requests_from_tree(tree: Tree) -> list[InFlightRequest]:
 
 
 def _broadcast_key(kind: str, round: int) -> str:
+    """Return the key "<kind>-<round>" that identifies a broadcast request."""
     return f"{kind}-{round}"
 
 
 def _message_to_tree(message: Message) -> Tree:
+    """Convert a message to a dict of its tensors keyed by position, with a marker if it is `Ragged`."""
     parts: dict[str, Tensor | Tree] = {str(place): tensor for place, tensor in enumerate(message)}
     return parts | {"ragged": torch.ones(1)} if isinstance(message, Ragged) else parts
 
 
 def _message_from_tree(tree: Tree) -> Message:
+    """Rebuild a message from the result of `_message_to_tree`, cloning its tensors."""
     names = sorted((name for name in tree if name != "ragged"), key=int)
     parts = tuple(leaf(tree, name).clone() for name in names)  # sums depend on where in memory a tensor begins
     return Ragged(parts) if "ragged" in tree else parts
 
 
 def _numbers_to_tree(numbers: Mapping[str, float]) -> Tree:
+    """Convert each named number to a float64 tensor of one element."""
     return {name: torch.tensor([value], dtype=torch.float64) for name, value in numbers.items()}
 
 
 def _numbers_from_tree(tree: Tree) -> dict[str, float]:
+    """Convert each named one-element tensor back to a float."""
     return {name: float(leaf(tree, name).item()) for name in tree}

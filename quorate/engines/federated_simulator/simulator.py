@@ -148,22 +148,27 @@ class FederationSimulator:
         return self._memories.get(client, {})
 
     def now(self) -> float:
+        """Return the simulated time in seconds."""
         return self._requests.clock
 
     def present(self) -> Sequence[int]:
+        """Return the clients that are available now, and neither busy nor excluded."""
         busy, excluded = self._requests.busy, self._excluded
         available = self._availability.available(self.now())
         return [client for client in available if client not in busy and client not in excluded]
 
     def gone(self) -> Collection[int]:
+        """Return the clients that are permanently excluded from the run."""
         return self._excluded
 
     def facts(self, client: int) -> Mapping[str, float]:
+        """Return a client's number of samples and, if the cluster specifies it, its memory size."""
         facts = {"samples": float(self._clients.samples(client, self._shards[client]))}
         memory = self._memory[client]
         return facts if memory is None else facts | {"memory": memory}
 
     async def arrivals(self, until: float) -> bool:
+        """Advance the clock until a client arrives or becomes idle; return False if none does by `until`."""
         requests = self._requests
         while True:
             busy = set(requests.busy)
@@ -176,12 +181,14 @@ class FederationSimulator:
                 return True
 
     def ask(self, clients: Sequence[int], request: Request) -> None:
+        """Send a request to those of the given clients that are not busy, and record it in the round log."""
         free = [client for client in clients if client not in self._requests.busy]
         for client in free:
             self._requests.send(client, request)
         self._rounds.record_request(free, request.bytes, request.kind)
 
     async def reply(self, until: float = inf) -> Reply | ClientFailure | None:
+        """Advance the clock to the next reply or client failure and return it; None if none comes by `until`."""
         requests = self._requests
         while not requests.inbox:
             if not requests.busy:
@@ -204,6 +211,7 @@ class FederationSimulator:
         return reply
 
     def _build_client_task(self, pending: InFlightRequest) -> ClientTask:
+        """Bundle a pending request with its client's persistent state and data shard."""
         client = pending.client
         return ClientTask(client, self.memory(client), pending.request, self._shards[client])
 
@@ -224,21 +232,25 @@ class FederationSimulator:
             each.result = result
 
     def accept(self, reply: Reply) -> None:
+        """Record a reply as accepted, and keep the client state that resulted from computing it."""
         self._memories[reply.client], _ = self._replies.pop((reply.client, reply.round, reply.kind))
         self._rounds.record_accepted(reply.client)
         self._on_accept(reply)
 
     def refuse(self, reply: Reply, why: str, malicious: bool = False, final: bool = False) -> None:
+        """Discard a reply and the resulting client state; if `final`, exclude the client permanently."""
         self._replies.pop((reply.client, reply.round, reply.kind), None)
         self._rounds.record_refused(reply.client, why, malicious, final)
         if final:
             self._excluded.add(reply.client)
 
     def leave_out(self, reply: Reply, why: str) -> None:
+        """Record why a reply is left out of the round, and call the `on_leave_out` callback."""
         self._rounds.record_left_out(reply.client, why)
         self._on_leave_out(reply)
 
     def acknowledge(self, reply: Reply) -> None:
+        """Record a reply as handled, without updating the client's persistent state."""
         del self._replies[reply.client, reply.round, reply.kind]
         self._rounds.record_acknowledged(reply)
 
@@ -255,12 +267,15 @@ class FederationSimulator:
         self._rounds.record_restart()
 
     def request(self, reply: Reply) -> Request | None:
+        """Return the request that a reply answers."""
         return self._replies[reply.client, reply.round, reply.kind][1]
 
     def secret(self) -> Rand:
+        """Return the server's private random generator, which a simulation derives from its seed."""
         return self._rand.fold("secret")
 
     def release(self, clients: Sequence[int], round: int) -> None:
+        """Cancel the clients' unfinished requests of a round; log stragglers except for secure aggregation."""
         busy = self._requests.busy
         stragglers = [client for client in clients if client in busy and busy[client].request.round == round]
         late = [client for client in stragglers if busy[client].request.kind not in SECURE_KINDS]
@@ -277,6 +292,7 @@ class FederationSimulator:
         return ()
 
     def restore(self, state: Tree) -> tuple[int, Tree]:
+        """Load client states and pending requests from the checkpoint; return its round and the server state."""
         self._round, state, own = self._recorder.restore(0, state, {})
         memories = branch(own, "memories")
         self._memories = {int(client): branch(memories, client) for client in memories}
@@ -301,6 +317,7 @@ class FederationSimulator:
         }
 
     def _load_secure_aggregation(self, state: Tree) -> None:
+        """Restore the secure aggregation backlog and any saved keys from a checkpoint's state."""
         load_backlog(branch(state, "backlog"), self.backlog, self._replies)
         if "keys" in state:
             keys = decode_json(leaf(state, "keys"))
@@ -329,6 +346,7 @@ class FederationSimulator:
         metrics: Mapping[str, float] | None = None,
         weights: Sequence[float] | None = None,
     ) -> None:
+        """Finish a round and pass it to the recorder, with the simulator's own state if a checkpoint is due."""
         self._round = round
         self._trace.end(self.size, self.now())
         self._rounds.finish_round(round, self.now(), state, used, weights)

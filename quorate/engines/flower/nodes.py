@@ -84,6 +84,7 @@ class Nodes:
     def __init__(
         self, grid: Any, limits: NodeLimits, size: int, path: Callable[[int, str], Path], log: Callable[[str], None]
     ) -> None:
+        """Set up empty tables of the Flower grid's nodes, their clients, open requests and replies."""
         self._grid, self._limits, self._size, self._path, self._log = grid, limits, size, path, log
         self.requests: dict[int, PendingRequest] = {}
         """Open requests, by client."""
@@ -101,6 +102,7 @@ class Nodes:
         return sorted(client for client in self._node if self._is_connected(client) and client not in self.requests)
 
     def _is_connected(self, client: int) -> bool:
+        """Return whether the client's Flower node was seen in the latest poll."""
         node = self._node.get(client)
         return node is not None and self._last_seen.get(node, -1.0) >= self._polled
 
@@ -191,6 +193,7 @@ class Nodes:
         return None
 
     def _push_unsent_requests(self) -> None:
+        """Push the unsent requests of connected clients to Flower, and fail those that Flower rejects."""
         unsent = [
             each
             for each in self.requests.values()
@@ -240,6 +243,7 @@ class Nodes:
         self.replies.append(stored_reply(request.client, reply, path))
 
     def _enforce_timeouts(self, now: float) -> None:
+        """Fail the open requests whose client has been disconnected, or has not replied, for too long."""
         settings = self._limits.settings
         for request in self.requests.values():
             if request.settled:

@@ -90,6 +90,7 @@ class FlowerServer(StoredRounds):
     # Called by the program; `Server` documents these methods.
 
     def present(self) -> Sequence[int]:
+        """Poll the Flower nodes, and return the clients that are available for a request."""
         self.nodes.poll()
         self._present = self._available_clients()
         return list(self._present)
@@ -99,12 +100,15 @@ class FlowerServer(StoredRounds):
         return [client for client in self.nodes.present() if client not in self._excluded]
 
     def gone(self) -> Collection[int]:
+        """Return the clients that are permanently excluded from the run."""
         return self._excluded
 
     def facts(self, client: int) -> Mapping[str, float]:
+        """Return the named numbers that a client has reported about itself, or an empty mapping."""
         return self.nodes.facts.get(client, {})
 
     async def arrivals(self, until: float) -> bool:
+        """Poll until the available clients differ from the last `present` result; return False at `until`."""
         while self._available_clients() == self._present:
             if self.now() >= until:
                 return False
@@ -116,6 +120,7 @@ class FlowerServer(StoredRounds):
         self.nodes.poll()
 
     def ask(self, clients: Sequence[int], request: Request) -> None:
+        """Store a request for the given clients, and send it through Flower to those for which it is new."""
         header, content = self._serialize_request(request)
         new = self._store.add_requests(clients, request.round, request.kind, header.id)
         self._round_log.record_request(new, request.bytes, request.kind)
@@ -149,6 +154,7 @@ class FlowerServer(StoredRounds):
         return self._last_broadcast[1:]
 
     async def reply(self, until: float = inf) -> Reply | ClientFailure | None:
+        """Poll for the next reply or client failure; return None at `until`, or if no request is open."""
         replies = self.nodes.replies
         while not replies:
             if not self.nodes.requests or self.now() >= until:
@@ -166,12 +172,14 @@ class FlowerServer(StoredRounds):
         return reply
 
     def accept(self, reply: Reply) -> None:
+        """Record a reply as accepted in the store and the round log, and as its client's last accepted reply."""
         stored = cast(StoredReply, reply)
         self._store.accept(stored)
         self._last_accepted[reply.client] = stored.id
         self._round_log.record_accepted(reply.client)
 
     def refuse(self, reply: Reply, why: str, malicious: bool = False, final: bool = False) -> None:
+        """Record a reply as refused and delete its file; if `final`, exclude the client permanently."""
         if final:
             self._store.exclude(reply.client, why)
             self._excluded.add(reply.client)
@@ -180,15 +188,18 @@ class FlowerServer(StoredRounds):
         cast(StoredReply, reply).path.unlink(missing_ok=True)
 
     def acknowledge(self, reply: Reply) -> None:
+        """Close the request that a reply answers, and delete the reply's file."""
         self._store.close_requests([reply.client], reply.round, reply.kind, "over")
         cast(StoredReply, reply).path.unlink(missing_ok=True)
 
     def forget(self, round: int) -> None:
+        """Discard a round's stored records and the cached broadcast, and log that the round restarts."""
         self._last_broadcast = None
         self._store.forget(round)
         self._round_log.record_restart()
 
     def request(self, reply: Reply) -> Request | None:
+        """Return the request that a reply answers, or None if it is no longer in memory."""
         request = self._requests.get(reply.client)
         return request if request is not None and request.round == reply.round else None
 
@@ -200,6 +211,7 @@ class FlowerServer(StoredRounds):
         self._round_log.record_stragglers([client for client in cancelled if open_kinds[client] not in SECURE_KINDS])
 
     def end_round(self, used: Sequence[Reply]) -> Mapping[str, Any]:
+        """Drop the cached broadcast and the requests that are no longer open; return an empty mapping."""
         self._last_broadcast = None
         self._requests = {client: each for client, each in self._requests.items() if client in self.nodes.requests}
         return {}

@@ -110,6 +110,7 @@ def _is_minimum(name: str) -> bool:
 
 
 def _format_limit(limit: float) -> str:
+    """Format a numeric limit, showing the largest float as "without limit"."""
     return "without limit" if limit == sys.float_info.max else f"{limit:g}"
 
 

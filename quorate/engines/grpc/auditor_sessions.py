@@ -75,10 +75,12 @@ class AuditorSessions:
     # Called by the program, in its own thread; `Auditors` documents these methods.
 
     def get_identity(self, client: int) -> bytes:
+        """Return the public key by which a client's auditor knows the client, waiting until it is reported."""
         self._wait_for(self._auditors[client], lambda: client in self._identities)
         return self._identities[client]
 
     def confirm(self, reply: Reply, request: Request, transcript: bytes) -> bool:
+        """Send a masked upload to its client's auditor, and block until it can return the auditor's verdict."""
         auditor, settings = self._auditors[reply.client], self._rules.settings
         upload = {name: reply.message(name) for name in (NAME, OPENING)}
         contents = Blob(request.tensors, settings.chunk), Blob(upload, settings.chunk)
@@ -188,6 +190,7 @@ class AuditorSessions:
         sessions = self._server.sessions
 
         def find_pending_audit() -> _Audit | None:
+            """Return the current audit if it awaits this auditor's verdict, or None."""
             audit = self._audit
             return audit if audit is not None and audit.auditor is auditor and audit.confirmed is None else None
 

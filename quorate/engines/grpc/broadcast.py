@@ -100,6 +100,7 @@ class ChunkCache:
     """
 
     def __init__(self, folder: Path) -> None:
+        """Create the cache's folder if it does not exist."""
         self.folder = folder
         folder.mkdir(parents=True, exist_ok=True)
 
@@ -130,6 +131,7 @@ class PartialRequest:
     """
 
     def __init__(self, header: RequestHeader, cache: ChunkCache) -> None:
+        """Allocate the request's file, copy verified chunks from the cache into it, and evict other cache files."""
         self.header = header
         name = hashlib.sha256(f"{header.bytes} {header.chunk} {header.chunks}".encode()).hexdigest()[:32]
         self._path = cache.folder / name

@@ -191,6 +191,7 @@ class FederationClient:
             self._last_contact = time.monotonic()
 
     def _reset_connection_state(self) -> None:
+        """Forget the gRPC call, the partly received request and the upload, and stop the download from peers."""
         self._call, self._partial, self._uploading = None, None, None
         self._peers.stop()
 
@@ -236,6 +237,7 @@ class FederationClient:
                 await asyncio.sleep(interval)
 
     async def _receive(self, call: Any, timeout: float | None = None) -> tuple[MessageHeader, memoryview]:
+        """Read the server's next message and return its header and content; raise if it is a refusal."""
         header, content = await read_message(call, (*FROM_SERVERS, *self._peers.expected), timeout)
         return self._raise_if_refused(header), content
 
@@ -259,6 +261,7 @@ class FederationClient:
         return self._store
 
     async def _dispatch_message(self, header: MessageHeader, content: memoryview) -> None:
+        """Handle a server message: begin a request, store a chunk, or upload, commit or drop the reply."""
         assert self._store is not None
         if isinstance(header, RequestHeader):
             await self._begin_request(header)
@@ -409,6 +412,7 @@ class FederationClient:
         call = self._call
 
         async def send() -> None:
+            """Send the header if the connection is still the same, and ignore a disconnection."""
             with suppress(ServerUnreachable):
                 if self._call is call:
                     await self._send(header)
@@ -418,6 +422,7 @@ class FederationClient:
         task.add_done_callback(self._uploads.discard)
 
     async def _send(self, header: MessageHeader, content: bytes | memoryview = b"") -> None:
+        """Write one message to the server under the write lock; raise `ServerUnreachable` if that fails."""
         async with self._write_lock:
             if self._call is None:
                 raise ServerUnreachable("not connected")

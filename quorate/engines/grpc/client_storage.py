@@ -39,6 +39,7 @@ class ClientStore:
     """
 
     def __init__(self, folder: Path) -> None:
+        """Set the paths of a client's state files in `folder`, and create its chunk cache."""
         self.folder = folder
         self._memory, self._next_memory = folder / "memory.safetensors", folder / "after.safetensors"
         self._header, self.content = folder / "offer.json", folder / "reply"

@@ -28,6 +28,7 @@ class Contributions:
         accepted: Iterable[Reply] = (),
         sender: Callable[[Reply], int] = lambda reply: reply.client,
     ) -> None:
+        """Start from each client's committed sample count, and add the samples of the accepted replies."""
         self._sender = sender
         self._committed = {int(client): float(samples) for client, samples in committed.items()}
         self._accepted: dict[tuple[int, int], float] = {}

@@ -128,10 +128,12 @@ async def control_server(identity: ServerIdentity, address: str, handlers: Contr
     """
 
     async def status(_: bytes, context: Any) -> bytes:
+        """Authenticate the caller as an operator, and return the run's status as JSON."""
         await _require_operator(identity, context)
         return to_json(handlers.status())
 
     async def stop(_: bytes, context: Any) -> bytes:
+        """Authenticate the caller as an operator, ask the run to stop, and return the operator's name as JSON."""
         name = await _require_operator(identity, context)
         handlers.stop()
         return json.dumps({"stopped_by": name}).encode()

@@ -36,6 +36,7 @@ class _SharedPort(grpc.GenericRpcHandler):  # type: ignore[misc]
     """
 
     def __init__(self, always: Mapping[str, Any]) -> None:
+        """Create a router of gRPC calls, with the handlers in `always` served regardless of the current run."""
         self.port = 0
         self._always, self._current = always, dict[str, Any]()
 

@@ -24,6 +24,7 @@ class Places:
     """
 
     def __init__(self, sessions: ClientSessions, store: ServerStore, violations: Mapping[str, int]) -> None:
+        """Restore each client number's count of earlier holders, and its holder's violations and exclusion."""
         self._sessions, self._store = sessions, store
         self._excluded = store.exclusions()
         self._former = {int(key): count for key, count in violations.items()}  # violations of clients without a place

@@ -69,6 +69,7 @@ def handler(identity: ServerIdentity, reply: Reply) -> Any:
     """Return the gRPC handler that answers questions; only clients of the federation are served."""
 
     async def answer(data: bytes, context: Any) -> bytes:
+        """Authenticate the client and answer its query about task settings as JSON, or return a refusal."""
         (pem,) = context.auth_context().get("x509_pem_cert", [b""])
         try:
             if len(data) > _BYTES:

@@ -49,6 +49,7 @@ def handler(identity: ServerIdentity) -> Any:
     """Return gRPC's handler of requests for new certificates."""
 
     async def renew(data: bytes, context: Any) -> bytes:
+        """Issue a new certificate to the calling client, and return it, or the reason for refusal, as JSON."""
         (pem,) = context.auth_context().get("x509_pem_cert", [b""])
         try:
             if len(data) > _BYTES:

@@ -61,6 +61,7 @@ _REASON = 150  # characters of the reason why one of them has ended
 
 
 def _registration(reply: Reply) -> int:
+    """Return the registration number of the client that sent a stored reply."""
     return cast(StoredReply, reply).registration
 
 
@@ -68,9 +69,11 @@ class Await:
     """A coroutine of the event loop whose result the program awaits in its own thread."""
 
     def __init__(self, start: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+        """Wrap a function that creates a coroutine for the event loop, to be awaited from the program's thread."""
         self.start = start
 
     def __await__(self) -> Generator[Await, Any, Any]:
+        """Yield this object to the program's driver, and return the coroutine's result that it sends back."""
         return (yield self)
 
 
@@ -179,16 +182,21 @@ class FederationServer(StoredRounds):
     # Called by the program, in its own thread; `Server` documents these methods.
 
     def present(self) -> Sequence[int]:
+        """Return the clients that are available for a request, and remember them for `arrivals`."""
+
         def present() -> list[int]:
+            """Store the list of available clients and return a copy; runs on the event loop."""
             self._present = self.sessions.present()
             return list(self._present)
 
         return self.on_loop(present)
 
     def gone(self) -> Collection[int]:
+        """Return the clients not to wait for: excluded, ended, refused, or disconnected for too long."""
         return self.on_loop(self.sessions.gone)
 
     def facts(self, client: int) -> Mapping[str, float]:
+        """Return a client's reported numbers plus its connection count and participant id; empty if none came."""
         session, participant = self.sessions.clients[client], self.participant(self._store.registration(client))
         own = {CONNECTIONS: float(session.connections)} | (
             {} if participant is None else {PARTICIPANT: float(participant)}
@@ -196,6 +204,7 @@ class FederationServer(StoredRounds):
         return {**session.facts, **own} if session.facts else {}
 
     async def arrivals(self, until: float) -> bool:
+        """Wait until the set of available clients changes; return False if the time `until` comes first."""
         return bool(await Await(lambda: self._wait_for_arrivals(until)))
 
     async def _wait_for_arrivals(self, until: float) -> bool:
@@ -232,6 +241,7 @@ class FederationServer(StoredRounds):
         return reasons
 
     def ask(self, clients: Sequence[int], request: Request) -> None:
+        """Store a request, and send it to those of the given clients that are available and have not replied."""
         broadcast = self._build_broadcast(request)
         available = self.on_loop(lambda: self.sessions.available(clients, broadcast))
         new = self._store.add_requests(available, request.round, request.kind, broadcast.header.id)
@@ -255,6 +265,7 @@ class FederationServer(StoredRounds):
             self.sessions.replies.append(failure)
 
     async def reply(self, until: float = inf) -> Reply | ClientFailure | None:
+        """Wait for the next reply or client failure and record it; None at `until`, or if none is expected."""
         reply: StoredReply | ClientFailure | None = await Await(lambda: self._next_reply(until))
         if isinstance(reply, ClientFailure):
             self._store.close_requests([reply.client], reply.round, None, "gone")
@@ -266,11 +277,13 @@ class FederationServer(StoredRounds):
         return reply
 
     async def _next_reply(self, until: float) -> StoredReply | ClientFailure | None:
+        """Wait on the event loop for a reply or failure and pop it; None at `until`, or if none is expected."""
         sessions = self.sessions
         await self._wait(lambda: bool(sessions.replies) or not sessions.expects_reply(), until)
         return sessions.replies.popleft() if sessions.replies else None
 
     def accept(self, reply: Reply) -> None:
+        """Store a reply as accepted, count its samples as the client's contribution, and notify the client."""
         stored = cast(StoredReply, reply)
         self._store.accept(stored)
         self._contributions.accept(stored)
@@ -278,6 +291,7 @@ class FederationServer(StoredRounds):
         self.on_loop(lambda: self.sessions.notify_accepted(stored))
 
     def refuse(self, reply: Reply, why: str, malicious: bool = False, final: bool = False) -> None:
+        """Discard a reply and notify its client; if `final`, exclude the client and its owner's other clients."""
         stored = cast(StoredReply, reply)
         if final:
             self._store.exclude(stored.registration, why)
@@ -291,6 +305,7 @@ class FederationServer(StoredRounds):
             self._exclude_participant(participant, f"client {reply.client} belongs to the same volunteer: {why}")
 
     def leave_out(self, reply: Reply, why: str) -> None:
+        """Record that a reply is not used in this round, and also report the reason in the server's log."""
         super().leave_out(reply, why)
         self._rules.log(Problem(f"round {self._done + 1}: the update of client {reply.client} is not used: {why}"))
 
@@ -304,6 +319,7 @@ class FederationServer(StoredRounds):
                 self.on_loop(partial(self.sessions.exclude, session, why))
 
     def acknowledge(self, reply: Reply) -> None:
+        """Close the request that a reply answers, notify the client of acceptance, and delete the reply's file."""
         stored = cast(StoredReply, reply)
         self._store.close_requests([reply.client], reply.round, reply.kind, "over")
         self._round_log.record_acknowledged(reply)
@@ -313,15 +329,18 @@ class FederationServer(StoredRounds):
         stored.path.unlink(missing_ok=True)
 
     def forget(self, round: int) -> None:
+        """Discard the requests, accepted replies and sample counts of a round that is being restarted."""
         self._last_broadcast = None
         self._store.forget(round)
         self._contributions.forget(round)
         self._round_log.record_restart()
 
     def request(self, reply: Reply) -> Request | None:
+        """Return the request that a reply answers, or None if the client's session no longer has it."""
         return self.on_loop(lambda: self.sessions.request(reply.client, reply.round))
 
     def release(self, clients: Sequence[int], round: int) -> None:
+        """Close the clients' requests of a round, and record the clients that were too late as stragglers."""
         self._last_broadcast = None
         self._store.close_requests(clients, round, None, "over")
         self._round_log.record_stragglers(
@@ -341,10 +360,12 @@ class FederationServer(StoredRounds):
         return not secure
 
     def restore(self, state: Tree, open_clients: Collection[int] = ()) -> tuple[int, Tree]:
+        """Return the last committed round and state; the clients with open requests are read from the store."""
         self._first_round, state = super().restore(state, {each.client for each in self._store.open_requests()})
         return self._first_round, state
 
     def end_round(self, used: Sequence[Reply]) -> Mapping[str, Any]:
+        """Log the round's protocol violations, and return the violation and sample counts to store with it."""
         self._last_broadcast = None
         for client, why in self.on_loop(self.sessions.take_violations):
             self._round_log.record_refused(client, why, malicious=True)
@@ -363,6 +384,7 @@ class FederationServer(StoredRounds):
         future: Future[T] = Future()
 
         def call() -> None:
+            """Call the function, and pass its result or exception to the waiting thread's future."""
             try:
                 future.set_result(function())
             except BaseException as error:

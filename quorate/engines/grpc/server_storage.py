@@ -100,6 +100,7 @@ class StoredReply:
         return registration(self.client, self.predecessors)
 
     def message(self, name: str) -> Message:
+        """Return the named tuple of tensors, memory-mapped from the reply's file."""
         return deserialize(self.specs, map_tensor(self.path, byte_ranges(self.specs)[1]))[name]
 
     def read_piece(self, name: str, start: int, out: Tensor) -> Tensor:
@@ -153,6 +154,7 @@ class PartialReply:
     """
 
     def __init__(self, header: ReplyHeader, part: Path, now: float) -> None:
+        """Open the partial file to resume the upload at `header.start`, and hash the bytes already stored."""
         self.header, self.part, self.last_progress = header, part, now
         stored = part.stat().st_size if part.exists() else 0
         if header.start > min(stored, header.bytes):
@@ -199,6 +201,7 @@ class PartialReply:
             await writing
 
     def _append(self, content: memoryview) -> None:
+        """Hash and write received bytes unless the file is closed, periodically starting write-back to disk."""
         with self._lock:
             if not self._file.closed:
                 self._digest.update(content)
@@ -357,6 +360,7 @@ class ServerStore:
     """
 
     def __init__(self, folder: Path, registrations: Iterable[int] = ()) -> None:
+        """Open or create the server's SQLite database and replies folder, and read the stored run state."""
         self._folder, self._replies = folder, folder / "replies"
         self._registrations = dict(enumerate(registrations))
         self._replies.mkdir(parents=True, exist_ok=True)
@@ -407,6 +411,7 @@ class ServerStore:
             self._db.close()
 
     def _flush_and_get_db(self) -> sqlite3.Connection:
+        """Wait for the pending background writes, then return the SQLite connection."""
         self.flush()
         return self._db
 
@@ -487,6 +492,7 @@ class ServerStore:
         return self._path(self.registration(client), id)
 
     def _path(self, registration: int, id: str) -> Path:
+        """Return the path of a reply's file, given its client's registration number and the reply's id."""
         return self._replies / f"{registration}-{id}"
 
     def checkpoint(self) -> ServerCheckpoint | None:
@@ -503,6 +509,7 @@ class ServerStore:
         return ServerCheckpoint(fields["round"], self._load_state(fields["state"]), fields["facts"])
 
     def _load_state(self, name: str) -> Tree:
+        """Load a state tree from the named file; on failure, raise an error with a hint about backups."""
         try:
             return load_tree(self._folder / name)
         except RunError as error:
@@ -595,10 +602,12 @@ class ServerStore:
         self._close_requests([self.registration(client) for client in clients], round, kind, state)
 
     def _close_requests(self, registrations: Iterable[int], round: int, kind: str | None, state: str) -> None:
+        """Set the clients' open or gone requests of a round to `state` in the background; None is any kind."""
         rows = [(state, registration, round, kind) for registration in registrations]
         update = "UPDATE asked SET state = ? WHERE client = ? AND round = ? AND kind = coalesce(?, kind)"
 
         def write() -> None:
+            """Update the state of the requests in the database, without syncing to disk."""
             with self._without_sync():
                 self._db.executemany(f"{update} AND state IN ('open', 'gone')", rows)
 
@@ -682,6 +691,7 @@ class ServerStore:
         fields = json.dumps({"round": round, "state": name, "facts": dict(facts)})
 
         def write() -> None:
+            """Commit the round in one transaction, then delete the files of used replies and of the previous state."""
             self._db.execute("BEGIN")
             with self._db:
                 self._db.execute("REPLACE INTO facts VALUES ('commit', ?)", (fields,))

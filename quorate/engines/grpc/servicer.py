@@ -62,6 +62,7 @@ class Servicer:
         session: ClientSession | None = None
 
         def count_sent_bytes(sent: int) -> None:
+            """Add sent bytes to the client's download counter, once the stream has a session."""
             if session is not None:
                 session.bytes_down += sent
 

@@ -178,6 +178,7 @@ class ClientSessions:
         now, settings = time.monotonic(), self._rules.settings
 
         def is_gone(session: ClientSession) -> bool:
+            """Return whether a client is excluded, ended, refused, or disconnected for longer than its grace period."""
             if self.is_excluded(session) or session.ended or session.refused:
                 return True
             grace = settings.reconnect_grace if session.last_seen is None else settings.absence
@@ -378,6 +379,7 @@ class ClientSessions:
             self._enforce_timeouts(time.monotonic())
 
     def _enforce_timeouts(self, now: float) -> None:
+        """Disconnect silent clients, fail overdue requests, and record stalled uploads as violations."""
         settings = self._rules.settings
         for session in self.clients:
             request, reply = session.request, session.reply

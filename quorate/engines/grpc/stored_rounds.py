@@ -29,33 +29,42 @@ class StoredRounds:
         facts: Callable[[], Mapping[str, Any]],
         clock: float,
     ) -> None:
+        """Set up a server's crash-safe round records, start its clock at `clock`, and draw a secret seed."""
         self.size, self._store, self._recorder, self._trace = size, store, recorder, trace
         self._round_log, self._facts, self._clock = round_log, facts, clock
         self._started, self._done = time.monotonic(), 0
         self._secret = Rand(secrets.randbits(62))
 
     def now(self) -> float:
+        """Return the run's elapsed seconds, including those before it was resumed."""
         return self._clock + time.monotonic() - self._started
 
     def secret(self) -> Rand:
+        """Return the server's private random generator, seeded from the operating system at startup."""
         return self._secret
 
     def note(self, name: str, text: str) -> None:
+        """Store a text under a name, so that it survives a crash of the server."""
         self._store.note(name, text)
 
     def noted(self, name: str) -> str | None:
+        """Return the text that `note` has stored under a name, or None."""
         return self._store.noted(name)
 
     def asked(self, round: int) -> Sequence[int]:
+        """Return the clients that were sent a request in the given round."""
         return self._store.requested_clients(round)
 
     def accepted(self) -> Sequence[Reply]:
+        """Return the stored replies that were accepted and that no committed round has used yet."""
         return self._store.accepted()
 
     def should_checkpoint(self, round: int) -> bool:
+        """Return True: the server's state is saved after every round."""
         return True
 
     def restore(self, state: Tree, open_clients: Collection[int] = ()) -> tuple[int, Tree]:
+        """Rebuild the round log and finish an interrupted commit; return the completed rounds and the state."""
         self._done, state, _ = self._recorder.restore(0, state, {})
         self._round_log.record_request(
             [client for client in self._store.requested_clients(self._done) if client not in open_clients], 0
@@ -70,6 +79,7 @@ class StoredRounds:
         return self._done, state
 
     def leave_out(self, reply: Reply, why: str) -> None:
+        """Record in the round log why a client's reply is not used."""
         self._round_log.record_left_out(reply.client, why)
 
     def end_round(self, used: Sequence[Reply]) -> Mapping[str, Any]:
@@ -85,6 +95,7 @@ class StoredRounds:
         metrics: Mapping[str, float] | None = None,
         weights: Sequence[float] | None = None,
     ) -> None:
+        """End a round: durably prepare its state first, then record its metrics and commit it."""
         more, stored = self.end_round(used), [cast(StoredReply, reply) for reply in used]
         records = {
             "loss": float(loss),

@@ -184,6 +184,7 @@ class ClientStream:
                 await self._write_rest()
 
     async def _write_rest(self) -> None:
+        """Write all queued messages, followed by the refusal if the stream was closed with one."""
         while self._messages:
             await self._context.write(self._messages.popleft())
         if self._closed.done():

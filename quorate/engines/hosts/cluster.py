@@ -66,6 +66,7 @@ class Host:
     """
 
     def __init__(self, name: str) -> None:
+        """Start the helper process on the named machine, over ssh unless it is local, and read its output."""
         self.name = name
         options = ["-o", "BatchMode=yes", "-o", f"ConnectTimeout={_CONNECTS}", "-o", f"ServerAliveInterval={_ALIVE}"]
         ssh = ["ssh", "-T", *options, "--", name, login_command(sys.executable)]
@@ -131,6 +132,7 @@ class Host:
             partial.unlink(missing_ok=True)
 
     def _read_errors(self) -> None:
+        """Read the remote process's standard error, keeping only the last lines after its start marker."""
         assert self._process.stderr is not None
         for line in self._process.stderr:
             text = line.decode(errors="replace").rstrip()

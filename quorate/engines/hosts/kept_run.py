@@ -30,6 +30,7 @@ class KeptRun:
     """
 
     def __init__(self, name: str) -> None:
+        """Validate a run's name, and set the paths under which this machine keeps the run's files."""
         if not NAME.fullmatch(name):
             raise ValueError(f"`{name}` is not a valid run name")
         self.folder = kept_runs_folder() / name

@@ -42,6 +42,7 @@ class Relay:
     def __init__(
         self, listening: socket.socket, token: str, machines: Collection[str], third: Address | None = None
     ) -> None:
+        """Start accepting TCP connections on the listening socket, to forward them between the run's machines."""
         self._token, self._machines, self._third = token, frozenset(machines), third
         self._sockets: list[socket.socket] = []
         self._serve(listening, self._handle_connection)
@@ -97,6 +98,7 @@ def _accept(listening: socket.socket, answer: Callable[[socket.socket], None]) -
     """Accept connections until the socket is closed, and handle each with `answer` in its own thread."""
 
     def run(connection: socket.socket) -> None:
+        """Handle one connection with `answer` and close it, ignoring network errors and malformed input."""
         with connection, suppress(OSError, ValueError, KeyError, TypeError):
             answer(connection)
 

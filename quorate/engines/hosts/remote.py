@@ -56,6 +56,7 @@ class Machine:
     """Serves the launching machine's requests, and supervises this machine's worker process."""
 
     def __init__(self) -> None:
+        """Create the idle handler of the launching machine's requests, with no worker process or relay yet."""
         self._writing = threading.Lock()
         self._run: subprocess.Popen[str] | None = None
         self._relay: Relay | None = None
@@ -151,6 +152,7 @@ class Machine:
             print(json.dumps(asked), file=run.stdin, flush=True)
 
         def wait() -> None:  # not in the threads that write, which block if the connection is silently lost
+            """Wait for the worker process to exit, then release the lock on its rank."""
             with held:
                 run.wait()
 
@@ -223,6 +225,7 @@ def _write(content: bytes) -> None:
 
 
 def _read_requests() -> Iterator[dict[str, Any]]:
+    """Yield each complete line of standard input, parsed as JSON."""
     for line in sys.stdin:
         if line.endswith("\n"):  # otherwise the connection was lost in its middle
             yield json.loads(line)
@@ -257,6 +260,7 @@ def _probe_peers(peers: dict[str, list[Any]]) -> dict[str, str | None]:
 
 
 def _torch_version() -> str:
+    """Return the installed version of torch without importing it, or "none"."""
     try:
         return version("torch")
     except PackageNotFoundError:

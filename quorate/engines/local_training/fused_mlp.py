@@ -25,6 +25,7 @@ class FusedMlp:
     """Holds the MLP parameters of n clients, and runs their local SGD steps as batched matrix products."""
 
     def __init__(self, mlp: Mlp, steps: Steps, rule: UpdateRule) -> None:
+        """Stack the clients' initial MLP parameters for batched SGD; a large first weight may stay unstacked."""
         self._mlp, self._steps, self._rule = mlp, steps, rule
         starts = [work.start for work in steps.works]
         self._shared = all(start is starts[0] for start in starts)
@@ -129,6 +130,7 @@ class FusedMlp:
             self._rule.add_correction(weight, parameter)
 
     def _update_bias(self, place: int, gradient: Tensor) -> None:
+        """Apply an in-place SGD step with weight decay and correction to the clients' biases of layer `place`."""
         bias, layer = self._biases[place], self._mlp.layers[place]
         if bias is not None and layer.bias is not None and self._rule.trains(layer.bias):
             bias = bias[: gradient.shape[0]]

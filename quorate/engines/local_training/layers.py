@@ -142,6 +142,7 @@ class Activation:
     """
 
     def __init__(self, functions: Sequence[nn.Module], z: Tensor) -> None:
+        """Apply the activation functions to `z` (a single ReLU in place), and store the output in `value`."""
         self._input: Tensor | None = None
         self._is_relu = len(functions) == 1 and type(functions[0]) is nn.ReLU
         if self._is_relu:

@@ -21,6 +21,7 @@ class BatchedLoss:
     """
 
     def __init__(self, loss: Loss, targets: Tensor) -> None:
+        """Wrap a loss, and detect whether it is cross-entropy on class labels, which has a hand-written path."""
         self._loss = loss
         labels = targets.dim() == 1 and targets.dtype == torch.int64 and len(targets) > 0
         self._classes = int(targets.max()) + 1 if labels and int(targets.min()) >= 0 and _is_cross_entropy(loss) else 0
@@ -67,6 +68,7 @@ class StepLosses:
     """
 
     def __init__(self, loss: BatchedLoss, y: Tensor, sizes: Sequence[Sequence[int]], scale: Tensor) -> None:
+        """Store the targets and batch sizes of several local steps, and allocate their loss values."""
         self._loss, self._y, self._sizes, self._scale = loss, y, sizes, scale
         self._values = scale.new_zeros(scale.shape[:2])
         self._one_hot = self._outputs = scale.new_empty(0)

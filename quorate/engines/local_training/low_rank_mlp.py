@@ -36,6 +36,7 @@ class LowRankUpdates:
     """
 
     def __init__(self, mlp: Mlp, start: Tensor, count: int, rule: UpdateRule) -> None:
+        """Create empty low-rank updates for `count` clients that all begin at the parameters `start`."""
         self.start, self.count = start, count
         self._mlp, self._rule = mlp, rule
         self._trains_weight = [rule.trains(layer.weight) for layer in mlp.layers]
@@ -51,6 +52,7 @@ class LowRankUpdates:
 
     @tensors.setter
     def tensors(self, tensors: tuple[list[Tensor], list[Tensor], Tensor]) -> None:
+        """Replace the stored per-layer gradients and inputs, and the per-client sums of squares."""
         self._gradients, self._inputs, self._squares = tensors
 
     def _allocate_rows(self, steps: Steps, width: int) -> Tensor:
@@ -166,6 +168,7 @@ class _GramMatrices:
         trains_weight: Sequence[bool] | None = None,
         trains_bias: Sequence[bool] | None = None,
     ) -> None:
+        """Allocate a zero Gram matrix for each layer and client, to be filled `b` rows per step."""
         self._rows, self._b = rows, b
         self._trains_weight = trains_weight or [True] * len(rows)
         self._trains_bias = trains_bias or [False] * len(rows)

@@ -47,6 +47,7 @@ def add_product(total: Tensor, left: Tensor, right: Tensor) -> Tensor:
 
 
 def _can_use_onednn(tensor: Tensor) -> bool:
+    """Return whether oneDNN is available and the tensor is float32 on the CPU."""
     return tensor.dtype == torch.float32 and tensor.device.type == "cpu" and has_onednn()
 
 

@@ -21,6 +21,7 @@ class OneByOne:
     """
 
     def __init__(self, gradient: Gradient) -> None:
+        """Create a trainer that trains clients sequentially with the given autograd gradient function."""
         self.gradient, self.data = gradient, gradient.data
 
     def __reduce__(self) -> tuple[Any, ...]:

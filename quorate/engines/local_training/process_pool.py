@@ -52,6 +52,7 @@ class PoolWorker:
     """
 
     def __init__(self, setup: SharedMessage) -> None:
+        """Start a worker process, and send it the setup message over a socket pair."""
         self._connection, other = socket.socketpair()
         command = [sys.executable, "-m", "quorate.engines.local_training.process_pool", str(other.fileno())]
         with other:
@@ -120,6 +121,7 @@ class ProcessPool:
     """
 
     def __init__(self, model: ChunkTrainer, count: int) -> None:
+        """Start `count - 1` worker processes that share the model and data; note a failure in `lost`."""
         self.model, self.lost = model, list[str]()
         self.workers: list[PoolWorker] = []
         try:

@@ -41,6 +41,7 @@ class _Pickler(pickle.Pickler):
         self._alive: list[object] = []  # so that no other object gets their ids
 
     def persistent_id(self, value: object) -> object:
+        """Assign a tensor an aligned location in shared memory and return it; return None for other values."""
         if not isinstance(value, Tensor):
             return None
         if id(value) not in self.places:
@@ -59,6 +60,7 @@ class _Unpickler(pickle.Unpickler):
         self._memory, self._tensors = memory, dict[object, Tensor]()
 
     def persistent_load(self, place: Any) -> Tensor:
+        """Return the tensor at a location in shared memory, mapping each location only once."""
         if place not in self._tensors:
             self._tensors[place] = _map_tensor(self._memory, place)
         return self._tensors[place]
@@ -73,6 +75,7 @@ class SharedMessage:
     """
 
     def __init__(self, content: object) -> None:
+        """Pickle an object, and write its tensors to a new shared-memory file."""
         file = io.BytesIO()
         self._pickler = _Pickler(file)
         self._pickler.dump(content)
@@ -106,6 +109,7 @@ class SharedMessage:
         return self
 
     def __exit__(self, *error: object) -> None:
+        """Close the shared-memory file."""
         os.close(self._memory)
 
 

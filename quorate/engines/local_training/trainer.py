@@ -53,6 +53,7 @@ class CohortTrainer:
     """The reasons why training fell back to one client after another; for the run's record."""
 
     def __post_init__(self) -> None:
+        """Set up the sequential fallback trainer; the compiled model and process pool are created later."""
         self._model: CompiledModel | None = None
         self._one_by_one = OneByOne(self.gradient)
         self._is_compiled = False
@@ -78,6 +79,7 @@ class CohortTrainer:
         return [result for result in results if result is not None]
 
     def _train_one_by_one(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError]:
+        """Train each client separately with autograd, and return each client's result or error."""
         results = self._train_chunks(self._one_by_one, [[work] for work in works])
         return [
             each
@@ -127,6 +129,7 @@ class CohortTrainer:
         return gradient.sequential or (None if self._model is not None else "the model is not a plain MLP")
 
     def _train_in_chunks(self, works: Sequence[LocalWork]) -> list[Trained | QuorateError]:
+        """Train groups of clients with similar work on the compiled model; return results in input order."""
         model = self._model
         assert model is not None
         sizes = [work.sizes for work in works]

@@ -84,6 +84,7 @@ class _Bucket:
     """The exchange and codec state of one of DDP's buckets, as long as it holds the same parameters."""
 
     def __init__(self, names: list[str], bucket: GradBucket, exchange: Exchange, pieces: Mapping[str, Tensor]) -> None:
+        """Build the layout and exchange of a DDP bucket, and assemble its codec state from per-parameter pieces."""
         flat = bucket.buffer()
         shapes = [parameter.shape for parameter in bucket.parameters()]
         self.names = names
@@ -167,6 +168,7 @@ class DdpHook:
         return self._names.setdefault(id(parameter), (number, parameter))[0]
 
     def _get_or_create_node(self, device: torch.device) -> ProcessNode:
+        """Return the hook's communication node, creating it on the default distributed store at first use."""
         if self._node is None:
             store = PrefixStore(f"quorate-hook-{next(_HOOKS)}", _get_default_store())
             self._node = ProcessNode(store=store, device=device)

@@ -49,6 +49,7 @@ class LocalGradients:
     """
 
     def __init__(self, on_read: Callable[[bool], None]) -> None:
+        """Store the callback that runs when a gradient marked as not yet exchanged is first read."""
         self.on_read = on_read
         self._classes: dict[type, type] = {}
         self._aliases: list[Tensor] = []

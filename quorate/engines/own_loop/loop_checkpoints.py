@@ -132,6 +132,7 @@ class LoopCheckpoints:
         self._model_hook.close()
 
     def _require_resumable(self) -> None:
+        """Raise `QuorateError` if the loop's training program does not support saving its state."""
         if (name := self._loops[0].name) not in RESUMABLE:
             raise QuorateError(
                 f"the state of `{name or 'this program'}` can't be saved in a loop",
@@ -163,9 +164,11 @@ class LoopCheckpoints:
         return loop_state.capture(loop, self._everyone.node.rank, self._everyone.node.size, own, with_optimizer)
 
     def _restore(self, loop: OptimizerLoop, saved: SavedState) -> None:
+        """Load a saved program state into the tensors of one optimizer's loop."""
         saved.restore(self._everyone, self._model.replicas, self._find_tensors(loop, loop.find_parameters()))
 
     def _add_to_state_dict(self, loop: OptimizerLoop, _: Any, state_dict: dict[str, Any]) -> None:
+        """Add the loop's state to the first parameter group of an optimizer's `state_dict`, unless sharded."""
         if not self._is_worth_keeping(loop):
             return
         if self._model.is_sharded:  # `torch.distributed.checkpoint` would take one process's state for that of all

@@ -157,6 +157,7 @@ class SavedState:
     """
 
     def __init__(self, state: Any, loop: OptimizerLoop) -> None:
+        """Parse a `loop.state_dict()`, checking its format version and that all listed tensors are present."""
         self._loop = loop
         try:
             self._header, self._tensors = json.loads(state["header"]), state["tensors"]

@@ -79,6 +79,7 @@ class OptimizerLoop:
         seed: int,
         before_exchange: Callable[[OptimizerLoop], None],
     ) -> None:
+        """Bind a distributed training program to one optimizer, without registering any hooks yet."""
         self.model, self.optimizer, self.statistics, self.program = model, optimizer, statistics, program
         self.training, self.name = LoopTraining(optimizer, weights, Rand(seed)), get_program_name(program)
         self.steps = 0
@@ -144,6 +145,7 @@ class OptimizerLoop:
         self._add_hooks(held.values())
 
     def _add_hooks(self, parameters: Collection[Tensor]) -> None:
+        """Replace the gradient hooks that mark gradients as local, and register the optimizer's step hooks once."""
         for handle in self._gradient_hooks:
             handle.remove()
         self._gradient_hooks.clear()
@@ -230,6 +232,7 @@ class OptimizerLoop:
             self._marks.mark(parameter.grad)
 
     def _has_placeholder(self, parameter: Tensor) -> bool:
+        """Return whether a parameter's `grad` is the zero tensor that stands in for a missing gradient."""
         return parameter.grad is not None and self._placeholders.get(id(parameter)) is parameter.grad
 
     def _remove_placeholders(self) -> None:
@@ -277,6 +280,7 @@ class OptimizerLoop:
             self._exchanged = True
 
     def _has_overflowed(self) -> bool:
+        """Return whether any local gradient contains an infinite or NaN entry."""
         gradients = (get_local(each.grad) for each in self._parameters if each.grad is not None)
         finite = [(each.coalesce().values() if each.is_sparse else each).isfinite().all() for each in gradients]
         return not all(finite)
@@ -360,6 +364,7 @@ class OptimizerLoop:
         return (args[0], lambda: loss, *args[2:]), kwargs
 
     def _after_step(self) -> None:
+        """Mark the gradients as not yet exchanged, and finish the step, after `optimizer.step()`."""
         self._exchanged = False
         self.finish_step()
 

@@ -81,6 +81,7 @@ class Overlap:
         rand: Rand | None = None,
         bucket_bytes: tuple[int, int] = (_FIRST, _OTHERS),
     ) -> None:
+        """Broadcast the model, and hook its parameters so that gradient buckets are averaged during backward."""
         self.node, self.weights, self.rand = node, weights, rand or Rand(0)
         self.step = 0
         self.seconds = Seconds((), 0.0, 0.0)
@@ -161,6 +162,7 @@ class Overlap:
         view = bucket.views[position]
 
         def on_gradient_ready(parameter: Tensor) -> None:
+            """Copy a parameter's weighted gradient into its bucket, and start the exchange if the bucket is full."""
             if self._paused:
                 return
             if not self._queued:
@@ -244,6 +246,7 @@ class RunningStatistics:
     """
 
     def __init__(self, model: nn.Module, node: ProcessNode, weight: float) -> None:
+        """Snapshot the model's floating-point buffers, to detect and average those that a forward pass changes."""
         self._node, self._weight = node, weight
         self._modules = [module for module in model.modules() if next(module.buffers(recurse=False), None) is not None]
         self._buffers = [buffer for buffer in model.buffers() if buffer.is_floating_point()]
@@ -287,6 +290,7 @@ class Bucket:
     def __init__(
         self, named: Sequence[tuple[str, nn.Parameter]], exchange: Exchange, weight: float, node: ProcessNode
     ) -> None:
+        """Allocate one flat gradient buffer with a view for each parameter, and initialize the exchange's state."""
         self.parameters = [parameter for _, parameter in named]
         first = self.parameters[0]
         self.layout = bucket_layout([(name, parameter.shape) for name, parameter in named], first.dtype)

@@ -60,6 +60,7 @@ class Tuning:
         trial: int = 12,
         link: LinkModel | None = None,
     ) -> None:
+        """Measure the link and the candidate codecs' costs, and apply an initial choice of codec per bucket."""
         self._overlap, self._fraction = overlap, fraction
         self._warm_up, self._trial = max(2, warm_up), max(6, trial) // 2
         self.candidates = tuple(candidates)

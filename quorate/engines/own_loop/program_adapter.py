@@ -26,10 +26,12 @@ class LoopRequest:
     """An awaitable for a computation of the loop: a gradient, or a step of the optimizer."""
 
     def __init__(self, is_update: bool, args: tuple[Any, ...]) -> None:
+        """Describe a request to the user's loop: an optimizer step if `is_update`, otherwise a gradient."""
         self.is_update, self.args = is_update, args
         self.result: tuple[Any, Any] | None = None
 
     def __await__(self) -> Generator[LoopRequest, None, Any]:
+        """Suspend the program until the user's loop has set the result, and return that result."""
         if self.result is None:
             yield self
         return self.result
@@ -63,6 +65,7 @@ class LoopNode:
     def __init__(
         self, process: ProcessNode, node: Node, training: LoopTraining, state: ProgramState, donates: bool
     ) -> None:
+        """Wrap a node so that a program's gradients and updates are computed by the user's training loop."""
         self._donates = donates
         self._process, self._node, self._training, self.state = process, node, training, state
         self._in_transit: list[Work[Any]] = []
@@ -71,15 +74,18 @@ class LoopNode:
         return getattr(self._node, name)
 
     def among(self, ranks: Sequence[int]) -> Any:
+        """Return a node for a subgroup of ranks that also leaves gradients and updates to the user's loop."""
         group: Any = self._node.among(ranks)
         return self if group is self._node else _LoopGroup(group, self.compute)
 
     def compute(self, function: Callable[..., Any], *args: Any, samples: float = 0, donate: bool = False) -> Any:
+        """Turn a gradient or update call into a request to the user's loop; pass other functions to the node."""
         if function == self._training.gradient or function is self._training.update_of_loop:
             return LoopRequest(function is self._training.update_of_loop, args)
         return self._node.compute(function, *args, samples=samples, donate=donate)
 
     def spawn(self, program: Coroutine[Any, Any, Any]) -> Work[Any]:
+        """Start a coroutine, and track it as in transit until its result is awaited."""
         started = self._process.spawn(program)
         work: Work[Any] = Work(lambda: self._in_transit.remove(work) or started.wait())  # type: ignore[func-returns-value]
         self._in_transit.append(work)
@@ -96,6 +102,7 @@ class LoopNode:
             work.wait()
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        """Return the step and the states held in memory, merged over the defaults and on the model's device."""
         initial, saved = self._training.initial(), self.state
 
         def copy_unless_donated(tensor: Tensor) -> Tensor:
@@ -117,6 +124,7 @@ class LoopNode:
     def commit(
         self, step: int, loss: float, shared: Tree, own: Tree, metrics: Mapping[str, float] | None = None
     ) -> None:
+        """Keep a finished step's program state in memory, and commit it to the process's node."""
         self.state = ProgramState(step, shared, own)
         self._process.commit(step, loss, shared, own, metrics)
 
@@ -125,6 +133,7 @@ class _LoopGroup:
     """A node for a subgroup of workers, which leaves gradients and updates to the user's loop."""
 
     def __init__(self, group: Node, compute: Callable[..., Any]) -> None:
+        """Wrap a subgroup's node, replacing its `compute` with the given function."""
         self._group, self.compute = group, compute
 
     def __getattr__(self, name: str) -> Any:
@@ -145,6 +154,7 @@ class LoopTraining:
     any_data: ClassVar[bool] = False
 
     def __init__(self, optimizer: torch.optim.Optimizer, weights: Sequence[float] | None, rand: Rand) -> None:
+        """Create the stand-in for `Training` that a program gets when the user's loop has the data."""
         self.weights, self.rand, self._optimizer = weights, rand, optimizer
         self.update_of_loop = _UpdateOfLoop()
         self.shares: Sequence[int] | None = None
@@ -157,9 +167,11 @@ class LoopTraining:
         self.layout, self._initial = layout, initial
 
     def initial(self) -> Tensor:
+        """Return the flat tensor of initial parameters."""
         return self._initial
 
     def batch(self, rank: int, step: int, size: Any) -> Batch:
+        """Return an empty placeholder batch, since the user's loop loads the data."""
         return Batch(torch.empty(0, dtype=torch.int64), 0, ("forward", rank, step), self.rand)
 
     def divided_batch(self, rank: int, step: int, sizes: Sequence[int], drawn: Sequence[int]) -> Batch:
@@ -172,6 +184,7 @@ class LoopTraining:
         return self.weights
 
     def gradient(self, *_: Any) -> Any:
+        """Raise if called: `LoopNode.compute` intercepts this method, and the user's loop computes the gradient."""
         raise AssertionError("the loop computes the gradients")
 
     async def average_optimizer(self, node: Node) -> None:
@@ -208,6 +221,7 @@ class LoopTraining:
         return float(self._optimizer.param_groups[0]["lr"])
 
     def update(self, _: Layout) -> _UpdateOfLoop:
+        """Return the placeholder that stands for a step of the user's optimizer."""
         return self.update_of_loop
 
 
@@ -215,7 +229,9 @@ class _UpdateOfLoop:
     """Stands in for `quorate.training.optimizer.Update`."""
 
     def __call__(self, *_: Any) -> Any:
+        """Raise if called: `LoopNode.compute` intercepts this object, and the user's optimizer does the update."""
         raise AssertionError("the loop's optimizer computes the updates")
 
     def at(self, _: int) -> _UpdateOfLoop:
+        """Return this same placeholder for every step."""
         return self

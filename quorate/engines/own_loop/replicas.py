@@ -25,6 +25,7 @@ def compute_checksum(tensors: Iterable[Tensor]) -> int:
 
 
 def _flatten(tensor: Tensor) -> Tensor:
+    """Return a tensor's values as a detached, dense, contiguous 1-D tensor."""
     dense = tensor.detach().to_dense().resolve_conj()
     return (
         dense.reshape(-1).contiguous() if dense.numel() > 1 else dense.new_empty(dense.numel()).copy_(dense.reshape(-1))
@@ -40,6 +41,7 @@ class Replicas:
     """
 
     def __init__(self, node: Any, device: torch.device) -> None:
+        """Store the node of the workers that hold copies of the same tensors, and the device to use."""
         self.node, self._device = node, device
 
     def gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:

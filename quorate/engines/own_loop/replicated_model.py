@@ -65,6 +65,7 @@ class ReplicatedModel:
     """
 
     def __init__(self, module: nn.Module, optimizers: Sequence[Optimizer], node: ProcessNode) -> None:
+        """Check that all processes have the same model, and find those that hold the same parameters or shards."""
         require_same_model(module)
         self.module, self._optimizers = module, optimizers
         ranks = find_replicas(module, node)

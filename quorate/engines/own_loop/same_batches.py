@@ -20,13 +20,16 @@ class _Hook:
     """A forward pre-hook that does nothing in copies of its model, such as a moving average's."""
 
     def __init__(self, record: Callable[[Any], None] | None = None) -> None:
+        """Create a forward pre-hook that passes a model's inputs to `record`, or does nothing if that is None."""
         self._record = record
 
     def __call__(self, _: nn.Module, args: Any, kwargs: Any) -> None:
+        """Pass the forward call's arguments to the `record` callback, if there is one."""
         if self._record is not None:
             self._record((args, kwargs))
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
+        """Drop the callback when pickled or copied, so that the hook does nothing in copies of the model."""
         return _Hook, ()
 
 
@@ -38,6 +41,7 @@ class FirstBatch:
     """
 
     def __init__(self, model: nn.Module, on_ddp: Callable[[DistributedDataParallel], None]) -> None:
+        """Register a hook that records the model's first inputs, to detect equal batches on all workers."""
         self._inputs: list[int] = []
         self._handle = None
         self._on_ddp = on_ddp

@@ -62,6 +62,7 @@ def _is_divided_otherwise(loader: DataLoader[Any]) -> bool:
 
 
 def _count_processes(sampler: DistributedSampler[Any]) -> int:
+    """Return the world size, or the sampler's `num_replicas` if torch.distributed is not initialized."""
     return dist.get_world_size() if dist.is_initialized() else sampler.num_replicas
 
 
@@ -80,6 +81,7 @@ class _SplitLoader:
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
+        """Yield this rank's share of each batch and tell the loops the sizes; outside a loop, whole batches."""
         if not ACTIVE.get():
             yield from self._loader
             return

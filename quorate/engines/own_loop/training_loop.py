@@ -70,6 +70,7 @@ class DistributedLoop:
         weights: Sequence[float] | None = None,
         seed: int = 0,
     ) -> None:
+        """Unwrap the model and optimizers, and attach the distributed program to each optimizer."""
         model, optimizers = unwrap_model(model), unwrap_optimizers(optimizer)
         require_disjoint(model, optimizers)
         self._node, self._model = node, ReplicatedModel(model, optimizers, node)
@@ -289,6 +290,7 @@ class DistributedLoop:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Unless an error occurred, check that step counts match and average the model; then always clean up."""
         # The programs are closed last: they may be in the next step already, and their messages for that step must
         # still arrive. A rank reaches the average only when it has received what the others have sent.
         with self._cleanup:

@@ -44,6 +44,7 @@ def unwrap_optimizers(given: Any) -> list[Optimizer]:
 
 
 def _unwrap_optimizer(optimizer: Any) -> Optimizer:
+    """Return the innermost wrapped optimizer; raise for LBFGS, `ZeroRedundancyOptimizer` or a non-optimizer."""
     for name in _INNER_OPTIMIZERS:
         inner = getattr(optimizer, name, None)
         if isinstance(inner, Optimizer) and inner is not optimizer:
@@ -77,6 +78,7 @@ def find_ddp_wrappers(model: nn.Module) -> list[DistributedDataParallel]:
 
 
 def _skip_synchronisation(wrapper: DistributedDataParallel, *_: Any) -> None:
+    """Turn off a DDP wrapper's own gradient all-reduce and buffer broadcast."""
     wrapper.require_backward_grad_sync = wrapper.require_forward_param_sync = False
 
 
@@ -107,8 +109,11 @@ def wrap_saving(accelerator: Any, context: Callable[[], AbstractContextManager[A
     before = {name: vars(accelerator).get(name) for name in _SAVING}
 
     def wrap(method: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap one of the accelerator's saving methods so that it runs inside `context()`."""
+
         @wraps(method)
         def save(*args: Any, **kwargs: Any) -> Any:
+            """Call the original saving method inside `context()`."""
             with context():
                 return method(*args, **kwargs)
 

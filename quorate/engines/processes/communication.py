@@ -47,6 +47,7 @@ T = TypeVar("T")
 
 
 def _block(work: Work[Any]) -> None:
+    """Wait for a `Work` to complete, discarding its result."""
     work.wait()
 
 
@@ -144,6 +145,7 @@ class Communication:
     supports_point_to_point: bool
 
     def _init_communication(self, worker: Worker, members: Sequence[int], tag_offset: int = 0) -> None:
+        """Bind the mixin to a worker and a group's ranks; only a group of all ranks may use shared memory."""
         self._worker, self._members, self._tag_offset = worker, members, tag_offset
         self.between_gpus = worker.between_gpus
         self._memory = one_machine.in_use() if len(members) == dist.get_world_size() else None
@@ -162,6 +164,7 @@ class Communication:
     # Messages between two workers: of tag 0 over the process group, of other tags over a connection of their own.
 
     def send(self, dst: int, message: Message, tag: int = GROUP_TAG) -> Work[None]:
+        """Start a send to rank `dst`: by the process group for `GROUP_TAG`, else by a point-to-point connection."""
         if not 0 <= dst < self.size:  # gloo would crash
             raise no_such_rank(self, "sends to", dst)  # type: ignore[arg-type]
         validate_ragged(message, tag)
@@ -197,6 +200,7 @@ class Communication:
             self._unawaited.thread.join(_CLOSE_TIMEOUT)
 
     def recv(self, src: int | None, like: Message, tag: int = GROUP_TAG) -> Work[tuple[int, Message]]:
+        """Start receiving from rank `src`, or any rank if None; the result is (source rank, message)."""
         if src is not None and not 0 <= src < self.size:
             raise no_such_rank(self, "receives from", src)  # type: ignore[arg-type]
         validate_ragged(like, tag)
@@ -229,11 +233,13 @@ class Communication:
         return "any rank" if src is None else f"rank {self._members[src]}"
 
     def _receive_from_itself(self) -> tuple[int, Message]:
+        """Return this rank and the oldest message that it sent to itself; raise if there is none."""
         if not self._to_itself:
             raise RunError(f"rank {self._worker.rank} waits for a message from itself that it has not sent")
         return self.rank, self._to_itself.popleft()
 
     def _send_to_peer(self, dst: int, message: Message, tag: int) -> Work[None]:
+        """Start sending a tagged message over the point-to-point connection to `dst`, and trace it."""
         worker, peer = self._worker, self._members[dst]
         connections, start = worker.connections(), worker.now()
         if dst == self.rank:
@@ -249,6 +255,7 @@ class Communication:
         worker.trace.record_send(worker.rank, peer, size, start, worker.now())  # here, as it may not be awaited
 
         def block() -> None:
+            """Wait for the send, converting the rank in a `Departed` error to this group's numbering."""
             with worker.waiting(describe_send(peer, tag)):
                 try:
                     wait()
@@ -258,6 +265,7 @@ class Communication:
         return Work(lambda: worker.trace.busy(worker.rank, "sending", start, worker.now()), block)
 
     def _receive_from_peer(self, src: int | None, like: Message, tag: int) -> Work[tuple[int, Message]]:
+        """Announce a tagged receive to the mailbox, and return a `Work` for the source rank and the message."""
         worker, peer = self._worker, None if src is None else self._members[src]
         connections, start, progress = worker.connections(), worker.now(), worker.progress
         connections.open()
@@ -265,6 +273,7 @@ class Communication:
         what = f"recv from {self._describe_source(src)} (tag {tag})"
 
         def receive() -> tuple[int, Message]:
+            """Poll the mailbox until the message arrives; raise on a deadlock, a departed peer or a timeout."""
             standstill: StandstillCheck | None = None
             step, since = progress[0], start
             while True:
@@ -318,6 +327,7 @@ class Communication:
         )
 
     def _start_all_reduce(self, tensor: Tensor) -> Any:
+        """Start an in-place sum over the group, through shared memory if possible, else by torch.distributed."""
         memory = self._memory
         if memory is not None and tensor.device.type == "cpu" and tensor.dtype in SUMMED and tensor.numel():
             return memory.all_reduce(tensor)
@@ -348,6 +358,7 @@ class Communication:
         return self._gather_over_group(message)
 
     def _gather_over_group(self, message: Message) -> Work[list[Message]]:
+        """Start an all-gather of equally sized messages through the process group, each packed into one tensor."""
         packed = pack(message)
         buffers = [torch.empty_like(packed) for _ in range(self.size)]
         return self._worker.start_call(
@@ -377,6 +388,7 @@ class Communication:
         group = self._process_group(device)
 
         def finish(_: Any) -> list[Message]:
+            """Split the received buffer into one message per rank, using this rank's own message unchanged."""
             parts = enumerate(received.split(coming))
             return [messages[rank] if rank == self.rank else split(part, like[rank]) for rank, part in parts]
 
@@ -418,6 +430,7 @@ class Communication:
         progress, start = self._worker.progress, self._worker.now()
 
         def complete() -> None:
+            """Collect every peer's message on the device and wait for the sends; raise if a peer has left."""
             try:
                 for rank, receive in receives.items():
                     gathered[rank] = Ragged(tensor.to(device) for tensor in receive.wait()[1])

@@ -31,6 +31,7 @@ def require_connections(store: Store, rank: int, size: int, host: str, timeout: 
     until, keys = time.monotonic() + timeout, [f"endpoint/{each}" for each in range(size)]
 
     def raise_on_timeout() -> None:
+        """Raise a `RunError` that lists the ranks that have not reported, if the deadline has passed."""
         if time.monotonic() > until:
             missing = [str(each) for each, key in enumerate(keys) if not store.check([key])]
             raise RunError(f"rank {rank} ({host}): no sign of rank {', '.join(missing)} within {timeout:g} seconds")

@@ -25,11 +25,13 @@ class Work(Generic[T]):
     """
 
     def __init__(self, finish: Callable[[], T], block: Callable[[], None] | None = None) -> None:
+        """Create a future from `block`, which waits for the call, and `finish`, which returns its result."""
         self._finish: Callable[[], T] | None = finish
         self._block = block
         self._result: T
 
     def __await__(self) -> Generator[Work[T], None, T]:
+        """Yield to the coroutine's driver if the call is unfinished, then block until its result is available."""
         if self._finish is not None:
             yield self
         return self.wait()
@@ -105,6 +107,7 @@ class StartedCoroutine(Generic[T]):
     result: T
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
+        """Run the coroutine up to its first await."""
         self._coroutine, self.ended = coroutine, False
         self._awaited: Work[Any]
         self._run(lambda: coroutine.send(None))
@@ -142,6 +145,7 @@ class _Deferred(threading.local):
     """The computations of one thread that have not started yet."""
 
     def __init__(self) -> None:
+        """Create this thread's empty queue of computations that have not started yet."""
         self.queue: deque[Work[Any]] = deque()
 
 
@@ -204,6 +208,7 @@ class CoroutineThreads:
             return completed_work(stop.value)
 
         def resume() -> T:
+            """Run the deferred computations, then drive the spawned coroutine to its end and return its result."""
             self.run_deferred()
             return drive(coroutine, awaited)
 
@@ -217,6 +222,7 @@ class CoroutineThreads:
         lock, results, errors = self._lock, [], []
 
         def run() -> None:
+            """Drive the background coroutine under the worker's lock, and store its result or exception."""
             with lock:
                 try:
                     results.append(drive(coroutine))
@@ -228,11 +234,13 @@ class CoroutineThreads:
         thread.start()
 
         def block() -> None:
+            """Run the deferred computations, then join the background thread with the worker's lock released."""
             self.run_deferred()
             with self.release_lock():
                 thread.join()
 
         def finish() -> T:
+            """Return the background coroutine's result, or raise its exception."""
             if errors:
                 raise errors[0]
             return results[0]

@@ -38,14 +38,17 @@ class _Detoured(Store):
     """A store that replaces the addresses of unreachable machines with local relay ports."""
 
     def __init__(self, store: Store, facts: dict[str, Any]) -> None:
+        """Wrap a store so that gloo reads local relay ports in place of the addresses of unreachable machines."""
         super().__init__()
         self._store, self._facts = store, facts
         self._ports = dict[tuple[str, int], int]()
 
     def get(self, key: str) -> bytes:
+        """Return a key's value, with the address of an unreachable machine replaced by a local relay port."""
         return self._rewrite_address(self._store.get(key))
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
+        """Return the values of several keys, with addresses rewritten as in `get`."""
         return [self.get(key) for key in keys]
 
     def _rewrite_address(self, value: bytes) -> bytes:

@@ -64,6 +64,7 @@ class Header:
     """
 
     def __init__(self, payloads: int = _SIZES) -> None:
+        """Allocate a zeroed message header with room for `payloads` sizes, and a uint8 tensor view of it."""
         self._bytes = bytearray(_SIZES_AT + 8 * (1 + payloads))
         self.tensor = torch.frombuffer(self._bytes, dtype=torch.uint8)
         self.content = memoryview(self._bytes)[_NUMBERS.size : _SIZES_AT]
@@ -135,6 +136,7 @@ def encode(message: Message, tag: int, signature: int) -> tuple[Header, list[tup
 
 
 def _as_byte_tensor(tensor: Tensor) -> Tensor:
+    """Return a tensor's raw bytes as a flat uint8 tensor, copying only if it is not contiguous."""
     return tensor.detach().contiguous().reshape(-1).view(torch.uint8)
 
 

@@ -90,6 +90,7 @@ class GpuCollective:
     """
 
     def __init__(self, work: Any, check: Callable[[], None]) -> None:
+        """Wrap a running NCCL collective with a callback that checks that the other ranks are alive."""
         self._work, self._check = work, check
 
     def wait(self) -> None:

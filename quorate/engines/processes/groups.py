@@ -33,6 +33,7 @@ class ProcessGroupNode(Communication, GroupNode):
     """A worker's node for communication within a group of ranks; see `Communication`."""
 
     def __init__(self, worker: Worker, ranks: tuple[int, ...], tag_offset: int) -> None:
+        """Create a node for a group of ranks, and start connecting its backends in the background."""
         GroupNode.__init__(self, worker, ranks)
         self._init_communication(worker, ranks, tag_offset)
         self._backends = GroupBackends(
@@ -45,9 +46,11 @@ class ProcessGroupNode(Communication, GroupNode):
         )
 
     def _process_group(self, device: torch.device) -> Any:
+        """Return this group's gloo or NCCL backend for a device, waiting until it is connected."""
         return self._backends.get_backend(device, self._worker.require_alive)
 
     def _renumber_departure(self, departed: Departed) -> Departed:
+        """Convert the rank in a `Departed` error from the run's numbering to this group's."""
         return self.renumber_departure(departed)
 
     def close(self) -> None:
@@ -77,6 +80,7 @@ class GroupBackends:
         device: str,
         connect: Callable[[Callable[[], Any]], Any],
     ) -> None:
+        """Start a thread that connects the group's gloo and, on GPUs, NCCL backends; close them at exit."""
         self._ranks, self._rank, self._device, self._connect = ranks, rank, device, connect
         self._timeout = datetime.timedelta(seconds=timeout)
         self._made: dict[str, Any] = {}

@@ -62,6 +62,7 @@ class HeartbeatMonitor:
         state: Callable[[], tuple[int, int, str]],
         on_lost: Callable[[str], None] | None = None,
     ) -> None:
+        """Write this rank's first heartbeat to the store, and start the thread that writes the later ones."""
         self._on_lost, self._lost = on_lost, set[int]()
         self._store, self._rank, self._size, self._host, self._state = store, rank, size, host, state
         self._failed: str | None = None
@@ -83,6 +84,7 @@ class HeartbeatMonitor:
             self._store.set(f"board/{self._rank}", json.dumps(asdict(heartbeat)))
 
     def _post_periodically(self) -> None:
+        """Write heartbeats and report lost ranks at a fixed interval, until stopped or the store has ended."""
         while not self._stop.wait(_INTERVAL):
             try:
                 self.post()
@@ -106,6 +108,7 @@ class HeartbeatMonitor:
         self._thread.join(timeout=2 * _INTERVAL)
 
     def _read_heartbeats(self) -> dict[int, Heartbeat]:
+        """Return the latest heartbeat in the store for each rank that has written one."""
         heartbeats = {}
         for rank in range(self._size):
             key = f"board/{rank}"

@@ -22,6 +22,7 @@ class _Call:
     """A blocking call to run on a helper thread, with its completion lock and any error."""
 
     def __init__(self, block: Callable[[], object]) -> None:
+        """Wrap a blocking function for a helper thread, with a `pending` lock that is held until it has run."""
         self.block, self.error = block, None
         self.pending = threading.Lock()
         self.pending.acquire()
@@ -29,6 +30,7 @@ class _Call:
     error: BaseException | None
 
     def run(self) -> None:
+        """Call the blocking function, store any exception, and release `pending` to signal completion."""
         try:
             self.block()
         except BaseException as error:  # it is raised again by the thread that waits
@@ -40,11 +42,13 @@ class _Waiter:
     """A helper thread that runs blocking calls on behalf of other threads."""
 
     def __init__(self) -> None:
+        """Start a daemon thread that runs the blocking calls put into `calls`."""
         self.calls: SimpleQueue[_Call | None] = SimpleQueue()
         self.thread = threading.Thread(target=self._run, name="quorate-waiting", daemon=True)
         self.thread.start()
 
     def _run(self) -> None:
+        """Run the queued blocking calls in order, until None is queued."""
         while (call := self.calls.get()) is not None:
             call.run()
             del call  # and the message's memory

@@ -86,6 +86,7 @@ def _start_worker(
     source, sink = os.pipe()
 
     def write() -> None:
+        """Write the serialized objects to the worker's pipe, ignoring a worker that exits without reading."""
         with suppress(BrokenPipeError), open(sink, "wb") as pipe:  # the worker may end without reading
             pipe.write(objects)
 
@@ -134,6 +135,7 @@ def _has_failed(rank: int, worker: subprocess.Popen[bytes], may_leave: Collectio
 
 
 def _wait_for_exit(workers: Sequence[subprocess.Popen[bytes]], seconds: float) -> None:
+    """Wait until all worker processes have exited or `seconds` have passed, without raising."""
     until = time.monotonic() + seconds
     while any(worker.poll() is None for worker in workers) and time.monotonic() < until:
         time.sleep(0.02)

@@ -225,6 +225,7 @@ class _Transfer:
     """
 
     def __init__(self, rank: int, flows: Sequence[Flow], pieces: Sequence[int]) -> None:
+        """Start the clock, and post this rank's asynchronous sends and receives for a bandwidth measurement."""
         self._began = time.perf_counter()
         self.arrivals = torch.zeros(len(flows), _PIECES, dtype=torch.float64)
         """Seconds after the start; 0 of flows that this worker does not receive."""

@@ -134,6 +134,7 @@ class Links:
     """
 
     def __init__(self, store: Store, name: str, host: str, log: Callable[[str], None] = lambda text: None) -> None:
+        """Open a listening socket, and start a thread that accepts other workers' test connections."""
         self._store, self._log = store, log
         self._listening = _listen()
         self._listening.settimeout(_POLL_INTERVAL)
@@ -197,6 +198,7 @@ class Links:
         """
 
         def test() -> None:
+            """Probe the connections to the members, and report the broken ones, if any."""
             errors = self._probe_connections(members, _BUSY_CONNECT_TIMEOUT)
             broken = [BrokenLink(self.own, each, errors[each.name]) for each in members if each.name in errors]
             if broken:

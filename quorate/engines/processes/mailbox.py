@@ -50,6 +50,7 @@ class UnexpectedMessage:
     payloads: list[Tensor] | None
 
     def __post_init__(self) -> None:
+        """Unpack the tag, the type signature and the row counts from the message's header."""
         self.tag, self.signature, *self.rows = self.header.numbers
 
     @property
@@ -160,6 +161,7 @@ class Mailbox:
         return min(sizes, default=1) > 0 and max(held) <= RAGGED_BYTES and sum(held) - max(held) <= UNEXPECTED_BYTES
 
     def _unexpected_from(self, src: int) -> Iterator[UnexpectedMessage]:
+        """Iterate over the messages from rank `src`, of any tag, for which no receive has been called yet."""
         return (message for (peer, _), messages in self._unexpected.items() if peer == src for message in messages)
 
     def hold(self, src: int, message: UnexpectedMessage) -> bool:

@@ -20,6 +20,7 @@ _MAP_FAILED = ctypes.c_void_p(-1).value
 
 @cache
 def _libc() -> ctypes.CDLL:
+    """Load the C library once, with the ctypes signatures of `mmap` and `munmap` declared."""
     libc = ctypes.CDLL(None, use_errno=True)
     libc.mmap.restype = ctypes.c_void_p
     libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
@@ -28,6 +29,7 @@ def _libc() -> ctypes.CDLL:
 
 
 def _last_error() -> OSError:
+    """Return an `OSError` for the errno of the last ctypes call."""
     number = ctypes.get_errno()
     return OSError(number, os.strerror(number))
 

@@ -68,6 +68,7 @@ class ProcessNode(RealRank, Communication):
         timeout: float = 300.0,
         on_lost: Callable[[str], None] | None = None,
     ) -> None:
+        """Create this process's node in the default process group; with a store, also start its heartbeats."""
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
         super().__init__(recorder or NullRecorder(), trace or Trace(self.size))
         self.device = torch.device(device)
@@ -113,6 +114,7 @@ class ProcessNode(RealRank, Communication):
     # What communication needs of the worker, for all ranks and for groups (`Communication`).
 
     def among(self, ranks: Sequence[int]) -> Node:
+        """Return the cached node for a subgroup of ranks, or this node if the group is all ranks in order."""
         chosen = members(self, ranks)
         if chosen == tuple(range(self.size)):
             return self
@@ -122,21 +124,27 @@ class ProcessNode(RealRank, Communication):
 
     @property
     def store(self) -> Store:
+        """Return the key-value store given to the constructor, or else torch.distributed's default store."""
         return self._store if self._store is not None else _get_default_store()
 
     def connect_group(self, connect: Callable[[], T]) -> T:
+        """Call the function that connects a subgroup's backend, and return its result; subclasses may wrap it."""
         return connect()
 
     def require_alive(self, ranks: Sequence[int]) -> None:
+        """Raise if the heartbeats show that any of the ranks has left the run."""
         _raise_if_departed(ranks, self.heartbeats.departed_ranks() if self.heartbeats is not None else {})
 
     def require_running(self, ranks: Sequence[int]) -> None:
+        """Raise if the heartbeats show that any of the ranks has failed."""
         _raise_if_departed(ranks, self.heartbeats.failed_ranks() if self.heartbeats is not None else {})
 
     def count_call(self) -> None:
+        """Increment this rank's count of communication calls."""
         self._calls += 1
 
     def connections(self) -> PeerConnections:
+        """Return the point-to-point connections to all peers, created at first use; this needs a shared store."""
         if self._peers is None:
             if self._store is None:
                 raise RunError(
@@ -158,9 +166,11 @@ class ProcessNode(RealRank, Communication):
             connections.disconnect(peer, reason)
 
     def has_one_coroutine(self) -> bool:
+        """Return whether this worker has no background coroutine."""
         return not self._coroutines.has_background
 
     def peer_waits_in(self, peer: int, call: str) -> bool:
+        """Return whether a peer's heartbeat shows that the peer is blocked in the named call."""
         return self.heartbeats is not None and self.heartbeats.current_activity(peer) == f"{_WAITING_IN}{call}"
 
     def start_call(
@@ -171,6 +181,7 @@ class ProcessNode(RealRank, Communication):
         record: Callable[[float], None] | None = None,
         members: Sequence[int] | None = None,
     ) -> Work[T]:
+        """Start a torch.distributed call, and return a `Work` that waits for it, traces it and explains errors."""
         self._calls += 1
         calls, step, start = self._calls, self._step + 1, self.now()
         try:
@@ -179,6 +190,7 @@ class ProcessNode(RealRank, Communication):
             raise self.failure(what, step, calls, start, error, members) from error
 
         def block() -> None:
+            """Wait for the torch.distributed call, converting its errors into ones that name the rank and step."""
             try:
                 with self.waiting(what):
                     work.wait()
@@ -188,6 +200,7 @@ class ProcessNode(RealRank, Communication):
                 raise make_stop_error(self.rank, step, error) from error
 
         def complete() -> T:
+            """Record the finished call in the trace if requested, and return its result."""
             if record is not None:
                 record(start)
                 self.trace.busy(self.rank, "sending", start, self.now())
@@ -240,6 +253,7 @@ class ProcessNode(RealRank, Communication):
         return found
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        """Return the checkpoint's step and its shared and own states, as writable tensors on this node's device."""
         self._step, shared, own = self._recorder.restore(self.rank, shared, own)
         is_writable = getattr(self._recorder, "restores_writable", False)
         shared = map_tree(lambda tensor: tensor.to(self.device, copy=not is_writable), shared)

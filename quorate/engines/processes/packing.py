@@ -23,6 +23,7 @@ Group = Callable[[torch.device], Any]
 
 
 def _default_group(_: torch.device) -> None:
+    """Return None, which selects torch.distributed's default process group, for any device."""
     return None
 
 
@@ -60,6 +61,7 @@ def receive_buffer(like: Message) -> Tensor:
 
 
 def _as_byte_tensor(tensor: Tensor) -> Tensor:
+    """Return a tensor's raw bytes as a flat uint8 tensor, copying only if it is not contiguous."""
     return tensor.contiguous().reshape(-1).view(torch.uint8)
 
 
@@ -105,6 +107,7 @@ class GroupSend:
         group: Group = _default_group,
         timeout: datetime.timedelta | None = None,
     ) -> None:
+        """Start sending a message's type signature, then its packed bytes, to rank `dst` of the process group."""
         tensors = signature_tensor(message), pack(message)
         works = [dist.isend(each, group=group(each.device), group_dst=dst) for each in tensors]
         self._sending = Sending(works, tensors, unawaited, check, size_in_bytes(message), timeout)
@@ -134,6 +137,7 @@ class GroupReceive:
         ranks: Sequence[int] | None = None,
         timeout: datetime.timedelta | None = None,
     ) -> None:
+        """Post the receives of a message's type signature and bytes; if `src` is None, only of the signature."""
         self._timeout = () if timeout is None else (timeout,)
         self._like, self.src, self._check, self._group, self._ranks = like, src, check, group, ranks
         self._signature, self._buffer = torch.empty(1, dtype=torch.int64), receive_buffer(like)
@@ -144,6 +148,7 @@ class GroupReceive:
             self._first, self._bytes = self._receive(self._signature, src), self._receive(self._buffer, src)
 
     def _receive(self, into: Tensor, src: int) -> Any:
+        """Post an asynchronous receive from `src` into a tensor, and return torch's work handle."""
         return dist.irecv(into, group=self._group(into.device), group_src=src)
 
     def wait(self) -> None:
@@ -200,6 +205,7 @@ def gather_ragged(all_gather: AllGather, message: Ragged, like: Message | None) 
 
 
 def _block(work: Work[list[Message]]) -> None:
+    """Wait for a `Work` to complete, discarding its result."""
     work.wait()
 
 

@@ -67,6 +67,7 @@ class PeerConnections:
     """
 
     def __init__(self, rank: int, size: int, store: Store, timeout: float) -> None:
+        """Create the mailbox and the state for each peer, without connecting yet."""
         self._rank, self._size, self._store = rank, size, store
         self._timeout = datetime.timedelta(seconds=timeout)
         self.mailbox = Mailbox()
@@ -90,6 +91,7 @@ class PeerConnections:
                 self._start_thread(peer, partial(self._serve, peer, self._store.clone()))  # type: ignore[attr-defined]
 
     def _start_thread(self, peer: int, run: Callable[[], None]) -> None:
+        """Run a function in a daemon thread, and record the thread as belonging to a peer's connection."""
         thread = threading.Thread(target=run, name=f"quorate-connection-{peer}", daemon=True)
         self._threads.append((peer, thread))
         thread.start()
@@ -129,6 +131,7 @@ class PeerConnections:
         sending = Sending(works, (header, payloads), self._unawaited[dst], check, size_in_bytes(message))
 
         def wait() -> None:
+            """Wait for the send to complete; on an error or timeout, mark the connection as closed and raise."""
             try:
                 sending.wait()
             except RuntimeError as error:
@@ -334,6 +337,7 @@ class _Receiver:
 
 
 def _payload_keys(tag: int, signature: int, payloads: Iterable[framing.Payload]) -> tuple[_PayloadKey, ...]:
+    """Return the key of each payload of a message: tag, type signature, position and buffer size."""
     return tuple(_PayloadKey(tag, signature, number, payload.buffer_size) for number, payload in enumerate(payloads))
 
 

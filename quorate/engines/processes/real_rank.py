@@ -29,10 +29,12 @@ class RealRank:
     device = torch.device("cpu")
 
     def __init__(self, recorder: Recorder, trace: Trace) -> None:
+        """Set up a rank that runs in real time, at step 0, with its recorder, trace and coroutine threads."""
         self._recorder, self.trace = recorder, trace
         self._coroutines, self._step = CoroutineThreads(), 0
 
     def secret(self) -> Rand:
+        """Return a new random generator seeded from the operating system, which no other rank can reproduce."""
         return Rand(randbits(63))
 
     def compute(self, function: Callable[..., T], *args: Any, samples: float = 0, donate: bool = False) -> Work[T]:
@@ -58,15 +60,19 @@ class RealRank:
         return self._coroutines.defer(run_and_trace)
 
     def spawn(self, program: Coroutine[Any, Any, T]) -> Work[T]:
+        """Run a coroutine to its first await now; the rest runs when the returned `Work` is awaited."""
         return self._coroutines.spawn(program)
 
     def background(self, program: Coroutine[Any, Any, T]) -> Work[T]:
+        """Start a coroutine in its own thread, and return a `Work` for its result."""
         return self._coroutines.start(program)
 
     def sleep(self, seconds: float) -> Work[None]:
+        """Return a `Work` that completes `seconds` from now; other coroutines run while it is awaited."""
         until = time.monotonic() + seconds
 
         def block() -> None:
+            """Run the deferred computations, then sleep until the deadline with the worker's lock released."""
             self._coroutines.run_deferred()
             with self._coroutines.release_lock():
                 time.sleep(max(0.0, until - time.monotonic()))
@@ -77,11 +83,13 @@ class RealRank:
         return self._recorder.should_checkpoint(step)
 
     def evaluates(self, step: int) -> bool:
+        """Return whether the model is evaluated at this step."""
         return self._recorder.evaluates(step)
 
     def commit(
         self, step: int, loss: float, shared: Tree, own: Tree, metrics: Mapping[str, float] | None = None
     ) -> None:
+        """Mark a step as finished in the trace, and pass its loss, states and metrics to the recorder."""
         self._step = step
         self.trace.end(self.rank, self.now())
         self._recorder.commit(self.rank, step, self.now(), loss, shared, own, metrics)

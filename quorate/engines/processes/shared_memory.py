@@ -46,6 +46,7 @@ class SharedMemory:
     """
 
     def __init__(self, rank: int, peers: Mapping[int, socket.socket], timeout: float) -> None:
+        """Start the threads that receive the peers' control messages and sum tensors in shared memory."""
         self.rank, self.size, self.timeout = rank, len(peers) + 1, timeout
         self._peers, self._lock, self._started = dict(peers), threading.Lock(), 0
         self._sums = dict[int, SharedSum]()
@@ -204,6 +205,7 @@ class SharedMemory:
             self._mark_departed(self.rank, self._broken)
 
     def _receive_from(self, rank: int) -> None:
+        """Handle one control message of a rank: map or release its buffer, or record all-reduce progress."""
         message, files = receive_with_file(self._peers[rank], _MESSAGE.size)
         kind, number, buffer, size = _MESSAGE.unpack(message)
         if kind == _BUFFER:
@@ -243,6 +245,7 @@ class SharedSum:
     """An all-reduce in progress; like torch's work, it is awaited by `wait`."""
 
     def __init__(self, memory: SharedMemory, number: int) -> None:
+        """Create the state of the shared-memory all-reduce with the given sequence number."""
         self.number, self._memory = number, memory
         self._tensor: Tensor
         self._buffer: Tensor
@@ -283,6 +286,7 @@ class SharedSum:
             self._fail("; ".join(dict.fromkeys(needed)))
 
     def _fail(self, problem: str) -> None:
+        """Mark the all-reduce as failed, keeping the first reason, and wake up its waiter."""
         self._problem = self._problem or problem
         self._complete.set()
 

@@ -35,6 +35,7 @@ class GroupSockets:
     """
 
     def __init__(self, before: dict[str, int], ports: set[int]) -> None:
+        """Record this process's connected sockets that are not in `before` and whose peer port is not in `ports`."""
         self._held: dict[str, int] = {}
         for name, descriptor in connected_sockets().items():
             with contextlib.suppress(OSError), duplicate(descriptor) as connection:

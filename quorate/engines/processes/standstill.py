@@ -45,6 +45,7 @@ class StandstillCheck:
     """
 
     def __init__(self, worker: WaitingWorker, mailbox: Mailbox, src: int, tag: int) -> None:
+        """Set up deadlock detection for one pending receive from rank `src` with the given tag."""
         self._worker, self._mailbox, self._src, self._tag = worker, mailbox, src, tag
         self._since: float | None = None
 

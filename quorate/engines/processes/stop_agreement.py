@@ -51,4 +51,5 @@ class StopAgreement:
         return bool(self._store.check(self._keys("written")))
 
     def _keys(self, name: str) -> list[str]:
+        """Return the store key "<name>/<rank>" for every rank."""
         return [f"{name}/{rank}" for rank in range(self._size)]

@@ -42,6 +42,7 @@ class Sending:
         size: int,
         timeout: datetime.timedelta | None = None,
     ) -> None:
+        """Track a send in progress, and hand it to `unawaited` if this object is dropped without being awaited."""
         self._works, self._unawaited, self._check, self._size = works, unawaited, check, size
         self._timeout = () if timeout is None else (timeout,)
         self._dropped = weakref.finalize(self, unawaited.add, works, content, check)
@@ -61,6 +62,7 @@ class Sending:
             wait(self._wait, self._check)
 
     def _wait(self) -> None:
+        """Block until all of the message's torch works are complete, each within the timeout if there is one."""
         for work in self._works:
             work.wait(*self._timeout)
 
@@ -91,6 +93,7 @@ class UnawaitedSends:
         self._sends.put(None)
 
     def _run(self) -> None:
+        """Wait for each queued send to complete and then free it, until None is queued."""
         while (send := self._sends.get()) is not None:
             _complete(*send)
             del send  # before the next one comes, as the message takes memory

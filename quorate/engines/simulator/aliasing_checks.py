@@ -109,10 +109,12 @@ class AliasingChecker:
 
 
 def _clones(message: Message) -> Message:
+    """Return a message of the same type with every tensor cloned."""
     return type(message)(tensor.clone() for tensor in message)
 
 
 def _copy(value: Any) -> Any:
+    """Clone the tensors in a tensor, mapping or nested tuple; return any other value unchanged."""
     if isinstance(value, Tensor):
         return value.clone()
     if isinstance(value, Mapping):

@@ -143,6 +143,7 @@ def _run(request: Request) -> Any:
 
 
 def _copy(value: Any) -> Any:
+    """Clone a tensor, or the tensors in a nested mapping; return any other value unchanged."""
     if isinstance(value, Tensor):
         return value.clone()
     return map_tree(Tensor.clone, value) if isinstance(value, Mapping) else value

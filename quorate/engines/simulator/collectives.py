@@ -140,6 +140,7 @@ class CollectiveScheduler:
         self._network.collective(count * framing, self._loop.clock, on_transferred, self._group, in_ring=in_ring)
 
     def _hop_latency(self, in_ring: bool) -> float:
+        """Return the cached latency of one hop of a collective among these ranks, in a ring or otherwise."""
         if in_ring not in self._hops:
             self._hops[in_ring] = self._network.hop(self._ranks, in_ring=in_ring)
         return self._hops[in_ring]
@@ -202,6 +203,7 @@ def _are_compatible(first: Any, given: Any) -> bool:
 
 
 def _describe_call(method: str, given: Any, with_sizes: bool) -> str:
+    """Return a collective's name, followed by a description of its input tensors if `with_sizes`."""
     return f"{method}({describe_message((given,) if isinstance(given, Tensor) else given)})" if with_sizes else method
 
 

@@ -36,6 +36,7 @@ class Future(Generic[T]):
     result: T
 
     def __init__(self, method: str, unawaited: dict[int, Future[Any]], arguments: Any = None) -> None:
+        """Record the call site, and register the future in `unawaited` until it is awaited."""
         frame = sys._getframe(2)
         self.called: tuple[CodeType, int] = frame.f_code, frame.f_lasti
         self.method, self.arguments, self.unawaited = method, arguments, unawaited
@@ -45,6 +46,7 @@ class Future(Generic[T]):
         unawaited[id(self)] = self
 
     def __await__(self) -> Generator[Future[T], None, T]:
+        """Mark the future as awaited, suspend until it is done, and return its result or raise its error."""
         self.unawaited.pop(id(self), None)
         if not self.done:
             yield self
@@ -140,6 +142,7 @@ def collect_unawaited_warnings() -> Iterator[list[str]]:
             show_others = warnings.showwarning
 
             def show(message: Warning | str, category: type[Warning], *rest: Any, **more: Any) -> None:
+                """Collect a "was never awaited" warning, and pass any other warning to the original handler."""
                 text = str(message)
                 if "was never awaited" in text:
                     found.append(" ".join(text.split()))

@@ -57,6 +57,7 @@ class FaultInjector:
         epoch: Epoch | None,
         may_leave: Collection[int] | None,
     ) -> None:
+        """Map the machines to ranks; raise if the schedule has joining workers but the simulation has no epochs."""
         if schedule.joins and epoch is None:
             raise RunError(
                 "a simulation without epochs can't admit workers that join", "quorate.runs.elastic_simulation.simulate"
@@ -85,10 +86,12 @@ class FaultInjector:
                 at(max(absence.end, begin), self._admit, absence)
 
     def _start_partition(self, partition: Partition) -> None:
+        """Activate a network partition, cutting the simulated links between its sides."""
         self._partitions.append(partition)
         self._update_network()
 
     def _end_partition(self, partition: Partition) -> None:
+        """Remove a network partition, and update the simulated network's cuts."""
         self._partitions.remove(partition)
         self._update_network()
 

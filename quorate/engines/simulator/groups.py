@@ -52,6 +52,7 @@ class SimulatedGroupNode(GroupNode):
         self._group, self._unawaited, self._begin = group, unawaited, begin
 
     def send(self, dst: int, message: Message, tag: int = 0) -> Awaitable[None]:
+        """Start a simulated send to rank `dst` of this group."""
         if not 0 <= dst < self.size:
             raise no_such_rank(self, "sends to", dst)
         validate_ragged(message, tag)
@@ -61,6 +62,7 @@ class SimulatedGroupNode(GroupNode):
         return future
 
     def recv(self, src: int | None, like: Message, tag: int = 0) -> Awaitable[tuple[int, Message]]:
+        """Start a simulated receive from group rank `src`, or any if None; the result is (source, message)."""
         if src is not None and not 0 <= src < self.size:
             raise no_such_rank(self, "receives from", src)
         validate_ragged(like, tag)
@@ -71,11 +73,13 @@ class SimulatedGroupNode(GroupNode):
         return future
 
     def all_reduce(self, tensor: Tensor, scale: float = 1.0) -> Awaitable[Tensor]:
+        """Join the group's simulated all-reduce, and return a future of the scaled sum."""
         future: Future[Tensor] = Future("all_reduce", self._unawaited, scale)
         self._begin(self._group.collectives.join, self.rank, tensor, future)
         return future
 
     def all_gather(self, message: Message, like: Message | None = None) -> Awaitable[list[Message]]:
+        """Join the group's simulated all-gather; with `like`, small groups may send the message as `Ragged`."""
         future: Future[list[Message]] = Future("all_gather", self._unawaited)
         if like is not None and self.size <= MAX_FULL_MESH:
             message = as_ragged(message) or message

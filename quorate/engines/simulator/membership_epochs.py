@@ -105,6 +105,7 @@ class ElasticSimulator:
         check_aliasing: bool = False,
         epoch: EpochState | None = None,
     ) -> None:
+        """Start from the given membership epoch, or from step 0 with the machines that are present at time 0."""
         self._cluster, self._schedule, self._data, self._recorder = cluster, schedule, data, recorder
         self._trace, self._rand, self._batching, self._check_aliasing = trace, rand, batching, check_aliasing
         self.epoch = epoch or EpochState(tuple(schedule.present(0.0)), since=0.0, begin=0.0, step=0)
@@ -214,6 +215,7 @@ class _Commits:
     faults: FaultInjector
 
     def __init__(self, epoch: EpochState, recorder: EpochRecorder, data: ShardedData, copying: bool) -> None:
+        """Begin a membership epoch in the recorder, and track each machine's last commit and its time."""
         self._epoch, self._epochs, self._data, self._copying = epoch, recorder, data, copying
         self._recorder = recorder.begin_epoch(epoch)
         self._last_step_at, self._at_last_step = epoch.last_step_at, set[int]()
@@ -245,6 +247,7 @@ class _Commits:
         return self._recorder.should_checkpoint(step)
 
     def evaluates(self, step: int) -> bool:
+        """Return whether the model is evaluated at this step."""
         return self._recorder.evaluates(step)
 
     def leave(self, rank: int, now: float) -> None:
@@ -311,10 +314,12 @@ class RemappedTrace(Trace):
     """
 
     def __init__(self, whole: Trace, members: Sequence[int], starts: Sequence[float]) -> None:
+        """Create one epoch's trace, which forwards records to `whole` with rank i as machine `members[i]`."""
         super().__init__(len(members))
         self._whole, self._members, self.ended = whole, members, list(starts)
 
     def record_send(self, src: int, dst: int, count: int, start: float, end: float, messages: int = 1) -> None:
+        """Record a send of `count` bytes in the whole run's trace, with ranks mapped to machines."""
         self._whole.record_send(self._members[src], self._members[dst], count, start, end, messages)
 
     def collective(
@@ -324,6 +329,7 @@ class RemappedTrace(Trace):
         super().collective(count, messages, start, end, range(self.size) if ranks is None else ranks)
 
     def spread(self, sizes: Sequence[int], start: float, end: float, ranks: Sequence[int] | None = None) -> None:
+        """Record that each rank sends its entry of `sizes`, in bytes, to every other rank."""
         members = range(self.size) if ranks is None else ranks
         for src, size in zip(members, sizes, strict=True):
             for dst in members:
@@ -331,19 +337,24 @@ class RemappedTrace(Trace):
                     self.record_send(src, dst, size, start, end)
 
     def record_samples(self, rank: int, samples: float) -> None:
+        """Record a rank's processed samples under its machine in the whole run's trace."""
         self._whole.record_samples(self._members[rank], samples)
 
     def busy(self, rank: int, kind: str, start: float, end: float) -> None:
+        """Record an interval of a rank's activity under its machine in the whole run's trace."""
         self._whole.busy(self._members[rank], kind, start, end)
 
     def all_busy(self, start: float, end: float) -> None:
+        """Record every rank as sending during an interval, unless there is only one rank."""
         for rank in range(self.size if self.size > 1 else 0):
             self.busy(rank, "sending", start, end)
 
     def truncate_computations(self, rank: int, now: float) -> None:
+        """Cut off the recorded computations of a rank's machine at `now` in the whole run's trace."""
         self._whole.truncate_computations(self._members[rank], now)
 
     def end(self, rank: int, now: float) -> None:
+        """Record the end of a rank's step under its machine in the whole run's trace."""
         self._whole.end(self._members[rank], now)
 
 

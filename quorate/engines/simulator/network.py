@@ -96,6 +96,7 @@ class Flow:
         done: Callable[[], None],
         crossings: Mapping[Port, float] = _ONCE,
     ) -> None:
+        """Create a simulated transfer of `size` bytes through `ports` (all ports if None), with no rate yet."""
         self.number, self.ports, self.remaining, self.since, self.done = number, ports, size, now, done
         self.crossings = crossings
         self.rate, self.version = 0.0, 0
@@ -125,6 +126,7 @@ class Network:
         transport: Transport = IDEAL,
         sites: Sequence[Site] = (),
     ) -> None:
+        """Set the uplink and downlink capacities of each node and site of a simulated network."""
         self.latency, self.transport, self._size = latency, transport, len(up)
         self._capacity = {(node, _UP): rate for node, rate in enumerate(up)}
         self._capacity |= {(node, _DOWN): rate for node, rate in enumerate(down)}
@@ -210,6 +212,7 @@ class Network:
         done: Callable[[], None],
         crossings: Mapping[Port, float] = _ONCE,
     ) -> None:
+        """Add a flow through the given ports (all ports if None), and mark the affected rates as outdated."""
         self._started += 1
         flow = Flow(self._started, ports, size, now, done, crossings)
         if ports is None:
@@ -242,6 +245,7 @@ class Network:
             flow.done()
 
     def _remove(self, flow: Flow) -> None:
+        """Remove a flow, invalidate its scheduled end, and mark the affected rates as outdated."""
         flow.version = -1
         if flow.ports is None:
             del self._collectives[flow.number]
@@ -315,6 +319,7 @@ class Network:
         return any(not nodes.isdisjoint(a) and not nodes.isdisjoint(b) for a, b in self._cuts)
 
     def _update_rates(self, now: float) -> None:
+        """Recompute the max-min fair rates of the affected flows, and reschedule their completion times."""
         if self._collectives or self._all_changed:
             flows = {number: flow for port in self._at.values() for number, flow in port.items()} | self._collectives
         else:

@@ -86,6 +86,7 @@ class Task:
     __slots__ = ("awaits", "coroutine", "node", "result")
 
     def __init__(self, node: SimulatedNode, coroutine: Coroutine[Any, Any, Any], result: Future[Any]) -> None:
+        """Wrap a simulated rank's coroutine, with the future that will receive its return value."""
         self.node, self.coroutine, self.result = node, coroutine, result
         self.awaits: Future[Any] | None = None
 
@@ -235,6 +236,7 @@ class SimulatedNode:
         return future
 
     def among(self, ranks: Sequence[int]) -> Node:
+        """Return a cached node for a group of ranks, or this node if the group is all ranks in order."""
         chosen = members(self, ranks)
         if chosen == tuple(range(self.size)):
             return self
@@ -267,6 +269,7 @@ class SimulatedNode:
         return future
 
     def all_gather(self, message: Message, like: Message | None = None) -> Awaitable[list[Message]]:
+        """Join a simulated all-gather; with `like`, small groups send the message in ragged form if possible."""
         future: Future[list[Message]] = Future("all_gather", self.unawaited)
         if like is not None and self.size <= MAX_FULL_MESH:
             message = as_ragged(message) or message
@@ -275,11 +278,13 @@ class SimulatedNode:
         return future
 
     def spawn(self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        """Start a coroutine as a concurrent task of this rank, and return the future of its result."""
         future: Future[T] = Future("spawn", self.unawaited)
         self._start(program, future)
         return future
 
     def background(self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        """Start a coroutine as a background task of this rank, and return the future of its result."""
         future: Future[T] = Future("background", self.unawaited)
         self._start(program, future)
         return future
@@ -298,9 +303,11 @@ class SimulatedNode:
         return self.environment.recorder.should_checkpoint(step)
 
     def evaluates(self, step: int) -> bool:
+        """Return whether the recorder evaluates the model at a step."""
         return self.environment.recorder.evaluates(step)
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        """Return (steps done, shared state, own state) from the recorder, and set this rank's step counter."""
         self.step, shared, own = self.environment.recorder.restore(self.rank, shared, own)
         if self.environment.checker:
             shared, own = self.environment.checker.copies(shared), self.environment.checker.copies(own)
@@ -309,6 +316,7 @@ class SimulatedNode:
     def commit(
         self, step: int, loss: float, shared: Tree, own: Tree, metrics: Mapping[str, float] | None = None
     ) -> None:
+        """Mark a step as completed, and pass its loss, state and metrics to the recorder."""
         if self._charged_until > -inf:  # a resumed run knows of no work that is left from the step before
             self._charged_until = max(self._charged_until, self.free_at)
         now = self.now()

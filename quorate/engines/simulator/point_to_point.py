@@ -77,6 +77,7 @@ class MessageRouter:
             self._transfer_next(channel)
 
     def _complete_send(self, src: int, future: SendFuture) -> None:
+        """Resolve a send's future; with aliasing checks, first verify that the sent tensors are unchanged."""
         if self._checker:
             self._checker.check_inputs_unchanged(src, future)
         self._loop.complete(future, None)
@@ -103,6 +104,7 @@ class MessageRouter:
                 self._transfer_next(channel)
 
         def start_transfer(_: None) -> None:
+            """Start the network transfer, unless the sender or the receiver has crashed."""
             if src not in self._crashed and dst not in self._crashed:
                 network.transfer(src, dst, size * transport.framing, loop.clock, on_transferred)
 
@@ -226,12 +228,14 @@ class Rendezvous:
     """
 
     def __init__(self, loop: EventLoop, network: Network) -> None:
+        """Create empty queues of receivers' requests and senders' offers, which are matched before a transfer."""
         self._loop, self._network = loop, network
         self._requested: dict[tuple[int, int], deque[float]] = {}
         self._requested_from_any: dict[int, int] = {}
         self._offered: dict[int, list[tuple[int, Callable[[], None]]]] = {}
 
     def _latency(self, src: int, dst: int) -> float:
+        """Return the handshake delay in seconds: the link's delay times the transport's rendezvous factor."""
         return self._network.transport.rendezvous * self._network.delay(src, dst)
 
     def offer(self, src: int, dst: int, transfer: Callable[[], None]) -> None:

@@ -38,6 +38,7 @@ def needs(visibility: Visibility) -> Callable[[F], F]:
     """Declare whether an aggregator needs the sum of the updates only, or each one."""
 
     def declare(aggregator: F) -> F:
+        """Store the required visibility of updates in the aggregator's `opens` attribute."""
         aggregator.opens = visibility  # type: ignore[attr-defined]
         return aggregator
 
@@ -48,6 +49,7 @@ def withstands(max_f: Callable[[int], int]) -> Callable[[F], F]:
     """Declare the largest f that an aggregator's theorem allows for n updates; negative if n is too small."""
 
     def declare(aggregator: F) -> F:
+        """Attach `max_f`, the limit on the number of Byzantine workers, to the aggregator."""
         aggregator.max_f = max_f  # type: ignore[attr-defined]
         return aggregator
 
@@ -58,6 +60,7 @@ def given(*names: str) -> Callable[[F], F]:
     """Declare the keyword arguments that are passed in every round: "last" and "rand"."""
 
     def declare(aggregator: F) -> F:
+        """Store the names of the per-round keyword arguments in the aggregator's `given` attribute."""
         aggregator.given = frozenset(names)  # type: ignore[attr-defined]
         return aggregator
 
@@ -72,6 +75,7 @@ def trusts(name: str, **as_peer: Any) -> Callable[[F], F]:
     """
 
     def declare(aggregator: F) -> F:
+        """Attach the name of the trusted-row argument, and `as_peer`, to the aggregator."""
         aggregator.trusts, aggregator.as_peer = name, as_peer  # type: ignore[attr-defined]
         return aggregator
 

@@ -46,6 +46,7 @@ def in_blocks(updates: Tensor, work: Work, block: int = BLOCK) -> None:
     inference = torch.is_inference_mode_enabled()  # a setting of each thread
 
     def _process_thread_blocks(first: int) -> None:
+        """Run `work` on every `threads`-th block, starting at `first`, in the caller's inference mode."""
         with torch.inference_mode(inference):
             work(blocks[first::threads])
 
@@ -74,6 +75,7 @@ def one_thread_each(work: Work) -> Work:
     threads = torch.get_num_threads()  # read here: new threads start with the number that another one has set last
 
     def on_one_thread(blocks: Sequence[slice]) -> None:
+        """Run `work` on the blocks with torch limited to the calling thread."""
         with one_thread(threads):
             work(blocks)
 

@@ -101,6 +101,7 @@ def mean_of_middle(updates: Tensor, rows: Lanes, first: int, beyond: int) -> Ten
     """Return the coordinate-wise mean (d,) of the rows' sorted values at positions `first:beyond`."""
 
     def combine(values: Sequence[Tensor], out: Tensor) -> None:
+        """Write the mean of the sorted values at positions `first:beyond` to `out`."""
         average(values[first:beyond], out)
 
     return combine_order_statistics(updates, rows, frozenset(), frozenset(range(first, beyond)), combine)

@@ -259,6 +259,7 @@ def meet_alone(
     sizes: list[int] = []
 
     def all_reduce(node: Node, tensor: Tensor, scale: float = 1.0, /) -> _Completed:
+        """Record the tensor's size in bytes, scale the tensor in place, and return a completed awaitable."""
         sizes.append(size_in_bytes((tensor,)))
         return _Completed(tensor.mul_(scale) if scale != 1 else tensor)
 

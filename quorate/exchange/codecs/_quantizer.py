@@ -87,6 +87,7 @@ class Quantizer(Plain, ABC):
     """Whether the quantiser draws random bits."""
 
     def __post_init__(self) -> None:
+        """Check that the block size is a positive multiple of 8."""
         if self.block < 8 or self.block % 8:
             raise RecipeError(f"a quantiser's block size must be a multiple of 8, got {self.block}", "block = 1024")
 

@@ -74,6 +74,7 @@ class BlockTopK(Sparsifier):
 
     @property
     def _bits(self) -> int:
+        """The number of bits needed for an index within a block."""
         return (self.block - 1).bit_length()
 
 

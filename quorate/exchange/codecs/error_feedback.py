@@ -83,6 +83,7 @@ class ErrorFeedback:
     unbiased: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
+        """Reject a warm-up or momentum correction if the codec has no suitable sparsifier."""
         if self.warm_up and not hasattr(find_sparsifier(self.codec), "ratio"):
             raise RecipeError(f"a warm-up lowers a sparsifier's ratio, but {self.codec} has none", "warm_up = 0")
         if self.momentum and find_sparsifier(self.codec) is None:

@@ -101,11 +101,13 @@ class PowerSgd(CollectiveCodecBase):
     alternate: bool = False
 
     def __post_init__(self) -> None:
+        """Reject `alternate` without `warm_start`."""
         if self.alternate and not self.warm_start:
             raise RecipeError("power_sgd can't alternate between factors that it does not keep", "warm_start = true")
 
     @property
     def _settings(self) -> tuple[int, bool, bool, bool]:
+        """The constructor arguments `(rank, warm_start, error_feedback, alternate)`."""
         return self.rank, self.warm_start, self.error_feedback, self.alternate
 
     def bound(self, d: int) -> float:
@@ -206,6 +208,7 @@ class _LaidOut(PowerSgd):
     layout: Layout = field(kw_only=True, repr=False)
 
     def __repr__(self) -> str:
+        """Return the `repr` of a plain `PowerSgd` with the same settings, omitting the layout."""
         return repr(PowerSgd(*self._settings))
 
     def plan(self, d: int) -> _Plan:
@@ -216,6 +219,7 @@ class _LaidOut(PowerSgd):
 
     @cached_property
     def _of_layout(self) -> _Plan:
+        """The plan for the low-rank factorisation of the layout's parameters."""
         return _plan_factorisation([(shape, offset) for _, shape, offset in self.layout.places], self.rank)
 
 

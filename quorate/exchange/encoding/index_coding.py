@@ -100,11 +100,13 @@ def unpack_integers(coded: Tensor, count: int, bits: int) -> Tensor:
 
 
 def _pack_array(numbers: npt.NDArray[np.int64], bits: int) -> npt.NDArray[np.uint8]:
+    """Pack the lowest `bits` bits of each number into bytes, least significant bit first."""
     each = (numbers.astype(np.uint32)[:, None] >> np.arange(bits, dtype=np.uint32)) & 1
     return np.packbits(each.astype(np.uint8).reshape(-1), bitorder="little")
 
 
 def _unpack_array(coded: npt.NDArray[np.uint8], count: int, bits: int) -> npt.NDArray[np.int64]:
+    """Unpack `count` integers of `bits` bits each from the bytes that `_pack_array` returned."""
     each = np.unpackbits(coded, count=count * bits, bitorder="little").reshape(count, bits)
     return each.astype(np.int64) @ (1 << np.arange(bits, dtype=np.int64))
 

@@ -293,6 +293,7 @@ def _compute_dtype(x: Tensor) -> torch.dtype:
 
 
 def _to_numpy(x: Tensor) -> Array:
+    """Convert a CPU tensor to NumPy, casting to float32 unless its dtype is float32 or float64."""
     array: Array = x.detach().to(_compute_dtype(x)).numpy()
     return array
 

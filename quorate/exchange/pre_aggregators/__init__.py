@@ -27,6 +27,7 @@ def changes_rows(rows: Callable[..., int]) -> Callable[[F], F]:
     """Declare that a pre-aggregator's output rows are not individual workers'; `rows(n, **settings)` is their count."""
 
     def declare(pre_aggregator: F) -> F:
+        """Attach `rows`, the function that counts output rows, to the pre-aggregator."""
         pre_aggregator.rows = rows  # type: ignore[attr-defined]
         return pre_aggregator
 

@@ -139,6 +139,7 @@ def consistent_workers(syndromes: Callable[[list[int]], Syndromes], workers: lis
 
 
 def _real_trace(power: Tensor) -> float:
+    """Return the real part of a complex matrix's trace."""
     return float(power.diagonal().real.sum())
 
 

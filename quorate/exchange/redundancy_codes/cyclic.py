@@ -105,6 +105,7 @@ class Cyclic:
 
     @property
     def _dtype(self) -> torch.dtype:
+        """The dtype that `transport` selects: float32 for "single", otherwise float64."""
         return torch.float32 if self.transport == "single" else torch.float64
 
     @property

@@ -44,6 +44,7 @@ class Detox:
     aggregator: str = "geometric_median"
 
     def __post_init__(self) -> None:
+        """Check that the group size is odd, and that the aggregator needs no argument other than `f`."""
         if self.r % 2 == 0:
             raise ValueError(f"a vote in groups of r = {self.r} may be a tie: use an odd r")
         rule = registry.find("aggregator", self.aggregator)

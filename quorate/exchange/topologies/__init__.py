@@ -42,6 +42,7 @@ def periodic(period: int | Callable[[int], int]) -> Callable[[T], T]:
         raise ValueError(f"the period of a topology is at least 1 step, got {period}")
 
     def declare(topology: T) -> T:
+        """Store the period in the topology's `period` attribute."""
         topology.period = period  # type: ignore[attr-defined]
         return topology
 

@@ -23,4 +23,5 @@ def directed_exponential(rank: int, size: int, step: int) -> Neighbors:
 
 @lru_cache(maxsize=2**16)
 def _cached_neighbors(rank: int, size: int) -> Neighbors:
+    """Return uniform mixing weights for a rank and the ranks 1, 2, 4, ... before it, modulo `size`."""
     return regular(rank, [(rank - (1 << k)) % size for k in range((size - 1).bit_length())])

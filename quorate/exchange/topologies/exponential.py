@@ -21,5 +21,6 @@ def exponential(rank: int, size: int, step: int) -> Neighbors:
 
 @lru_cache(maxsize=2**16)
 def _cached_neighbors(rank: int, size: int) -> Neighbors:
+    """Return uniform mixing weights for a rank and the ranks 1, 2, 4, ... before and after it."""
     hops = [1 << k for k in range((size - 1).bit_length())]
     return regular(rank, [(rank + sign * hop) % size for hop in hops for sign in (-1, 1)])

@@ -21,5 +21,6 @@ def star(rank: int, size: int, step: int) -> Neighbors:
 
 @lru_cache(maxsize=2**16)
 def _cached_neighbors(rank: int, size: int) -> Neighbors:
+    """Return a rank's neighbours in the star, with Metropolis mixing weights."""
     peers = range(size) if rank == HUB else (HUB,)
     return metropolis(rank, peers, lambda peer: size - 1 if peer == HUB else 1)

@@ -51,6 +51,7 @@ def shape(size: int, rows: int | None = None, columns: int | None = None) -> tup
 
 @lru_cache(maxsize=2**16)
 def _cached_neighbors(rank: int, size: int, rows: int | None, columns: int | None) -> Neighbors:
+    """Return uniform mixing weights for a rank and its left, right, upper and lower neighbours."""
     height, width = shape(size, rows, columns)
     row, column = divmod(rank, width)
     left_and_right = [row * width + (column + shift) % width for shift in (-1, 1)]

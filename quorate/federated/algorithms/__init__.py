@@ -115,12 +115,15 @@ class Averaging:
         """Accept all settings and models."""
 
     def init(self, parameters: Tensor) -> Tree:
+        """Return an empty server state."""
         return {}
 
     def broadcast(self, parameters: Tensor, state: Tree, layout: Layout) -> Mapping[str, Tensor]:
+        """Return the tensors that clients receive: only the global parameters."""
         return {"parameters": parameters}
 
     def says(self, parameters: Tensor, layout: Layout) -> Mapping[str, Tensor]:
+        """Return the template of a client's upload: one `update` shaped like the parameters."""
         return {"update": parameters}
 
     def buffers(self, like: Tensor, layout: Layout) -> int:
@@ -128,15 +131,19 @@ class Averaging:
         return layout.buffers if len(like) == layout.numel else 0
 
     def tells(self) -> Sequence[str]:
+        """Return the names of the extra scalars that a reply must contain: none by default."""
         return ()
 
     def weights(self, numbers: Sequence[Mapping[str, float]]) -> Sequence[float]:
+        """Return each reply's sample count as its aggregation weight."""
         return [each["samples"] for each in numbers]
 
     def server(self, parameters: Tensor, state: Tree, combined: Combined, layout: Layout) -> tuple[Tensor, Tree]:
+        """Return the aggregated update as the pseudo-gradient, and the unchanged server state."""
         return combined.updates["update"], state
 
     def personal(self, parameters: Tensor, memory: Tree, layout: Layout) -> Tensor:
+        """Return the global parameters, since clients have no personal model by default."""
         return parameters
 
 

@@ -32,6 +32,7 @@ class PersonalLayers(Averaging):
     personal_layers: tuple[str, ...] | None = None
 
     def __post_init__(self) -> None:
+        """Reject an empty list of personal layers."""
         if self.personal_layers is not None and not self.personal_layers:
             raise RecipeError(
                 "`personal_layers` is empty, so that all layers are shared", 'name = "fed_avg" in [algorithm]'
@@ -69,12 +70,15 @@ class PersonalLayers(Averaging):
         return tuple(shared), tuple(personal)
 
     def broadcast(self, parameters: Tensor, state: Tree, layout: Layout) -> Mapping[str, Tensor]:
+        """Return the tensors that clients receive: only the parameters of the shared layers."""
         return {"shared": gather_slices(parameters, self.places(layout)[0])}
 
     def says(self, parameters: Tensor, layout: Layout) -> Mapping[str, Tensor]:
+        """Return the template of a client's upload: one `update` that covers only the shared layers."""
         return {"update": gather_slices(parameters, self.places(layout)[0])}
 
     def buffers(self, like: Tensor, layout: Layout) -> int:
+        """Return how many elements of the shared layers are model buffers."""
         first = layout.numel - layout.buffers
         return sum(max(0, place.stop - max(place.start, first)) for place in self.places(layout)[0])
 

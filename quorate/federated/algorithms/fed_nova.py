@@ -50,6 +50,7 @@ class FedNova(Averaging):
             )
 
     def tells(self) -> Sequence[str]:
+        """Return the name of the extra scalar that each reply must contain, `counted_steps`."""
         return ("counted_steps",)
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:

@@ -22,9 +22,11 @@ class LocalOnly(Averaging):
     """Train each client on its own data only; the broadcast and the updates are empty."""
 
     def broadcast(self, parameters: Tensor, state: Tree, layout: Layout) -> Mapping[str, Tensor]:
+        """Return an empty broadcast, since clients receive no tensors."""
         return {}
 
     def says(self, parameters: Tensor, layout: Layout) -> Mapping[str, Tensor]:
+        """Return no update templates, since clients upload no tensors."""
         return {}
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
@@ -33,6 +35,7 @@ class LocalOnly(Averaging):
         return Outcome({"parameters": trained.parameters}, {}, {})
 
     def server(self, parameters: Tensor, state: Tree, combined: Combined, layout: Layout) -> tuple[Tensor, Tree]:
+        """Return a zero pseudo-gradient and the unchanged server state."""
         return torch.zeros_like(parameters), state
 
     def personal(self, parameters: Tensor, memory: Tree, layout: Layout) -> Tensor:

@@ -16,6 +16,7 @@ class Spans:
     """
 
     def __init__(self, spans: Sequence[tuple[float, float]], period: float = inf) -> None:
+        """Sort and merge a client's availability intervals, wrapping them into the period if it is finite."""
         merged: list[tuple[float, float]] = []
         for start, end in sorted(spans if period == inf else _wrap_into_period(spans, period)):
             if merged and start <= merged[-1][1]:
@@ -28,9 +29,11 @@ class Spans:
         self._always = merged == [(0, period)]
 
     def present(self, time: float) -> bool:
+        """Return whether the client is available at a time, in seconds."""
         return bool(self._starts) and (self._always or time < self._end(self._last_started_index(time)))
 
     def next_change(self, time: float) -> float:
+        """Return the next time at which the client's availability changes; infinity if it never does."""
         if not self._starts or self._always:
             return inf
         place = self._last_started_index(time)

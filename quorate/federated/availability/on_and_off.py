@@ -20,14 +20,17 @@ class Switching:
     """
 
     def __init__(self, up: float, down: float, chance: Random) -> None:
+        """Draw whether the client is available at time 0, with probability `up / (up + down)`."""
         self._up, self._down, self._chance = up, down, chance
         self._first = chance.random() < up / (up + down)
         self._changes = [0.0]
 
     def present(self, time: float) -> bool:
+        """Return whether the client is available at a time, in seconds."""
         return self._first == (self._count_changes(time) % 2 == 0)
 
     def next_change(self, time: float) -> float:
+        """Return the first time after `time` at which the client connects or disconnects."""
         return self._changes[self._count_changes(time) + 1]
 
     def _count_changes(self, time: float) -> int:

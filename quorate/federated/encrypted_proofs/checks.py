@@ -72,6 +72,7 @@ def check_encrypted_proofs(
 
 
 def _check_optimizer(optimizer: Optimizer) -> None:
+    """Raise `RecipeError` unless the optimizer is SGD with only settings that encrypted proofs can check."""
     hint = f'name = "sgd" in [optimizer], with `lr`, `momentum` and `weight_decay` only; {_AUDITS}'
     if type(optimizer) is not Optimizer or optimizer.name.lower() != "sgd":
         raise RecipeError(f"encrypted proofs check steps of SGD, not of `{optimizer.name}`", hint)

@@ -165,6 +165,7 @@ def _verify_receipt(signed: Tensor, own: Participant) -> Receipt:
 
 
 def _read_secret(own: Participant) -> bytes:
+    """Read the key holder's secret keys from its vault; raise `Refused` if they are missing."""
     secret = own.vault.read(_SECRET)
     if secret is None:
         raise Refused(

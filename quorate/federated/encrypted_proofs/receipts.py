@@ -50,6 +50,7 @@ class Receipt:
 
     @property
     def _content(self) -> bytes:
+        """The packed bytes of all fields except the signature."""
         return _FIELDS.pack(*astuple(self)[:-1])
 
     @property

@@ -85,6 +85,7 @@ class _BoundedUnit(WeightUnit):
     _most_samples = math.inf
 
     def _choose(self, selected: Collection[int]) -> float:
+        """Compute the weight unit, ignoring reported sample counts that are far above the median."""
         reported = [self._server.facts(client).get("samples", 0.0) for client in range(self._server.size)]
         self._most_samples = median_low([each for each in reported if each] or [math.inf]) / (2 * LEAST_WEIGHT)
         return super()._choose(selected)
@@ -106,6 +107,7 @@ class ProvenRounds(SecureRounds):
         most: int,
         accept: Callable[[Reply], bool],
     ) -> None:
+        """Set up secure-aggregation rounds that check each upload's encrypted proof with the key holder."""
         assert isinstance(updates, ProvenUpdates)
         super().__init__(server, updates, settings.patience, most, False, accept)
         self._updates, self._local, self._holder = updates, settings.local, updates.proofs.key_holder
@@ -259,6 +261,7 @@ class ProvenRounds(SecureRounds):
 
     @property
     def _parameters(self) -> Tensor:
+        """The model parameters (d,) that were broadcast in the current round."""
         return self._round_request.tensors["parameters"][0]
 
     def _is_drawn(self, reply: Reply) -> bool:
@@ -267,6 +270,7 @@ class ProvenRounds(SecureRounds):
         return float(torch.rand((), generator=generator, dtype=torch.float64)) < self._updates.proofs.share
 
     def _make_statement(self, receipt: Receipt) -> Statement:
+        """Build and cache the statement about local training that a receipt's upload must prove."""
         if receipt.name not in self._statements:
             updates, size = self._updates, self._server.size
             local = view_round(updates.training, self._local, size, receipt.client, receipt.round, receipt.rows)
@@ -275,6 +279,7 @@ class ProvenRounds(SecureRounds):
         return self._statements[receipt.name]
 
     def _read_commitments(self) -> dict[int, Commitment]:
+        """Load the clients' commitments to their rows from the server's durable notes, by client."""
         noted = json.loads(self._server.noted(_COMMITMENTS) or "{}")
         return {int(client): Commitment(*each) for client, each in noted.items()}
 

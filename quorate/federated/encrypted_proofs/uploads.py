@@ -88,9 +88,11 @@ class ProvenUpdates(ProtectedUpdates):
 
     @cached_property
     def announcement(self) -> Mapping[str, Message]:
+        """The schema of a training request's protocol data: public keys, and a commitment flag per client."""
         return {**self.reply_like("keys"), COMMITTED: (torch.empty(self.clients, dtype=torch.uint8),)}
 
     def request_like(self, kind: str) -> Mapping[str, Message]:
+        """Return the schema (dtypes and shapes) of a protocol request of the given kind."""
         if kind == VERDICTS:
             queries = (
                 _meta_tensor(MOST_QUERIES, *each.shape, dtype=each.dtype)
@@ -103,6 +105,7 @@ class ProvenUpdates(ProtectedUpdates):
         return super().request_like(kind) if kind == MEMBERS else {}
 
     def reply_like(self, kind: str) -> Mapping[str, Message]:
+        """Return the schema (dtypes and shapes) of the reply to a request of the given kind."""
         if kind == "train":
             counts = self.update_ciphertexts, MOST_CIPHERTEXTS, MOST_CIPHERTEXTS
             ciphertexts = (_meta_tensor(count, *CIPHERTEXT) for count in counts)
@@ -179,6 +182,7 @@ class ProvenUpdates(ProtectedUpdates):
         own.vault.write(_UPLOADS, str(count + 1).encode())
 
     def reply(self, request: Request, own: Participant) -> InMemoryReply:
+        """Answer a protocol request; only the key holder publishes keys, gives verdicts and opens sums."""
         if request.kind == MEMBERS:
             return super().reply(request, own)
         if own.number != self.proofs.key_holder:

@@ -47,6 +47,7 @@ class Incomplete(Exception):
     """An attempt lacks some sites, and has no sum."""
 
     def __init__(self, missing: Mapping[int, Missing]) -> None:
+        """Record which sites are missing from an attempt at a query, and why."""
         super().__init__(missing)
         self.missing = dict(missing)
 
@@ -60,6 +61,7 @@ class Attempts:
     """
 
     def __init__(self, server: Server, sums: Sums, patience: float, first_round: int) -> None:
+        """Prepare to run attempts at statistics queries, with round numbers starting at `first_round`."""
         self._server, self._sums, self._patience, self._first_round = server, sums, patience, first_round
         self._cards, self._round = MemberCards(server), first_round
 
@@ -186,6 +188,7 @@ class Attempts:
 
 
 def _reply_kind(reply: Reply | ClientFailure) -> str | None:
+    """Return the kind of request that a reply answers, or None for a client failure."""
     return None if isinstance(reply, ClientFailure) else reply.kind
 
 
@@ -208,5 +211,6 @@ def _read_reply(reply: Reply, like: Mapping[str, Message]) -> Mapping[str, Messa
 
 
 def _require_none_missing(missing: Mapping[int, Missing]) -> None:
+    """Raise `Incomplete` if any site is missing."""
     if missing:
         raise Incomplete(missing)

@@ -125,6 +125,7 @@ class Format:
 
     @cached_property
     def _encoding(self) -> WideFixedPoint:
+        """The wide fixed-point encoding for secure sums over all sites."""
         return WideFixedPoint(self.sums.size)
 
     @property

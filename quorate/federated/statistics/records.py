@@ -117,10 +117,12 @@ def build_site(
         return records.select(positions.numpy())
 
     def predict(parameters: Floats, rows: Records) -> Floats:
+        """Return the outputs for `rows` of the client's personal version of the given global model."""
         own = personal(torch.from_numpy(np.array(parameters)).to(training.initial()))
         return compute_outputs(training, own, data, torch.from_numpy(rows.position))
 
     def predict_alone(rows: Records) -> Floats:
+        """Return the outputs for `rows` of the model that the client trained on its own data only."""
         assert alone is not None
         return compute_outputs(training, alone, data, torch.from_numpy(rows.position))
 
@@ -173,6 +175,7 @@ def _count_left_out(training: Training, records: TaskRecords, client: int, shard
         return bool((shard == samples[0]).any()) if len(samples) else is_first
 
     def count_own_rows(by_key: Mapping[int, int]) -> int:
+        """Sum the row counts of the keys that belong to this client."""
         return sum(rows for key, rows in by_key.items() if is_own(key))
 
     return count_own_rows(records.without_target), count_own_rows(records.not_selected)

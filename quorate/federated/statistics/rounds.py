@@ -72,6 +72,7 @@ class StatisticsRounds:
         optional: bool = False,
         first_round: int = 0,
     ) -> None:
+        """Prepare the statistics' message formats, and restore the study's sites from the server's notes."""
         self._server, self._sums = server, Sums.from_exchange(exchange, server.size)
         self._formats = {each.name: Format(each, self._sums) for each in statistics}
         self._patience, self._gathering, self._optional = patience, gathering, optional
@@ -242,6 +243,7 @@ class StatisticsRounds:
         self._is_fixed = True
 
     def _note_left_out(self, clients: Sequence[int], why: str) -> None:
+        """Append a sentence to `notes` that names the clients left out of the statistics, and the reason."""
         if clients:
             named = ", ".join(map(str, clients[:_NAMED]))
             more = f" and {len(clients) - _NAMED} others" if len(clients) > _NAMED else ""

@@ -37,8 +37,10 @@ def load_answers(server: Server, digest: str, format: Format) -> Answers | None:
 
 
 def _to_base64(numbers: Tensor) -> str:
+    """Encode a tensor as base64 text of little-endian float64 values."""
     return b64encode(numbers.numpy().astype("<f8").tobytes()).decode()
 
 
 def _from_base64(text: str) -> Tensor:
+    """Decode base64 text of little-endian float64 values into a flat tensor."""
     return torch.from_numpy(np.frombuffer(b64decode(text), dtype="<f8").astype(np.float64))

@@ -215,4 +215,5 @@ def _parse_file(validate: Callable[[bytes], T], content: bytes, path: Path, kind
 
 
 def _serialize(content: _File) -> bytes:
+    """Encode an identity file's content as indented JSON with a trailing newline."""
     return content.model_dump_json(indent=1).encode() + b"\n"

@@ -69,6 +69,7 @@ class ServerIdentity:
     """
 
     def __init__(self, folder: Path, clients: ServerCredentials, control: ServerCredentials) -> None:
+        """Store the server's credentials, and read the registry of clients from `folder`."""
         self.folder, self.control = folder, control
         self.key, self.cert, self.ca = clients.key, clients.cert, clients.ca
         self._version: tuple[int, int, int] | None = None
@@ -265,10 +266,12 @@ class _Renewable:
     """A descriptor for `ClientIdentity.cert` that reloads the certificate if another process has renewed it."""
 
     def __get__(self, identity: ClientIdentity, owner: object = None) -> bytes:
+        """Return the client's certificate, reloading it first if another process has renewed it."""
         identity._refresh()
         return identity._current
 
     def __set__(self, identity: ClientIdentity, certificate: bytes) -> None:
+        """Replace the identity's certificate in memory."""
         identity._current = certificate
 
 

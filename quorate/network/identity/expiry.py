@@ -39,6 +39,7 @@ class Reminders:
     """Tracks which certificate expiry reminders have been given, so that each is given once."""
 
     def __init__(self) -> None:
+        """Create an empty record of the certificate expiry reminders that have been given."""
         self._given = dict[Hashable, float]()
 
     def is_new(self, of: Hashable, due: float | None) -> bool:

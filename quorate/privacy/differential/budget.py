@@ -42,6 +42,7 @@ class Budget:
     """For each unit, release counts whose epsilon is known to be within the limit."""
 
     def __post_init__(self) -> None:
+        """Register the run and its clients in the privacy ledger."""
         self.ledger.begin(self.run, self.clients)
 
     def epsilon(self, unit: Unit = "client") -> float:
@@ -72,6 +73,7 @@ class Budget:
             before[unit] = {client: self.ledger.spent_releases(client, unit) for client in affected}
 
         def check() -> None:
+            """Check the charged clients against `max_epsilon`, for each privacy unit."""
             for unit, clients in before.items():
                 self._check(round, unit, clients)
 

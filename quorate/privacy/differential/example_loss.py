@@ -31,6 +31,7 @@ class ExampleLoss(CallMode):
     """
 
     def __init__(self, unused: int = 0, labels: int = 0) -> None:
+        """Create an observer of the loss calls in one example's forward pass, for DP-SGD."""
         super().__init__()
         self._unused, self._labels = unused, labels
         self._weights, self._limits = list[Tensor](), list[Tensor]()

@@ -69,6 +69,7 @@ class Ledger:
     """
 
     def __init__(self, path: Path) -> None:
+        """Open or create the ledger file, lock it exclusively, and read the recorded privacy charges."""
         self.path = path
         try:
             self._file = path.open("a+b")
@@ -198,6 +199,7 @@ class _Accounts:
     """The in-memory content of a privacy ledger."""
 
     def __init__(self) -> None:
+        """Create empty in-memory tables of a privacy ledger's runs, clients and charges."""
         self.texts: set[str] = set()
         self.clients: dict[str, tuple[str, ...]] = {}
         self._runs: dict[str, list[str]] = {}

@@ -66,6 +66,7 @@ class Circuit:
     """
 
     def __init__(self, table: Tensor, draw: Callable[[tuple[int, ...]], Tensor], has_values: bool) -> None:
+        """Create variables for the table's columns and sum of squares, and constrain the padding to zero."""
         self._draw, self._has_values, self._rows = draw, has_values, len(table)
         self.columns = self.make_variable(arrange_columns(table))
         self.squares = self.make_variable(table.square().sum())

@@ -55,6 +55,7 @@ def load_context() -> Context:
 
 @cache
 def _load_encoder() -> Any:
+    """Create and cache SEAL's `CKKSEncoder`, which converts between vectors of numbers and plaintexts."""
     context = load_context()
     return context.seal.CKKSEncoder(context.context)
 

@@ -143,6 +143,7 @@ def open_sum(seconds: Iterable[Tensor], secret: bytes) -> Tensor:
 
 
 def _make_decryptors(secret: bytes) -> list[Any]:
+    """Build one SEAL `Decryptor` for each of the serialised secret keys."""
     if len(secret) != 8 * prod(SECRET_KEYS):
         raise DataError(f"the secret keys have {len(secret)} bytes instead of {8 * prod(SECRET_KEYS)}")
     context, keys = load_context(), torch.frombuffer(bytearray(secret), dtype=torch.int64).view(SECRET_KEYS)
@@ -150,6 +151,7 @@ def _make_decryptors(secret: bytes) -> list[Any]:
 
 
 def _decrypt(decryptor: Any, ciphertext: Any) -> Any:
+    """Decrypt a SEAL ciphertext into a new SEAL plaintext, without decoding it."""
     plaintext = load_context().seal.Plaintext()
     decryptor.decrypt(ciphertext, plaintext)
     return plaintext

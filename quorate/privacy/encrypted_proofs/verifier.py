@@ -189,6 +189,7 @@ def _weigh_product(left: Any, right: Any, block: Tensor) -> list[Any]:
 
 
 def _multiply(left: Any, right: Any) -> Any:
+    """Return the homomorphic product of two SEAL ciphertexts, without relinearising or rescaling."""
     context = load_context()
     product = context.seal.Ciphertext()
     context.evaluator.multiply(left, right, product)

@@ -42,6 +42,7 @@ class _Form:
     """
 
     def __init__(self, example: Any, polynomials: int, primes: int, deserialize: Callable[[bytes, Any], Any]) -> None:
+        """Serialise an example OpenFHE object as a template, and locate its residues in the bytes."""
         import openfhe
 
         self._serialize: Callable[[Any], bytes] = lambda value: openfhe.Serialize(value, openfhe.BINARY)
@@ -88,6 +89,7 @@ class Calls:
     """
 
     def __init__(self) -> None:
+        """Create OpenFHE's multiparty BFV context, and serialisation templates for keys and ciphertexts."""
         import openfhe
 
         parameters = openfhe.CCParamsBFVRNS()
@@ -114,6 +116,7 @@ class Calls:
         self._secret_key = lru_cache(maxsize=MOST_KEYS)(self._secret.restore)
 
     def _encrypt(self, key: Any, integers: Any) -> Any:
+        """Encrypt packed integers with a public key, and compress the ciphertext to `TOWERS` primes."""
         return self._context.Compress(self._context.Encrypt(key, self._context.MakePackedPlaintext(integers)), TOWERS)
 
     def keys(self, previous: bytes) -> tuple[bytes, ...]:

@@ -39,6 +39,7 @@ class HelperProcess:
     """
 
     def __init__(self, python: str) -> None:
+        """Start the OpenFHE helper in the interpreter `python`, and wait for its first message."""
         self.python, self._lock = python, threading.Lock()
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115, it is closed with this object
         # -E: paths of this Python's packages are of no use to another one. Threads that wait must not keep cores busy.
@@ -121,6 +122,7 @@ class ThisProcess:
     """Calls OpenFHE directly in this process, with the interface of `HelperProcess`."""
 
     def __init__(self) -> None:
+        """Initialise OpenFHE in the current process, with a lock that serialises calls."""
         self._calls, self._lock = _openfhe.Calls(), threading.Lock()
 
     def __call__(self, name: str, *arguments: bytes | memoryview) -> list[bytes]:

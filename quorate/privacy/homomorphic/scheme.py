@@ -57,6 +57,7 @@ class Scheme:
     """Threshold BFV on tensors: joint key generation, encryption, sums and partial decryption."""
 
     def __init__(self, call: Call) -> None:
+        """Store the function through which OpenFHE's threshold BFV operations are called."""
         self._call = call
 
     def keys(self, previous: Tensor | None) -> tuple[Tensor, Tensor]:
@@ -100,6 +101,7 @@ class Total:
     """A running sum of ciphertexts."""
 
     def __init__(self, call: Call, count: int, shape: tuple[int, ...]) -> None:
+        """Name `count` running sums of ciphertexts in OpenFHE, which are freed with this object."""
         self._call, self._shape = call, shape
         self._names = [f"{next(_names)}".encode() for _ in range(count)]
         self._forget = weakref.finalize(self, _forget, call, self._names)
@@ -150,6 +152,7 @@ def as_bytes(tensor: Tensor) -> memoryview:
 
 
 def _tensor_from_bytes(content: bytes, shape: tuple[int, ...]) -> Tensor:
+    """Copy bytes into an int64 tensor of the given shape."""
     return torch.frombuffer(bytearray(content), dtype=torch.int64).view(shape)
 
 

@@ -67,6 +67,7 @@ class Context:
     def __init__(
         self, scheme: Literal["bfv", "ckks"], ring: int, prime_bits: Sequence[int], plain_modulus: int | None = None
     ) -> None:
+        """Create a SEAL context and evaluator with 128-bit security; raise `RunError` for invalid parameters."""
         self.seal = seal = import_seal()
         parameters = seal.EncryptionParameters(getattr(seal.SCHEME_TYPE, scheme.upper()))
         parameters.set_poly_modulus_degree(ring)

@@ -67,6 +67,7 @@ def train_decoder(
 
     @torch.no_grad()
     def decode(activations: Tensor) -> Tensor:
+        """Reconstruct inputs from activations with the trained network, in batches and in the inputs' scale."""
         return torch.cat([network(given(part)) for part in activations.split(_BATCH)]) * spread + level
 
     return decode

@@ -125,6 +125,7 @@ def _fit_baseline_predictors(public: Data, places: Tensor, values: Tensor) -> tu
         weights = torch.zeros(x.shape[1], len(values), dtype=torch.float64, requires_grad=True)
 
         def loss() -> Tensor:
+            """Return the logistic regression's cross-entropy plus an L2 penalty."""
             return functional.cross_entropy(x @ weights, target) + _DECAY * weights.square().sum()
 
         minimise(loss, [weights], _EVALUATIONS)

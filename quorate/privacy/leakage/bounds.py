@@ -145,11 +145,13 @@ def _cdf_difference(members: Tensor, others: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _require_information(information: float) -> None:
+    """Raise `RecipeError` if the mutual information is negative or NaN."""
     if not information >= 0:
         raise RecipeError(f"mutual information must not be negative; got {information}", "information = 0.1")
 
 
 def _require_privacy(epsilon: float, delta: float) -> None:
+    """Raise `RecipeError` unless epsilon is non-negative and delta is in [0, 1]."""
     if not epsilon >= 0 or not 0 <= delta <= 1:
         raise RecipeError(
             f"epsilon must not be negative, and delta must be in [0, 1]; got {epsilon} and {delta}",
@@ -158,6 +160,7 @@ def _require_privacy(epsilon: float, delta: float) -> None:
 
 
 def _require_losses(members: Tensor, others: Tensor) -> None:
+    """Raise `DataError` unless both sets of losses are non-empty, finite and non-negative."""
     if not len(members) or not len(others):
         raise DataError(
             f"the bounds need losses of both members and non-members, but got {len(members)} and {len(others)}",

@@ -50,6 +50,7 @@ class Hijacker:
 
     @cached_property
     def _scale(self) -> Tensor:
+        """The standard deviation of the target activations, at least 1e-12."""
         scale: Tensor = self.target.std().clamp_min(1e-12)
         return scale
 

@@ -33,6 +33,7 @@ def invert_features(
     found = list[Tensor]()
 
     def distance(x: Tensor, wanted: Tensor) -> Tensor:
+        """Return the squared error of the features of `x`, relative to the squared norm of `wanted`."""
         return (extract(x)[0] - wanted).square().sum() / wanted.square().sum().clamp_min(1e-30)
 
     for number, wanted in enumerate(features):

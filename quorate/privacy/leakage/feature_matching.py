@@ -42,6 +42,7 @@ def discrepancy(x: Tensor, y: Tensor, width: float) -> Tensor:
     x, y = x.flatten(1), y.flatten(1)
 
     def kernel(a: Tensor, b: Tensor) -> Tensor:
+        """Return the sum of Gaussian kernels of several bandwidths between all rows of `a` and of `b`."""
         squared = (a.square().sum(1)[:, None] + b.square().sum(1) - 2 * a @ b.T).clamp_min(0)
         return torch.stack([torch.exp(-squared / (width * each)) for each in _WIDTHS]).sum(0)
 

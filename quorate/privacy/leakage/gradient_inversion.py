@@ -62,6 +62,7 @@ def deep_leakage(
     scale, free = float(target.square().sum()) or 1.0, y.is_floating_point()
 
     def distance(x: Tensor, y: Tensor) -> Tensor:
+        """Return the scaled squared error between the candidate samples' update and the observed update."""
         return (seen.predict_update(model, x, y) - target).square().sum() / scale
 
     best, left = Recovered(prior.draw(len(y), rand=rand).to(model.dtype), y, math.inf), steps
@@ -110,6 +111,7 @@ def inverting_gradients(
     deviation = float(prior.std.mean()) or 1.0
 
     def distance(x: Tensor) -> Tensor:
+        """Return the cosine distance between the candidate samples' update and the observed update."""
         update = seen.predict_update(model, x, y)
         similarity: Tensor = update @ target / (update.norm() * length + 1e-30)
         return 1 - similarity

@@ -72,6 +72,7 @@ def ssim(recovered: Tensor, true: Tensor, peak: float = 1.0) -> Tensor:
     window = torch.outer(bell, bell)[None, None] / bell.sum() ** 2
 
     def mean(image: Tensor) -> Tensor:
+        """Return the local means of an image, weighted by the sliding window."""
         return functional.conv2d(image, window)
 
     mean_x, mean_y = mean(x), mean(y)

@@ -49,6 +49,7 @@ class KnownModel:
     """
 
     def __init__(self, knowledge: Knowledge, parameters: Tensor, dtype: torch.dtype | None = None) -> None:
+        """Copy the model and loss with frozen `parameters`, in evaluation mode except for batch norm layers."""
         self.layout: Layout = knowledge.layout.parameters
         self.dtype = dtype or parameters.dtype
         self.parameters = parameters[: self.layout.numel].detach().to(self.dtype)
@@ -97,6 +98,7 @@ class KnownModel:
             return name if name in placed else None
 
         def record(module: nn.Module, given: tuple[Any, ...], returned: Any) -> None:
+            """Record a trained layer's parameter names, input and output, as a forward hook."""
             weight = layout_name(module.weight)
             if weight is not None and given:
                 found.append(Call(weight, layout_name(getattr(module, "bias", None)), given[0], returned))

@@ -39,6 +39,7 @@ def minimise(function: Callable[[], Tensor], variables: Sequence[Tensor], steps:
     )
 
     def closure() -> Tensor:
+        """Evaluate the scaled objective for L-BFGS, set the variables' gradients, and count the evaluation."""
         nonlocal used
         used += 1
         value = _SCALE * function()

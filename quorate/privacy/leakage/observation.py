@@ -51,6 +51,7 @@ class Observation:
     sent: Tensor | None = None
 
     def __post_init__(self) -> None:
+        """Check that the sample count, steps, batch size and learning rate are positive."""
         for name, value in (("samples", self.samples), ("steps", self.steps), ("batch", self.batch)):
             if value is not None and value < 1:
                 raise RecipeError(f"`{name}` of an observed update must be at least 1; got {value}", f"{name} = 1")

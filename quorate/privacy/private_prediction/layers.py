@@ -99,6 +99,7 @@ class Weighted:
     factor: Factor
 
     def deal(self, dealer: Dealer, mask: Tensor) -> tuple[int, ...]:
+        """Deal shares of the layer's product with the input mask, minus the bias; return the output shape."""
         product = matmul(self.weights.rows(mask), self.factor)
         bias = self.weights.bias
         outputs = self.weights.outputs(product if bias is None else product - bias, mask)
@@ -106,6 +107,7 @@ class Weighted:
         return outputs.shape
 
     def evaluate(self, holder: Holder, masked: Tensor, share: Tensor) -> Rounds:
+        """Compute a server's shares of the linear or convolutional layer's outputs, without communication."""
         outputs = self.weights.outputs(matmul(self.weights.rows(masked), self.factor), masked)
         return truncate_share(outputs - holder.take(outputs.shape), holder.server)
         yield  # a generator without rounds
@@ -116,12 +118,14 @@ class ReLU:
     """max(x, 0), in two rounds."""
 
     def deal(self, dealer: Dealer, mask: Tensor) -> tuple[int, ...]:
+        """Deal the correlated randomness for a secure sign test and selection; return the output shape."""
         flat = _flatten_to_row(mask)
         comparisons.deal_negative(dealer, flat[0])
         comparisons.deal_selected(dealer, flat)
         return mask.shape
 
     def evaluate(self, holder: Holder, masked: Tensor, share: Tensor) -> Rounds:
+        """Compute a server's shares of max(x, 0) by a secure sign test and selection."""
         flat = _flatten_to_row(masked)
         positive = comparisons.invert_bits(holder, (yield from comparisons.negative(holder, flat[0])))
         outputs = yield from comparisons.sum_selected(holder, flat, _flatten_to_row(share), positive[None])
@@ -135,6 +139,7 @@ class MaxPool:
     window: Window
 
     def deal(self, dealer: Dealer, mask: Tensor) -> tuple[int, ...]:
+        """Deal the correlated randomness for selecting each window's maximum; return the output shape."""
         windows = self.window.unfold_input(mask)
         candidates = _candidates(windows)
         comparisons.deal_largest(dealer, candidates)
@@ -142,6 +147,7 @@ class MaxPool:
         return windows.shape[:4]
 
     def evaluate(self, holder: Holder, masked: Tensor, share: Tensor) -> Rounds:
+        """Compute a server's shares of each window's maximum by secure comparisons."""
         windows = self.window.unfold_input(masked)
         candidates, shape = _candidates(windows), windows.shape[:4]
         chosen = yield from comparisons.largest(holder, candidates)
@@ -158,9 +164,11 @@ class AvgPool:
     window: Window
 
     def deal(self, dealer: Dealer, mask: Tensor) -> tuple[int, ...]:
+        """Return the output shape; average pooling needs no correlated randomness."""
         return self.window.unfold_input(mask).shape[:4]
 
     def evaluate(self, holder: Holder, masked: Tensor, share: Tensor) -> Rounds:
+        """Compute a server's shares of each window's mean, without communication."""
         own = (masked if holder.server == 0 else 0) - share
         height, width = self.window[:2]
         return truncate_share(
@@ -260,6 +268,7 @@ def _convert_weights(module: nn.Module, window: Window | None, owner: bool) -> W
 
 
 def _window(module: nn.Module) -> Window:
+    """Return a module's kernel size, stride and padding as a `Window`."""
     return Window((*_pair(module.kernel_size), *_pair(module.stride), *_pair(module.padding)))
 
 

@@ -25,6 +25,7 @@ class Stream:
     """
 
     def __init__(self, key: bytes) -> None:
+        """Start a pseudorandom byte stream from a key, using AES in counter mode."""
         self._encryptor = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()
 
     def read(self, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
@@ -44,6 +45,7 @@ class Dealer:
     """
 
     def __init__(self, keys: tuple[bytes, bytes], own: bytes) -> None:
+        """Create the pseudorandom streams for secret sharing: one for each server, and one for the owner."""
         self._streams, self._own = (Stream(keys[0]), Stream(keys[1])), Stream(own)
         self._sent: list[Tensor] = []
 
@@ -79,6 +81,7 @@ class Holder:
     """
 
     def __init__(self, server: int, key: bytes) -> None:
+        """Create the pseudorandom stream from which server 0 or 1 takes its secret shares."""
         self.server, self._stream = server, Stream(key)
         self._received, self._taken = torch.empty(0, dtype=torch.uint8), 0
 

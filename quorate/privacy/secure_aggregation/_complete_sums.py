@@ -61,12 +61,15 @@ class _StudyVault:
     vault: Vault
 
     def read(self, name: str) -> bytes | None:
+        """Read the study's entry for `name` from the wrapped vault; None if there is none."""
         return self.vault.read(_study_entry_name(name))
 
     def write(self, name: str, content: bytes) -> None:
+        """Write an entry to the wrapped vault under the study's version of `name`."""
         self.vault.write(_study_entry_name(name), content)
 
     def delete(self, name: str) -> None:
+        """Delete the study's entry for `name` from the wrapped vault."""
         self.vault.delete(_study_entry_name(name))
 
 

@@ -305,6 +305,7 @@ def _residues(key: Tensor) -> Tensor:
 
 
 def _digest(tensor: Tensor) -> bytes:
+    """Return the SHA-256 digest of a tensor's bytes."""
     return sha256(as_bytes(tensor)).digest()
 
 

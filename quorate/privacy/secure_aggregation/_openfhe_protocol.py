@@ -65,13 +65,16 @@ class OpenFheProtocol:
         load_scheme(self.python)
 
     def announcement_like(self) -> Mapping[str, Message]:
+        """Return the schema of the announcement: the key holders and their joint public key."""
         return announcement_like(self.holders)
 
     def protected_like(self, words: Words, clients: int) -> Message:
+        """Return the schema of an upload: the key holders' numbers, a proof, and ciphertexts."""
         rows = _empty(_count_ciphertexts(words, clients), *CIPHERTEXT, dtype=torch.int64)
         return _empty(self.holders, dtype=torch.int32), _empty(PROOF), rows
 
     def request_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
+        """Return the schema (dtypes and shapes) of a request of the given kind to a key holder."""
         count = _count_ciphertexts(words, clients)
         if kind == "keys":
             return {}
@@ -88,6 +91,7 @@ class OpenFheProtocol:
         return {**named, "sum": seconds, "keys": (_empty(self.keys),), "checks": checks}
 
     def reply_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
+        """Return the schema (dtypes and shapes) of a key holder's reply to a request of the given kind."""
         if kind == "keys":
             return {"card": (_empty(CARD),)}
         if kind == "shares":
@@ -99,12 +103,14 @@ class OpenFheProtocol:
         return {"part": (_empty(_count_ciphertexts(words, clients), *PART, dtype=torch.int64),)}
 
     def protect(self, words: Words, announcement: Mapping[str, Message], own: Participant) -> Message:
+        """Encrypt a client's integer update with the joint public key, and sign the ciphertexts' digests."""
         holders, key = require_key(announcement, self.threshold, own)
         rows = load_scheme(self.python).encrypt(packing.pack(words, largest_weight(own.clients)), key)
         proof = sign_parts(digests(rows[:, 1]), holders.name, own)
         return torch.tensor(holders.numbers, dtype=torch.int32), proof, rows
 
     def reply(self, kind: str, request: Mapping[str, Message], own: Participant) -> Mapping[str, Message]:
+        """Answer a request as a key holder: send a card, add keys, check a sum, or partially decrypt a sum."""
         if kind == "keys":
             return make_card(own)
         if kind == "shares":
@@ -114,9 +120,11 @@ class OpenFheProtocol:
         return open_sum(request, self.threshold, load_scheme(self.python), own)
 
     def set_up(self, candidates: Sequence[int]) -> Steps[Mapping[str, Message]]:
+        """Choose key holders among the candidates, generate their joint key, and return the announcement."""
         return set_up(candidates, self.holders, self.threshold, collect_joint_key)
 
     def recover(self, uploads: Sequence[Upload], words: Words, clients: int) -> Steps[Words]:
+        """Add the encrypted uploads, and let the key holders decrypt their sum."""
         scheme = load_scheme(self.python)
         summed = add_up(uploads, _count_ciphertexts(words, clients), scheme)
         integers = yield from decrypt(summed, uploads, self.threshold, scheme)
@@ -129,6 +137,7 @@ def _count_ciphertexts(words: Words, clients: int) -> int:
 
 
 def _empty(*shape: int, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
+    """Return an uninitialised tensor that describes a shape and dtype in a message schema."""
     return torch.empty(*shape, dtype=dtype)  # takes no memory before it is written
 
 

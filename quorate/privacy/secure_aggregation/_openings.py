@@ -148,9 +148,11 @@ class _EarlierSignatures(Signer):
 
     @property
     def public(self) -> bytes:
+        """The client's public signing key."""
         return self._public
 
     def sign(self, content: bytes) -> bytes:
+        """Return the stored signature that is valid for `content`; raise `Refused` if there is none."""
         for signature in self._signatures:
             if is_signed(self._public, content, signature):
                 return signature
@@ -170,4 +172,5 @@ def _digest(before: bytes, *tensors: Tensor) -> bytes:
 
 
 def _to_tensor(content: bytes) -> Tensor:
+    """Copy bytes into a flat uint8 tensor."""
     return torch.frombuffer(bytearray(content), dtype=torch.uint8)

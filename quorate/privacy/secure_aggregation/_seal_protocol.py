@@ -87,13 +87,16 @@ class SealProtocol:
         bfv.load_context()
 
     def announcement_like(self) -> Mapping[str, Message]:
+        """Return the schema of the announcement: the key holders and one public key for each."""
         return {"holders": (_empty(self.holders, ROW),), "key": (_empty(self.holders, *_KEY),)}
 
     def protected_like(self, words: Words, clients: int) -> Message:
+        """Return the schema of an upload: the key holders' numbers, a proof, encrypted seeds, and ciphertexts."""
         ciphertexts = _empty(self.holders, _count_ciphertexts(words, clients), *bfv.CIPHERTEXT, dtype=torch.int64)
         return _empty(self.holders, dtype=torch.int32), _empty(PROOF), _empty(self.holders, _SEALED_SEED), ciphertexts
 
     def request_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
+        """Return the schema (dtypes and shapes) of a request of the given kind to a key holder."""
         if kind == "keys":
             return {}
         if kind == "shares":
@@ -107,6 +110,7 @@ class SealProtocol:
         return {**named, "sum": (total,), "signatures": (_empty(self.holders, SIGNATURE_BYTES),)}
 
     def reply_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
+        """Return the schema (dtypes and shapes) of a key holder's reply to a request of the given kind."""
         if kind == "keys":
             return {"card": (_empty(CARD),)}
         if kind == "shares":
@@ -118,6 +122,7 @@ class SealProtocol:
     # The clients' half.
 
     def protect(self, words: Words, announcement: Mapping[str, Message], own: Participant) -> Message:
+        """Secret-share a client's integer update, then mask and encrypt one share for each key holder."""
         holders, keys = _require_keys(announcement, self.threshold, own)
         count = _count_ciphertexts(words, own.clients)
         packed = packing.pack(words, largest_weight(own.clients), bfv.PLAIN_BITS)
@@ -142,6 +147,7 @@ class SealProtocol:
         )
 
     def reply(self, kind: str, request: Mapping[str, Message], own: Participant) -> Mapping[str, Message]:
+        """Answer a request as a key holder: send a card, make a key, check uploads, or decrypt a share."""
         if kind == "keys":
             return make_card(own)
         if kind == "shares":
@@ -153,9 +159,11 @@ class SealProtocol:
     # The server's half.
 
     def set_up(self, candidates: Sequence[int]) -> Steps[Mapping[str, Message]]:
+        """Choose key holders among the candidates, collect their public keys, and return the announcement."""
         return set_up(candidates, self.holders, self.threshold, _collect_keys)
 
     def recover(self, uploads: Sequence[Upload], words: Words, clients: int) -> Steps[Words]:
+        """Add the encrypted uploads, and reconstruct the sum from the shares that `threshold` holders decrypt."""
         holders, sums, described = _add_uploads(uploads, self.holders, _count_ciphertexts(words, clients))
         named: Mapping[str, Message] = {"digests": (digests(sums),), "uploads": described}
         signers, signatures = yield from _collect_signatures(named, uploads, holders, self.threshold)
@@ -399,6 +407,7 @@ def _label_sum(name: bytes) -> bytes:
 
 
 def _empty(*shape: int, dtype: torch.dtype = torch.uint8) -> Tensor:
+    """Return an uninitialised tensor, of dtype uint8 by default."""
     return torch.empty(*shape, dtype=dtype)  # takes no memory before it is written
 
 
@@ -407,4 +416,5 @@ def _to_bytes(tensor: Tensor) -> bytes:
 
 
 def _to_tensor(content: bytes) -> Tensor:
+    """Copy bytes into a flat uint8 tensor."""
     return torch.frombuffer(bytearray(content), dtype=torch.uint8)

@@ -40,6 +40,7 @@ class FolderVault:
     """
 
     def __init__(self, folder: Path) -> None:
+        """Create the folder for a client's secrets if it is missing, accessible only to its owner."""
         self._folder = folder
         if not folder.exists():
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -53,6 +54,7 @@ class FolderVault:
             return None
 
     def write(self, name: str, content: bytes) -> None:
+        """Write a secret atomically to a private file, and flush the folder to disk."""
         write_atomically(self._folder / name, content, private=True)
         sync_folder(self._folder)  # else a power failure could bring back masks that have been used
 
@@ -117,6 +119,7 @@ class ClientSecrets:
     def __init__(
         self, home: Path, clients: int, settings: PrivacySettings, certificate: Certificate | None = None
     ) -> None:
+        """Load or create the client's signing key in `home`, and start with a vault in memory."""
         home.mkdir(parents=True, exist_ok=True)
         self.signer = identity(home)
         self._clients, self._settings, self._certificate = clients, settings, certificate

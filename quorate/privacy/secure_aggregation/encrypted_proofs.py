@@ -34,6 +34,7 @@ class EncryptedProofs:
     repeats: int = 10
 
     def __post_init__(self) -> None:
+        """Check that `share` is in (0, 1], and that `repeats` is not negative."""
         if not 0 < self.share <= 1:
             raise RecipeError(
                 f"`share` is the fraction of uploads that are checked, and must be in (0, 1]; got {self.share}",

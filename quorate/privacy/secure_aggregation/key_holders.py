@@ -453,6 +453,7 @@ def _label(number: int, round: int) -> bytes:
 
 
 def _to_tensor(content: bytes) -> Tensor:
+    """Copy bytes into a flat uint8 tensor."""
     return torch.frombuffer(bytearray(content), dtype=torch.uint8)
 
 

@@ -446,6 +446,7 @@ class Pairwise:
 
 
 def _to_tensor(content: bytes) -> Tensor:
+    """Copy bytes into a flat uint8 tensor."""
     return torch.frombuffer(bytearray(content), dtype=torch.uint8)
 
 

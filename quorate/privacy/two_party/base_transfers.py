@@ -80,10 +80,12 @@ def _draw_point(random: Stream) -> bytes:
 
 
 def _encode_point(point: ec.EllipticCurvePublicKey) -> bytes:
+    """Serialise a curve point in compressed X9.62 format."""
     return point.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
 
 
 def _decode_point(encoded: bytes) -> ec.EllipticCurvePublicKey:
+    """Parse an encoded point; raise `RunError` if it is not on the curve P-256."""
     try:
         return ec.EllipticCurvePublicKey.from_encoded_point(_CURVE, encoded)
     except ValueError:
@@ -91,4 +93,5 @@ def _decode_point(encoded: bytes) -> ec.EllipticCurvePublicKey:
 
 
 def _derive_key(index: int, sender: bytes, receiver: bytes, shared: bytes) -> bytes:
+    """Hash a transfer's index, both parties' points and their shared secret into a 32-byte key."""
     return sha256(b"quorate base transfer" + index.to_bytes(4) + sender + receiver + shared).digest()

@@ -23,6 +23,7 @@ class Channel:
     """A party's message buffers: the outgoing message being written, and the last received one being read."""
 
     def __init__(self) -> None:
+        """Create empty buffers for one party's outgoing and incoming message."""
         self._written: list[Array] = []
         self._unread: Array = np.empty(0, np.uint8)
 

@@ -41,14 +41,17 @@ class Garbler:
     delta: Array
 
     def constant(self, bits: Array) -> Array:
+        """Return the zero labels of wires that carry bits known to the garbler."""
         # The evaluator's label is zero for either value, so nothing has to be sent.
         return keep_where(bits.astype(np.uint64), self.delta)
 
     def invert(self, wires: Array) -> Array:
+        """Garble NOT gates by XOR of the wire labels with the global offset `delta`."""
         inverted: Array = wires ^ self.delta
         return inverted
 
     def conjoin(self, left: Array, right: Array) -> Array:
+        """Garble AND gates with half gates, write their tables to the channel, and return the output labels."""
         inputs = np.stack(np.broadcast_arrays(left, right))
         zero, one = self.hasher.hash(inputs, self.invert(inputs))
         colours, tables = _colour(inputs), zero ^ one
@@ -87,12 +90,15 @@ class Evaluator:
     hasher: BlockHash
 
     def constant(self, bits: Array) -> Array:
+        """Return all-zero labels for constant wires; only the shape of `bits` is used."""
         return np.zeros((*bits.shape, 2), np.uint64)
 
     def invert(self, wires: Array) -> Array:
+        """Return the labels unchanged, since the garbler alone applies NOT gates."""
         return wires
 
     def conjoin(self, left: Array, right: Array) -> Array:
+        """Evaluate AND gates with garbled tables read from the channel, and return the output labels."""
         inputs = np.stack(np.broadcast_arrays(left, right))
         (hashed,) = self.hasher.hash(inputs)
         return _join_halves(inputs, hashed, self.channel.read(inputs.shape))

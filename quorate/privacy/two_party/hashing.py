@@ -39,6 +39,7 @@ class BlockHash:
         self._use_key(sha256(self._key).digest()[:KEY_BYTES])
 
     def _use_key(self, key: bytes) -> None:
+        """Store the key, and create the AES-ECB encryptor that the hash uses."""
         self._key, self._encryptor = key, Cipher(algorithms.AES(key), modes.ECB()).encryptor()
 
     def permute(self, blocks: Array) -> Array:

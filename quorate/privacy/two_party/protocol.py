@@ -100,6 +100,7 @@ def require_classes(classes: Tensor) -> None:
 
 
 def _to_unsigned(x: Tensor) -> Array:
+    """Reinterpret an int64 tensor as a uint64 NumPy array."""
     return x.contiguous().numpy().view(np.uint64)
 
 

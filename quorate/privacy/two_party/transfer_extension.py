@@ -100,4 +100,5 @@ def _read_rows(streams: Sequence[Stream], length: int) -> Array:
 
 
 def _unpack_block(block: Array) -> Array:
+    """Unpack a block into one uint8 for each bit, least significant bit first."""
     return np.unpackbits(block.view(np.uint8), bitorder="little")

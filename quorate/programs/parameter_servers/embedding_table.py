@@ -32,6 +32,7 @@ class EmbeddingTable:
     """
 
     def __init__(self, initial: Callable[[Tensor], Tensor], initial_state: Tree, saved: Tree | None = None) -> None:
+        """Allocate the hash table of rows, and load the rows and optimizer state in `saved`, if given."""
         self._initial = initial
         self._initial_state = {name: tensor for name, tensor in leaves(initial_state) if tensor.dim()}
         self._ids = torch.empty(_MIN_CAPACITY, dtype=torch.int64)
@@ -45,6 +46,7 @@ class EmbeddingTable:
             self.write(torch.arange(self._count), leaf(saved, "rows"), branch(saved, "state"))
 
     def __len__(self) -> int:
+        """Return the number of rows that have been created so far."""
         return self._count
 
     @property

@@ -27,6 +27,7 @@ class WorkerClocks:
     def __init__(
         self, node: Node, ranks: Iterable[int], start: int, steps: int, staleness: float, barrier: int
     ) -> None:
+        """Set each worker's step counter to `start`, and store the staleness bound and barrier interval."""
         self._node, self._steps, self._staleness, self._barrier = node, steps, staleness, barrier
         self.clocks = dict.fromkeys(ranks, start)
         self.reached = start

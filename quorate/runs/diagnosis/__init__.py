@@ -130,6 +130,7 @@ def _run_experiments(evidence: Evidence, experiments: Experiments, found: dict[s
     label, caution = LABELS[evidence.measure], found["why"]
 
     def show(value: float | None) -> str:
+        """Format a value with three significant digits, or as "not finite"."""
         return f"{value:.3g}" if value is not None and isfinite(value) else "not finite"
 
     ending = ""

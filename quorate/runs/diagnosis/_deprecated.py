@@ -37,6 +37,7 @@ def _make_cause_finder(*names: str) -> Callable[[Evidence], Finding | None]:
     """Return a function that diagnoses a run and returns a `Finding` if its cause is one of `names`."""
 
     def find(evidence: Evidence) -> Finding | None:
+        """Diagnose the run, and return a `Finding` if the cause is one of `names`; otherwise None."""
         found = diagnose(evidence) if names else {}
         if found.get("cause") not in names:
             return None

@@ -77,6 +77,7 @@ class Experiments:
     """The experiments on a run whose data and whole model are on this machine."""
 
     def __init__(self, evidence: Evidence) -> None:
+        """Prepare the recipe, task and suspected causes for simulating a run again with single changes."""
         assert evidence.tested is not None
         self._evidence, self._training = evidence, evidence.tested.training
         self._task, recipe = self._training.task, evidence.recipe
@@ -248,6 +249,7 @@ class Experiments:
         """Simulate a recipe on a new model, and return the prepared task and the trained parameters (d,)."""
 
         def build() -> nn.Module:
+            """Build a copy of the initial model, and apply the experiment's change to the copy."""
             self._training.gradient.adopt(self._training.initial()[:])  # the task may return the run's own layers
             model = deepcopy(self._task.model())
             change.model(model)

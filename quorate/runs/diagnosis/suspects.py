@@ -216,6 +216,7 @@ def _suspect_data(training: Training) -> Iterator[Suspect]:
         mean, deviation = (each.cpu() for each in of_x)
 
         def scale(model: nn.Module) -> None:
+            """Register a forward pre-hook that standardises the model's first input."""
             model.register_forward_pre_hook(lambda _, inputs: ((inputs[0] - mean) / deviation, *inputs[1:]))
 
         change = Change("inputs scaled to mean 0 and standard deviation 1", model=scale)

@@ -49,9 +49,11 @@ class Elastic(Engine):
         return load_elastic_training(recipe, data)
 
     def initial_member_count(self, recipe: Recipe, size: int) -> int | None:
+        """Return `size`, since an elastic run starts with all requested workers as members."""
         return size
 
     def prepare(self, recipe: Recipe, size: int, data: Path | None, log: Log) -> Prepared:
+        """Prepare the run as the base engine does, but turn off early stopping with a warning."""
         if recipe.early_stopping.metric is None:
             return super().prepare(recipe, size, data, log)
         log(Problem(_NO_EARLY_STOPPING))
@@ -59,6 +61,7 @@ class Elastic(Engine):
         return prepared._replace(facts={**prepared.facts, "selection_warning": _NO_EARLY_STOPPING})
 
     def facts(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
+        """Return the run's metadata: a new token, the quorum, host and respawn options, and the codec choice."""
         options = self.options
         found = {"token": token_hex(8), "minimum": resolve_quorum(size, options.minimum)}
         return found | {
@@ -72,6 +75,7 @@ class Elastic(Engine):
         run_folder.update(where, {"workers": size, "minimum": resolve_quorum(size, None)})
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
+        """Run the coordinator with the run's recorded options, and return the run's result."""
         facts = run_folder.read(run.where)
         minimum = int(facts["minimum"])
         recorded = {"respawn": facts["respawn"], "host": facts["host"]}

@@ -60,6 +60,7 @@ class Federation(Engine):
         )
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
+        """Launch the server and clients as local processes, or resume only the server; return the result."""
         _require_installed()
         from quorate.runs.federation import local
 

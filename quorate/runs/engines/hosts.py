@@ -33,6 +33,7 @@ class Hosts(Engine):
     """
 
     def __init__(self, names: Sequence[str] = ()) -> None:
+        """Store the names of the machines on which ranks are started over ssh."""
         self.names = tuple(names)
 
     def with_options(self, hosts: str | None = None, **given: Any) -> Hosts:
@@ -43,6 +44,7 @@ class Hosts(Engine):
     def run_remotely(
         self, recipe: Recipe, out: Path | None, data: Path | None, progress: Progress | None, log: Log
     ) -> dict[str, Any]:
+        """Train on the named machines over ssh, copy the run folder back, and return the result."""
         if not self.names:
             raise RecipeError("the engine `hosts` needs a list of machines", "--hosts office1,office2")
         folder = run_folder.reserve_folder(out, recipe.name)
@@ -172,4 +174,5 @@ def _fetch_checkpoints(hosts: Sequence[cluster.Host], folder: Path, note: HostsN
 
 
 def _removal_command(host: cluster.Host) -> str:
+    """Return the shell command that deletes the run folder kept on a host."""
     return f"rm -r {shlex.quote(host.facts['kept']['folder'])}"

@@ -30,6 +30,7 @@ class Processes(Engine):
     def take_part(
         self, create: Callable[[], Path], recipe: Recipe, data: Path | None, progress: Progress | None
     ) -> dict[str, Any] | None:
+        """Run this process as one rank if torchrun started it, and return the result; otherwise return None."""
         if not under_torchrun():
             return None
         from quorate.runs import process_worker
@@ -60,10 +61,12 @@ class Processes(Engine):
         return {}
 
     def resize(self, where: Path, size: int, log: Log) -> None:
+        """Make the run folder rank 0's copy, then change the run to `size` workers."""
         run_folder.take_over(where)
         super().resize(where, size, log)
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
+        """Launch a local worker process for each rank, wait for them, and return the run's result."""
         where, size = run.where, run.size
         run_folder.take_over(where)
         with tempfile.TemporaryDirectory(prefix="quorate-") as private:

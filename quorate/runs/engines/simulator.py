@@ -56,16 +56,19 @@ class Simulator(Engine):
         return training
 
     def initial_member_count(self, recipe: Recipe, size: int) -> int | None:
+        """Return the number of workers present at time 0 if membership changes restart the program, else None."""
         schedule = resolve_fault_schedule(recipe, size)
         return len(schedule.present(0.0)) if restarts_on_member_change(recipe, schedule) else None
 
     def facts(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
+        """Return the run's metadata: the batching mode, any fault schedule, and the adaptive codec choice."""
         found: dict[str, Any] = {"batching": "exact" if recipe.is_exact(size) else "vectorised"}
         if (schedule := resolve_fault_schedule(recipe, size)).events:
             found["schedule"] = schedule.describe(len(schedule.events))
         return found | choose_adaptive_codec(recipe, size, training, log)
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
+        """Simulate the run with the federated, elastic or fixed-membership simulator, and return the result."""
         recipe, size = run.recipe, run.size
         run.stop = stop_checkpoint(recipe, size, run.log)
         move_training(recipe, run.training, run_folder.read(run.where).get("device", "cpu"), run.log)

@@ -202,6 +202,7 @@ def _read_task_code(folder: Path) -> list[tuple[str, str]]:
 
 
 def _sha256(value: Any) -> str:
+    """Return the hexadecimal SHA-256 digest of a value's JSON with sorted keys."""
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
 
 

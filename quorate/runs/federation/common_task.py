@@ -258,6 +258,7 @@ class _Sites:
     """
 
     def __init__(self, recipe: Recipe, identity: ServerIdentity, log: Log) -> None:
+        """Start tracking the columns that each site reports; the server's answer is "wait" at first."""
         self._recipe, self._identity, self._log = recipe, identity, log
         self._columns: dict[int, list[SharedColumn]] = {}
         self._compared = dict[int, Compared | None]()

@@ -75,6 +75,7 @@ class ShortFederations:
     def __init__(
         self, recipe: Recipe, size: int, training: Training, exchange: Exchange | None = None, trains: bool = False
     ) -> None:
+        """Prepare short simulations: turn off per-example clipping, and decide whether clients really train."""
         self._recipe, self._size, self._training = recipe, size, training
         given, exchange = exchange, exchange or build_simulated_exchange(recipe, size, training)
         privacy = find_privacy(exchange)

@@ -57,6 +57,7 @@ def request_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:
     """Return a function from a request's kind to templates of the largest tensors that the request may contain."""
 
     def limits(kind: str) -> Mapping[str, Message]:
+        """Return templates of the largest tensors that a request of this kind may contain, by message name."""
         clients.require_known(kind)
         if is_study_request(kind):
             return clients.statistics.describe_request(kind)

@@ -103,6 +103,7 @@ def clients_table(status: Status, limit: int = _CLIENTS) -> Table:
 
 
 def _state_sort_key(state: str) -> int:
+    """Return the position of a client state in the table: busy, idle, away, then all others."""
     return 0 if state in _BUSY else 1 if state in _IDLE else 2 if state == "away" else 3
 
 
@@ -142,6 +143,7 @@ class Rounds:
     """
 
     def __init__(self, rounds: int, cohort: int, now: Callable[[], float] = time.monotonic) -> None:
+        """Create an empty live table of a run's last rounds, and record the start time."""
         self._rounds, self._cohort, self._now = rounds, cohort, now
         self._first: tuple[int, float] | None = None
         self._rows: deque[tuple[str, ...]] = deque(maxlen=_ROWS)

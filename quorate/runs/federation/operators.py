@@ -127,10 +127,12 @@ async def control_port(
 
 
 def _status_with_registry(status: Callable[[], Status], where: Path, identity: ServerIdentity) -> Status:
+    """Return the server's current status, extended with information from the client registry."""
     return with_registry(status(), where, identity)
 
 
 async def _call_periodically(action: Callable[[], None], seconds: float) -> None:
+    """Call `action` forever with `seconds` between calls, ignoring any `QuorateError`."""
     while True:
         with suppress(QuorateError):  # of a registry that can't be read: the server rejects new connections then
             action()

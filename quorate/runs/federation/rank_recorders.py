@@ -59,6 +59,7 @@ class ClientRecorder(NullRecorder):
         return is_due(self._start.checkpoint, step)
 
     def evaluates(self, step: int) -> bool:
+        """Return whether an evaluation is due at this step."""
         return is_due(self._start.evaluate, step)
 
     def commit(
@@ -71,6 +72,7 @@ class ClientRecorder(NullRecorder):
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
+        """Report a finished step to the server, after evaluating (rank 0 only) and checkpointing if due."""
         self.steps, measures = step, dict[str, float]()
         if rank == 0 and self.evaluates(step):
             parameters = committed_parameters(shared, own)
@@ -114,6 +116,7 @@ class ServerRecorder:
         self.run = self._open.recorder(ranks, self._size, self._trace, self._resumed, reported=reported)
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        """Return the step and the shared and own state from which a rank starts; step 0 unless resumed."""
         if self._resumed is None:
             return 0, shared, own
         return restore_rank_state(replace(self._resumed, shared=shared), rank, shared, own, self._open.training.layout)
@@ -122,6 +125,7 @@ class ServerRecorder:
         return is_due(self._settings.checkpoint, step)
 
     def evaluates(self, step: int) -> bool:
+        """Return whether an evaluation is due at this step."""
         return is_due(self._settings.evaluate, step)
 
     def measured(self, step: int, measures: Mapping[str, float]) -> None:
@@ -138,12 +142,14 @@ class ServerRecorder:
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
+        """Forward a finished step to the run's recorder, with a copy of `own` only if a checkpoint is due."""
         assert self.run is not None
         # A copy, as it is written when all ranks have done the step.
         kept = map_tree(Tensor.clone, own) if self.should_checkpoint(step) else {}
         self.run.commit(rank, step, now, loss, {}, kept, metrics)
 
     def leave(self, rank: int, now: float) -> None:
+        """Tell the run's recorder that a rank has left the run."""
         assert self.run is not None
         self.run.leave(rank, now)
 
@@ -159,10 +165,10 @@ class NoRecorder(NullRecorder):
     saved: Sequence[int] = ()
 
     def resume(self, step: int) -> None:
-        pass
+        """Ignore the step after which the ranks continue."""
 
     def measured(self, step: int, measures: object) -> None:
-        pass
+        """Ignore the evaluation metrics of a step."""
 
 
 def _delete_later_checkpoints(checkpoints: Path, step: int) -> None:

@@ -92,6 +92,6 @@ def describe_random_sites(recipe: Recipe) -> list[str]:
     if name == "natural" or recipe.workers == 1:
         return []
     return [
-        f"The {recipe.workers} sites are no real ones: [partition] `{name}` has dealt out the rows. Results by site,"
+        f"The {recipe.workers} sites are not real: [partition] `{name}` has distributed the rows. Results by site,"
         " site effects and the strata of Cox regression mean nothing."
     ]

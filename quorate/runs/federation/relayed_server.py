@@ -74,7 +74,10 @@ def serve(
     address, _ = ports.resolve_addresses(identity)
 
     def open_control_port(server: RelayServer) -> AbstractAsyncContextManager[None]:
+        """Return a context that serves operators' status and stop requests, and disconnects revoked clients."""
+
         def stop() -> None:
+            """End the relay server with a `Stopped` error that says how to resume the run."""
             server.fail(Stopped("an operator has stopped the server", f"quorate resume {quote_path(where)}"))
 
         handlers = ControlHandlers(server.status, stop)

@@ -129,6 +129,7 @@ async def serve_with_control_port(
 
     @asynccontextmanager
     async def open_control_port(server: FederationServer) -> AsyncIterator[None]:
+        """Serve the operators' control port, and run the optional companion, while the context is open."""
         running.append(server)
         handlers, end_revoked = ControlHandlers(server.status, stop), partial(_disconnect_revoked, server, identity)
         async with (
@@ -338,6 +339,7 @@ async def _serve(
     server: FederationServer | None = None
 
     def report_evaluation(step: int, measures: dict[str, float]) -> None:
+        """Pass evaluation metrics to the server and to the run's progress callback."""
         if server is not None:
             server.record_accuracy(measures)
         if run.progress is not None:

@@ -126,6 +126,7 @@ def _add_traffic_to_progress(progress: Progress | None, trace: Trace) -> Progres
         return None
 
     def report(round: int, measures: dict[str, float]) -> None:
+        """Call the progress callback with the clients' sent and received bytes added to the metrics."""
         received = trace.sent_bytes[-1]
         progress(round, measures | {"sent": float(trace.bytes - received), "received": float(received)})
 

@@ -18,6 +18,7 @@ def name_sites_in_errors(names: Mapping[int, str]) -> Iterator[None]:
     """Name the sites for whose answers a study has stopped; programs know only their numbers."""
 
     def add_name(found: re.Match[str]) -> str:
+        """Return the matched client number followed by the site's name, if the name is known."""
         number = int(found[1])
         return f"client {number} (`{names[number]}`):" if number in names else found[0]
 

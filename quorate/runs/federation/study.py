@@ -49,6 +49,7 @@ def has_study(recipe: Recipe, clients: Client, is_simulated: bool) -> bool:
 
 
 def _describes_cohort(recipe: Recipe, clients: Client) -> bool:
+    """Return whether the recipe asks for a cohort description, and the clients train and have a schema."""
     return bool(recipe.study.describe) and clients.trains and clients.schema is not None
 
 
@@ -139,10 +140,12 @@ class _IdealSimulator(FederationSimulator):
     """Runs queries on the clients of a finished simulation, all of which are present."""
 
     def __init__(self, clients: Client, memory: Callable[[int], Tree]) -> None:
+        """Set up a simulator for queries to trained clients; `memory` returns a client's state."""
         super().__init__(clients, clients.training.shards)
         self._trained_memory = memory
 
     def memory(self, client: int) -> Tree:
+        """Return the persistent state that a client had at the end of training."""
         return self._trained_memory(client)
 
 

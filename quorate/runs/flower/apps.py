@@ -70,6 +70,7 @@ def server_app(recipe: Path) -> Any:
 
     @app.main()  # type: ignore[untyped-decorator]
     def main(grid: Any, context: Any) -> None:
+        """Run the recipe's server on a Flower grid, in the run folder `out`, and log the test metrics."""
         out = Path(str(context.run_config.get("out", ""))).expanduser()
         if not out.is_absolute():
             raise RunError(
@@ -94,18 +95,21 @@ def client_app(recipe: Path) -> Any:
 
     @app.query()  # type: ignore[untyped-decorator]
     def identify(message: Any, context: Any) -> Any:
+        """Answer the server's Flower query with the identification of this node's client."""
         return Message(
             build_flower_client(load(recipe), context.node_config).identify(message.content), reply_to=message
         )
 
     @app.train()  # type: ignore[untyped-decorator]
     def handle(message: Any, context: Any) -> Any:
+        """Pass a Flower training message to this node's Quorate client, and return the reply."""
         return Message(build_flower_client(load(recipe), context.node_config).handle(message.content), reply_to=message)
 
     return app
 
 
 def _data_folder(config: Mapping[str, Any]) -> Path | None:
+    """Return the data folder from the Flower config, otherwise from `QUORATE_DATA`, or None."""
     data = str(config.get("data", "")) or os.environ.get("QUORATE_DATA", "")
     return Path(data).expanduser() if data else None
 
@@ -146,6 +150,7 @@ def build_flower_client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient
     clients = make_client(recipe.program, training, exchange, recipe.workers, participants)
 
     def handle(memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
+        """Run a request under the client's own privacy budget, and return its new state and the reply."""
         with with_own_budget(exchange, recipe, number, home / f"client-{number}") as charged:
             return replace(clients, uplink=charged)(ClientTask(number, memory, request, shard))
 
@@ -205,6 +210,7 @@ def serve(
 
 
 def _require_same_recipe(where: Path, recipe: Recipe) -> None:
+    """Raise `RunError` unless the folder holds a Flower run of the same recipe."""
     engine = run_folder.read(where)["engine"]
     stored, given = configuration_hashes(run_folder.read_run_recipe(where)), configuration_hashes(recipe)
     differ = [key for key in sorted({*stored, *given}) if stored.get(key) != given.get(key)]

@@ -194,6 +194,7 @@ class UpdateCodec:
     seed: int
 
     def __post_init__(self) -> None:
+        """Reject a codec that needs collective communication among all workers."""
         if Exchange(self.codec).runs_own_collective:
             raise RunError(
                 f"{self.codec} needs collective communication of all workers, but clients exchange messages with the"
@@ -202,6 +203,7 @@ class UpdateCodec:
             )
 
     def _context(self, step: int, node: int) -> StepContext:
+        """Return the codec's `StepContext` for a step and a node, with randomness derived from the seed."""
         return StepContext(step, node, 1, Rand(self.seed).fold("flower"))
 
     def encode(self, start: Any, content: Any, state: Any, node: int) -> None:
@@ -256,6 +258,7 @@ class UpdateCodec:
 
 
 def _tensors(arrays: Any) -> Mapping[str, Tensor]:
+    """Copy Flower arrays into tensors, by name."""
     return {name: torch.from_numpy(np.array(array.numpy())) for name, array in arrays.items()}
 
 
@@ -272,6 +275,7 @@ def single_array_record(content: Any) -> tuple[str, Any]:
 
 
 def _float_arrays(arrays: Any) -> dict[str, Any]:
+    """Return the floating-point entries of Flower arrays as NumPy arrays, by name."""
     return {name: held for name, array in arrays.items() if (held := array.numpy()).dtype.kind == "f"}
 
 
@@ -285,7 +289,9 @@ def flatten_floats(arrays: Any) -> Tensor:
 
 
 def unflatten_floats(arrays: Any, vector: Tensor) -> Any:
-    """Return the ArrayRecord with its float arrays filled from a vector (d,), in their own dtypes; see `flatten_floats`."""
+    """Return the ArrayRecord with its float arrays filled from a vector (d,), in their own dtypes; see
+    `flatten_floats`.
+    """
     offset, new = 0, dict[str, Any]()
     for name, held in sorted(_float_arrays(arrays).items()):
         part = vector[offset : offset + held.size].numpy().astype(held.dtype).reshape(held.shape)

@@ -130,11 +130,13 @@ class _StandIn(nn.Module):
     """
 
     def __init__(self, side: int, on_pass: Callable[[], None]) -> None:
+        """Build square linear layers of width `side`; `on_pass` is called in each backward pass."""
         super().__init__()
         self.layers = nn.ModuleList(nn.Linear(side, side, bias=False) for _ in range(_LAYERS))
         self._on_pass = on_pass
 
     def forward(self, x: Tensor) -> Tensor:
+        """Sum the outputs of all layers for `x`, and register `on_pass` as a backward hook."""
         if torch.is_grad_enabled():
             x = x.detach().requires_grad_()
             x.register_hook(lambda _: self._on_pass())
@@ -204,6 +206,7 @@ class _StateSizes(IntervalRecorder):
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
+        """Record the bytes of each optimizer and codec state tensor of a rank, by tensor address."""
         self._by_rank[rank] = {
             (_STATES[key], each.data_ptr()): each.nbytes
             for tree in (shared, own)
@@ -258,6 +261,7 @@ class _RealRoles:
     """
 
     def __init__(self) -> None:
+        """Set up separate memory counters for the server and a client of one simulation."""
         self.server = Allocations(lambda tensor, size: 0 if self._own is not None else _counted_bytes(tensor, size))
         self.client = Copies(0.0, 0.0)
         self._own: Allocations | None = None
@@ -277,6 +281,7 @@ class _RealRoles:
 
         class InFile(InMemoryReply):
             def read_piece(self, name: str, start: int, out: Tensor) -> Tensor:
+                """Copy a slice of an in-memory message into `out`, as reading from a file would."""
                 return out.copy_(self.message(name)[0][start : start + len(out)])
 
         def run(task: ClientTask) -> tuple[Tree, InMemoryReply]:

@@ -273,4 +273,5 @@ class _MemoryForecaster:
 
 
 def _drop_empty(parts: Mapping[str, float]) -> dict[str, float]:
+    """Return the parts of a memory estimate that take at least one byte."""
     return {name: size for name, size in parts.items() if size >= 1}

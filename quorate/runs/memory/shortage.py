@@ -137,6 +137,7 @@ def describe_forecast(found: MemoryForecast, details: bool = False) -> list[tupl
 
 
 def _without_python_and_data(estimate: Estimate) -> Estimate:
+    """Return the memory estimate without the parts for the Python process and the dataset."""
     return Estimate(
         {name: size for name, size in estimate.parts.items() if name not in (estimates.PYTHON, estimates.DATA)}
     )

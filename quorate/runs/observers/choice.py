@@ -19,6 +19,7 @@ class _Observer:
     """Wraps a run's recorder, and watches rank 0's commits for a change of strategy."""
 
     def __init__(self, recorder: Recorder, where: Path) -> None:
+        """Wrap a recorder to record changes of the training strategy in the run folder `where`."""
         self._recorder, self._where = recorder, where
         self._last: Way | None = None
 
@@ -35,6 +36,7 @@ class _Observer:
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
+        """Record a change of training strategy found in rank 0's state, then forward the commit."""
         if rank == 0:
             way = Way.from_state(branch(shared, CHOICE))
             if self._last is None or way.should_report_after(self._last):

@@ -47,6 +47,7 @@ class LoopSettings:
     def __init__(
         self, program: str | Mapping[str, Any] | Callable[..., Any], codec: Any, given: Mapping[str, Any]
     ) -> None:
+        """Validate the arguments of `quorate.distributed`, and build the program and the exchange from them."""
         settings = dict(given)
         if isinstance(program, Mapping):
             settings = {key: value for key, value in program.items() if key != "name"} | settings
@@ -120,6 +121,7 @@ def _to_tables(value: Any) -> list[dict[str, Any]]:
 
 
 def _build_codec(kind: str, value: Any) -> Codec:
+    """Build a codec from names or tables, adding error feedback to a single one; pass objects through."""
     if not _is_table(value):
         if not hasattr(value, "laid_out"):
             raise RecipeError(f"`{kind}` must be a codec, its name or its table, got {value!r}", f'{kind}="int8"')
@@ -129,6 +131,7 @@ def _build_codec(kind: str, value: Any) -> Codec:
 
 
 def _build_exchange(codec: Any, given: Mapping[str, Any]) -> Exchange:
+    """Build an `Exchange` from a codec and components given as names, tables or objects, with defaults."""
     objects = {name: value for name, value in given.items() if not _is_table(value)}
     if "pre_aggregator" in objects:
         raise RecipeError("`pre_aggregator` must be a name, a table or a list of them", 'pre_aggregator="bucketing"')
@@ -162,6 +165,7 @@ def _build_part(kind: str, value: Any) -> Any:
 
 
 def _build_program(name: str, settings: Mapping[str, Any]) -> Any:
+    """Build the named program for a user's own training loop, validating settings and adding defaults."""
     function = registry.find("program", name, Path.cwd())
     kinds, accepted = schema.component_arguments(function), registry.settings(function)
     if name not in IN_LOOPS and name in registry.names("program"):

@@ -135,10 +135,12 @@ def _make_action_timer(
     work = [max(sum(training.costs[unit] for unit in its), 1e-9) for its in found.units]
 
     def modelled_seconds(action: Action) -> float:
+        """Estimate a pipeline action's time from its part's share of the work and its slowest worker."""
         share = work[action.part] / sum(work)
         return _SHARES[action.kind] * share * found.samples * slowest[found.holders[action.part]]
 
     def measured_seconds(action: Action) -> float:
+        """Estimate a pipeline action's time from the measured times of its units, scaled to its slowest worker."""
         assert times is not None
         kind, part, _ = action
         passes = [times[unit].forward if kind == Kind.FORWARD else times[unit].backward for unit in found.units[part]]

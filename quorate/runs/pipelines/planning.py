@@ -60,7 +60,9 @@ def resolve_pipeline(recipe: Recipe, size: int, training: object, *, simulated: 
 
 
 def recorded_times(facts: Mapping[str, Any]) -> dict[str, UnitTimes] | None:
-    """Return the measured times of the model's units from the run.json entries of `resolve_pipeline`; None if absent."""
+    """Return the measured times of the model's units from the run.json entries of `resolve_pipeline`; None if
+    absent.
+    """
     times = facts.get(KEY, {}).get("unit_seconds")
     return (
         None if times is None else {name: UnitTimes(*(PassTime(*each) for each in its)) for name, its in times.items()}
@@ -68,6 +70,7 @@ def recorded_times(facts: Mapping[str, Any]) -> dict[str, UnitTimes] | None:
 
 
 def _measure_unit_times(recipe: Recipe, training: DividedTraining, threads: int) -> dict[str, UnitTimes]:
+    """Time the forward and backward pass of each model unit, temporarily using `threads` torch threads."""
     before = torch.get_num_threads()
     torch.set_num_threads(threads)
     try:

@@ -55,6 +55,7 @@ def summary(recipe: Recipe, data: Path | None = None) -> tuple[list[tuple[str, s
 
 
 def _enumerate_stages(found: Forecast) -> enumerate[tuple[Stage, float]]:
+    """Enumerate the pipeline's stages, each paired with its busy time in seconds."""
     return enumerate(zip(found.division.stages, found.busy, strict=True))
 
 
@@ -67,6 +68,7 @@ def _describe_stage(stage: Stage, busy: float) -> str:
 
 
 def _describe_unit_range(names: Sequence[str]) -> str:
+    """Format consecutive model units by their first and last name, as in "units a to b"."""
     if len(names) == 1:
         return f"unit {names[0]}"
     return f"units {names[0]} to {names[-1]}"

@@ -74,6 +74,7 @@ class RecipeProcedure:
     _omitted: Sequence[tuple[str, str, Any]] = ()
 
     def __init__(self, recipe: Recipe, size: int, data: Path | None) -> None:
+        """Wrap a recipe as a replayable procedure; raise `RecipeError` if its run is not reproducible."""
         plan, steps = recipe.plan(size), recipe.steps
         if plan.federated:
             raise RecipeError(
@@ -160,10 +161,12 @@ class RecipeProcedure:
 
     @cached_property
     def _task(self) -> Task:
+        """Load the recipe's task from the data folder, once."""
         return self._recipe.task(self._data)
 
     @property
     def data(self) -> Data:
+        """Return the task's training data."""
         return self._task.train
 
     @property
@@ -251,11 +254,13 @@ class RecipeProcedure:
         return self._training[1]
 
     def begin(self, rand: Rand) -> State:
+        """Return the merged state of all workers before the first step, by starting a simulation."""
         window = ReplayWindow(self._size, 0, 0, None, self.steps, self.secret_state)
         self._simulate(rand, window)
         return window.state
 
     def replay(self, state: State, first: int, last: int, rand: Rand, every: int) -> State:
+        """Simulate the run from `state` at step `first`, and return the state after step `last`."""
         window = ReplayWindow(self._size, first, last, state, every, self.secret_state)
         self._simulate(rand, window)
         return window.state
@@ -299,6 +304,7 @@ class RecipeProcedure:
         return ()
 
     def drawn(self, first: int, last: int, rand: Rand) -> bytes:
+        """Return a digest of the random choices between steps `first` and `last`."""
         return digest_random_choices(first, last, rand)
 
 
@@ -350,6 +356,7 @@ class ReplayWindow(NullRecorder):
     def __init__(
         self, size: int, first: int, last: int, state: State | None, every: int, omitted: Sequence[str] = ()
     ) -> None:
+        """Set up a recorder that starts all workers from `state` at step `first`, and stops them after `last`."""
         self._first, self._last, self._every = first, last, every
         self._start = None if state is None else _state_to_tree(state)
         self._collector = StateCollector(size, self._stop_replay, omitted)
@@ -363,6 +370,7 @@ class ReplayWindow(NullRecorder):
         raise ReplayEnded
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        """Return a rank's starting step and state from the window; without one, collect the initial state."""
         if self._start is None:
             self._collector.add(0, rank, shared, own)
             return 0, shared, own
@@ -381,6 +389,7 @@ class ReplayWindow(NullRecorder):
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
+        """At the window's last step, collect the rank's state and update the clock; ignore other steps."""
         if step == self._last:
             self.clock = max(self.clock, now)
             self._collector.add(step, rank, shared, own)

@@ -211,18 +211,21 @@ class ProofRecorder:
         self.evaluates, self.leave = record.evaluates, record.leave
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        """Restore a rank through the wrapped recorder, and collect its state for the proof if at step 0."""
         step, shared, own = self._record.restore(rank, shared, own)
         if step == 0:
             self._collect(0, rank, shared, own)
         return step, shared, own
 
     def _collect(self, step: int, rank: int, shared: Tree, own: Tree) -> None:
+        """Add a rank's state to the proof's checkpoint; only the first recorder adds the shared state."""
         self._collector.add(step, rank, shared if self._first else {}, own)
 
     def _is_proof_checkpoint(self, step: int) -> bool:
         return step % self._job.every == 0 or step == self._job.steps
 
     def should_checkpoint(self, step: int) -> bool:
+        """Return whether the proof or the wrapped recorder needs a checkpoint at this step."""
         return self._is_proof_checkpoint(step) or self._record.should_checkpoint(step)
 
     def commit(
@@ -235,6 +238,7 @@ class ProofRecorder:
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
+        """Collect a due proof checkpoint, flush the proof before a run checkpoint, and forward the commit."""
         if self._is_proof_checkpoint(step):
             self._collect(step, rank, shared, own)
         if self._record.should_checkpoint(step):

@@ -41,6 +41,7 @@ def commitment_writer(run: Path, how: str, clients: Client, after: int) -> Publi
     commit = Commitments(run, clients.training.initial(), names, after)
 
     def publish(round: int, parameters: Tensor, used: Sequence[Reply], weights: Sequence[float] | None) -> None:
+        """Write a round's commitment, after archiving the clients' replies if that is enabled."""
         if how == "replies":
             archive_round(run, round, parameters, used, names)
         commit(round, parameters, used, weights)

@@ -276,6 +276,7 @@ def final_parameters(run: Path, recipe: Recipe, facts: Mapping[str, Any], data: 
 
 
 def _load_training(recipe: Recipe, facts: Mapping[str, Any], data: Path | None) -> Training:
+    """Load the recipe's task as a `Training` with one shard, from the given or the recorded data folder."""
     folder = data or (Path(facts["data"]) if facts["data"] else None)
     return Training(recipe.at_one_site().task(folder), iid, 1, Rand(recipe.seed))
 
@@ -289,6 +290,7 @@ class ServerReplay:
     """
 
     def __init__(self, run: Path, recipe: Recipe, facts: Mapping[str, Any], data: Path | None) -> None:
+        """Rebuild the server's model and codecs from a run's recipe, and limit torch to one thread."""
         torch.set_num_threads(1)
         self._run, self._size, settings = run, int(facts["workers"]), recipe.program.keywords
         self._training, self._uplink = _load_training(recipe, facts, data), recipe.attacked(recipe.exchange, self._size)

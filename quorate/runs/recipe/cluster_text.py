@@ -82,6 +82,7 @@ def cluster_text(machines: Sequence[Machine], comment: str, transport: Literal["
 
 
 def _format_assignments(table: Mapping[str, str]) -> list[str]:
+    """Format a table as TOML lines of the form `key = value`."""
     return [f"{key} = {value}" for key, value in table.items()]
 
 
@@ -106,6 +107,7 @@ def _magnitude(value: float | Power) -> float:
 
 
 def _median_value(values: Sequence[Any]) -> Any:
+    """Return the median of the values; for `Power`, the medians of idle and busy power separately."""
     if isinstance(values[0], Power):
         return Power(idle=median(each.idle for each in values), busy=median(each.busy for each in values))
     return median(values)
@@ -128,6 +130,7 @@ def _make_unit_formatter(units: Mapping[str, float]) -> Callable[[float], str]:
 
 
 def _format_power(power: Power) -> str:
+    """Format idle and busy power as a TOML inline table."""
     return f"{{ idle = {power.idle:.3g}, busy = {power.busy:.3g} }}"
 
 

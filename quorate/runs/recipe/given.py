@@ -78,7 +78,9 @@ class Source(NamedTuple):
 
 
 def build_recipe(what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None) -> Recipe:
-    """Build a validated recipe from a name, path, mapping, task or model, overriding some tables; see `build_recipe_source`."""
+    """Build a validated recipe from a name, path, mapping, task or model, overriding some tables; see
+    `build_recipe_source`.
+    """
     return resolve(*build_recipe_source(what, tables, log))
 
 
@@ -249,6 +251,7 @@ def _spell_optimizer(optimizer: torch.optim.Optimizer) -> str:
 
 
 def _is_codec(value: Any) -> bool:
+    """Return whether a value has an `encode` attribute, or is a non-empty tuple of such values."""
     return hasattr(value, "encode") or (isinstance(value, tuple) and bool(value) and all(map(_is_codec, value)))
 
 

@@ -150,6 +150,7 @@ def _refuse_probabilities(output: Tensor) -> None:
 
 
 def _cross_entropy(output: Tensor, y: Tensor) -> Tensor:
+    """Compute the cross-entropy with class indices, inferring the class dimension of the output."""
     scores = output.movedim(class_dimension(output, y), -1)
     return functional.cross_entropy(scores.flatten(0, -2), y.flatten().long())
 

@@ -45,31 +45,39 @@ class _TomlSchema(GenerateJsonSchema):
     """A pydantic schema generator for TOML values, in JSON Schema draft 7, with descriptions from docstrings."""
 
     def generate_inner(self, schema: Any) -> Schema:
+        """Generate a schema, and rename pydantic's keys for bounds to those of JSON Schema."""
         # Pydantic keeps its own names for bounds that follow a validator.
         found = super().generate_inner(schema)
         return {_BOUNDS.get(key, key): each for key, each in found.items()} if found.keys() & _BOUNDS.keys() else found
 
     def float_schema(self, schema: Any) -> Schema:
+        """Generate a float's schema, which also accepts null if the value may be infinite."""
         found = super().float_schema(schema)
         is_finite = "le" in schema or "lt" in schema or not schema.get("allow_inf_nan", True)
         return found if is_finite else found | {"type": ["number", "null"]}  # Taplo reads `inf` as null
 
     def field_title_should_be_set(self, schema: Any) -> bool:
+        """Return False, so that no field gets a title."""
         return False
 
     def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> Schema:
+        """Return a schema that matches nothing for a type that JSON can't express, instead of raising."""
         return dict(_NOTHING)  # such as a tensor
 
     def nullable_schema(self, schema: Any) -> Schema:
+        """Return the schema of the inner type alone, since TOML has no null."""
         return self.generate_inner(schema["schema"])
 
     def get_union_of_schemas(self, schemas: list[Schema]) -> Schema:
+        """Return the union of the schemas, leaving out those that match nothing."""
         return super().get_union_of_schemas([each for each in schemas if each != _NOTHING] or [dict(_NOTHING)])
 
     def default_schema(self, schema: Any) -> Schema:
+        """Return the schema of the inner type, annotated with its default value."""
         return self.generate_inner(schema["schema"]) | _describe_default(schema.get("default"))
 
     def tuple_schema(self, schema: Any) -> Schema:
+        """Generate a tuple's schema in draft 7 form, with `items` instead of `prefixItems`."""
         found = super().tuple_schema(schema)
         if "prefixItems" in found:
             found |= {"additionalItems": found["items"]} if "items" in found else {}
@@ -77,11 +85,13 @@ class _TomlSchema(GenerateJsonSchema):
         return found
 
     def function_before_schema(self, schema: Any) -> Schema:
+        """Generate the schema of a field with a before-validator; a quantity also accepts text with a unit."""
         found = super().function_before_schema(schema)
         is_quantity = getattr(schema["function"]["function"], "__module__", "") == quantities.__name__
         return {"anyOf": [found, _QUANTITY]} if is_quantity else found
 
     def model_schema(self, schema: Any) -> Schema:
+        """Generate a model's schema, adding descriptions from its docstring and the old names of its keys."""
         found, model = super().model_schema(schema), schema["cls"]
         properties, texts = found.get("properties", {}), _read_arguments(model)
         for name in properties.keys() & texts.keys():

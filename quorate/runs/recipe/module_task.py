@@ -71,6 +71,7 @@ def read_batch_size(data: Any) -> int | None:
 
 
 def _require_loss(loss: Any) -> None:
+    """Raise `RecipeError` if `loss` is a class, or is neither None nor callable."""
     if isinstance(loss, type):
         raise RecipeError(f"`loss` is the class `{loss.__name__}`, not an instance of it", f"loss={loss.__name__}()")
     if loss is not None and not callable(loss):
@@ -81,6 +82,7 @@ def _require_loss(loss: Any) -> None:
 
 
 def _is_array(value: Any) -> bool:
+    """Return whether a value is a tensor, a NumPy array, or an object with `to_numpy`."""
     return isinstance(value, Tensor | np.ndarray) or hasattr(value, "to_numpy")
 
 

@@ -332,6 +332,7 @@ class Recipe:
 
     @cached_property
     def _adversary(self) -> Adversary | None:
+        """Build the adversary from the recipe's `attack` table, once; None if there is no such table."""
         table = self.tables.get("attack")
         return None if table is None else registry.load_component(builders.TABLES, "attack")(self, table)
 
@@ -417,6 +418,7 @@ class Recipe:
 
     @cached_property
     def _plans(self) -> dict[int, Plan]:
+        """Return the cache of plans by number of workers, which is empty at first."""
         return {}
 
     @property

@@ -89,6 +89,7 @@ def fill_defaults(kind: str, table: Any, folder: Path) -> Any:
 
 
 def _with_defaults(kind: str, table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Return a component's table, completed with the default values of the component's own settings."""
     part = registry.find(kind, table.get("name"), folder)
     elsewhere = [
         *registry.GIVEN,

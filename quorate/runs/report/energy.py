@@ -13,6 +13,7 @@ from quorate.runs.report.table import Cell, Column, build_ranked_rows, build_ter
 
 
 def _energy_column(title: str, full: str, key: str, write: Callable[[float | None], str]) -> Column:
+    """Build a table column for one entry of a run's energy results, in which the lowest value is best."""
     return Column(title, full, lambda record: record.result.energy.get(key), write, min)
 
 

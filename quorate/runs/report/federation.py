@@ -46,6 +46,7 @@ def pictures(record: RunRecord) -> list[Picture]:
 
 
 def _count_clients(record: RunRecord, noted: Sequence[Round]) -> int:
+    """Return the recorded number of clients if plausible, otherwise the highest client number plus one."""
     workers = record.facts.get("workers")
     largest = max((client for each in noted for fate in FATES for client in each.fates[fate]), default=-1) + 1
     return workers if isinstance(workers, int) and largest <= workers <= 10**7 else largest

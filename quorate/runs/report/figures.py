@@ -268,6 +268,7 @@ def metric_curve(record: RunRecord, key: str, cost: str) -> tuple[Floats, Floats
 
 
 def _colour_index(part: Curve, rows: Mapping[str, Sequence[Curve]]) -> int:
+    """Return the position of a curve's key among the curves of all rows, which selects its colour."""
     return [other.key for parts in rows.values() for other in parts].index(part.key)
 
 

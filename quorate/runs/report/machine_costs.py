@@ -18,6 +18,7 @@ def cost(record: RunRecord, role: str, measure: str) -> float | None:
 
 
 def _cost_column(title: str, full: str, role: str, measure: str, write: Callable[[float | None], str]) -> Column:
+    """Build a table column for one cost of the clients or the server, in which the lowest value is best."""
     return Column(title, full, partial(cost, role=role, measure=measure), write, min)
 
 

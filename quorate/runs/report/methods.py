@@ -68,6 +68,7 @@ def _read_settings(record: RunIdentity) -> _Settings:
 
 
 def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the settings of nested tables as pairs of a dotted key and a formatted value."""
     for key, value in table.items():
         if isinstance(value, list) and value and all(isinstance(each, dict) for each in value):
             yield from _flatten({str(place): each for place, each in enumerate(value)}, f"{prefix}{key}.")

@@ -77,6 +77,7 @@ def write_text_file(text: str, to: Path) -> Path:
 
 
 def _render_report(records: Sequence[RunRecord], target: Target | None, leaks: Sequence[Finding]) -> str:
+    """Render the HTML page for one run, or the page that compares several runs."""
     labels = unique_run_names(records)
     runs = [_run_template_values(record, label) for record, label in zip(records, labels, strict=True)]
     style = Markup(STUDY_STYLE if any(run["study"] for run in runs) else "")
@@ -120,6 +121,7 @@ def _run_template_values(record: RunRecord, label: str) -> dict[str, Any]:
 
 
 def _render_study(record: RunRecord) -> StudySections | None:
+    """Render the report sections of a run's `study.json`; return None if the run has no such file."""
     if not (record.folder / "study.json").exists():
         return None
     from quorate.runs.report.study.sections import render_sections  # imports torch
@@ -152,6 +154,7 @@ def _cards(record: RunRecord) -> list[tuple[str, str]]:
 
 
 def _results_section(records: Sequence[RunRecord], target: Target | None) -> str:
+    """Render the HTML section with the table that compares the runs' results, and its caption."""
     heads, rows = results(records, target)
     reading = (
         "★ marks the best of the finished runs. The last column shows the first digits of the parameters' SHA-256: if"

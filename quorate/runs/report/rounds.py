@@ -94,6 +94,7 @@ def read_run_rounds(run: Path) -> tuple[Round, ...]:
 
 
 def _parse_round(raw: Mapping[str, Any]) -> Round:
+    """Validate a round's record, and return each client's outcome and the bytes sent as a `Round`."""
     fates, why = {}, []
     for fate in FATES:
         entries = raw[fate]

@@ -242,6 +242,7 @@ def _require_object(value: Any, path: Path) -> dict[str, Any]:
 
 
 def _float_or_none(value: Any) -> float | None:
+    """Return an int or float as a float (infinity on overflow), and None for bools and other types."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
     try:
@@ -289,6 +290,7 @@ def _parse_result(raw: Mapping[str, Any], folder: Path) -> Result:
 
 
 def _parse_costs(raw: Any, path: Path) -> dict[str, dict[str, float]]:
+    """Validate the recorded costs, and return them by role and name, leaving out empty entries."""
     return {
         role: {name: _require_non_negative(costs, name, path) for name, value in costs.items() if value is not None}
         for role, costs in _require_object(raw or {}, path).items()
@@ -309,6 +311,7 @@ def _result_from_metrics(points: Sequence[Mapping[str, float]]) -> Result:
 
 
 def _read_trace(path: Path) -> Trace:
+    """Read and validate a run's trace file: its workers, the traffic between them, and the timeline."""
     raw = _require_object(_read_json(path), path)
     size = int(_require_non_negative(raw, "size", path))
     timeline = _require_object(raw.get("timeline") or {}, path)
@@ -345,12 +348,14 @@ def _read_trace(path: Path) -> Trace:
 
 
 def _parse_worker(raw: Mapping[str, Any], path: Path) -> Worker:
+    """Validate a trace's entry for one worker, and return its rank, host and measurements."""
     host = raw.get("host")
     measures = {key: _require_non_negative(raw, key, path) for key in list(Worker.__annotations__)[2:]}
     return Worker(int(_require_non_negative(raw, "rank", path)), host if isinstance(host, str) else None, **measures)
 
 
 def _require_list(value: Any, path: Path) -> list[Any]:
+    """Return a list unchanged, or an empty list for None; otherwise report the file as damaged."""
     if value is not None and not isinstance(value, list):
         raise _damaged_file_error(path, f"a list was expected, got {str(value)[:40]}")
     return value or []

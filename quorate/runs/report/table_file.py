@@ -118,6 +118,7 @@ def _without_hash(records: Sequence[RunRecord], target: Target | None) -> tuple[
 
 
 def _escape_text(text: str, signs: dict[str, str]) -> str:
+    """Escape text with `escape_line`, then replace each character that is a key of `signs`."""
     return "".join(signs.get(character, character) for character in escape_line(text))
 
 

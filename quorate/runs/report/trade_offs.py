@@ -67,6 +67,7 @@ def _count_known_pairs(values: Sequence[float | None], others: Sequence[float | 
 
 
 def _cost_axes(records: Sequence[RunRecord], found: Sequence[Finding]) -> list[_Axis]:
+    """Return the plot's cost axes: bytes sent, samples computed per client, and any leakage measures."""
     sent = [record.result.bytes for record in records]
     computed = [cost(record, "worker", "samples") for record in records]
     size = units.unit_of_bytes(max((each or 0.0 for each in sent), default=0.0))

@@ -314,10 +314,12 @@ class _Comparison:
         return self._compare_parts(len(self.trial.samples))
 
     def _add_note(self, note: str) -> None:
+        """Add a note to the self-check's findings, unless it is there already."""
         self.findings.notes += [] if note in self.findings.notes else [note]
 
 
 def _describe_difference(path: Path, found: Difference) -> str:
+    """Return the message that a code path's step differs from a plain PyTorch step, and how."""
     return f"self-check: with {path.name}, a step differs from plain PyTorch's on the whole batch: {found.problem}"
 
 

@@ -43,6 +43,7 @@ class IndependentSamples(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
+        """Call `func` without dropout or batch statistics, and note uses of dropout, batch norm and ranking."""
         named = dict(kwargs or {})
         self.has_ranking |= func in _RANKING and bool(args) and args[0].dim() == 1 and args[0].is_floating_point()
         if func in _RATES or func is functional.batch_norm:
@@ -114,6 +115,7 @@ class _Attributes:
     """The attributes of a module, and the contents of those that are lists, dictionaries or sets."""
 
     def __init__(self, module: nn.Module) -> None:
+        """Snapshot a module's attributes, with shallow copies of its lists, dictionaries and sets."""
         self._values = dict(vars(module))
         self._contents = [(each, each.copy()) for each in self._values.values() if type(each) in _CONTAINERS]
 

@@ -220,6 +220,7 @@ class _Losses(NullRecorder):
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
+        """Append the rank's loss to `losses`, unless it is NaN."""
         if not math.isnan(loss):
             self.losses.append(loss)
 

@@ -48,9 +48,11 @@ class _Collated(Data):
         return len(next(_leaves(self.y)))
 
     def to(self, device: torch.device | str) -> Data:
+        """Return this batch unchanged; `take` moves the samples to the device."""
         return self
 
     def take(self, indices: Tensor, rand: Rand, stream: Sequence[str | int] = ()) -> tuple[Any, Any]:
+        """Return the inputs and targets at `indices` of the collated batch, without new augmentation."""
         return self.move_batch(_index_nested(self.x, indices), _index_nested(self.y, indices))
 
     def batches(self, size: int) -> Iterator[tuple[Any, Any]]:
@@ -61,6 +63,7 @@ class _ReadAgain(_Collated):
     """Samples whose batch can't be split along its first dimension, such as graphs: each part is read separately."""
 
     def __init__(self, data: Data, positions: Tensor, rand: Rand) -> None:
+        """Refer to the samples of `data` at `positions`, which are read again for each part of the batch."""
         self.__dict__.update(data=data, positions=positions, rand=rand)
 
     data: Data
@@ -71,6 +74,7 @@ class _ReadAgain(_Collated):
         return len(self.positions)
 
     def take(self, indices: Tensor, rand: Rand, stream: Sequence[str | int] = ()) -> tuple[Any, Any]:
+        """Read the selected samples again from the source data, using the stored `rand`, not the given one."""
         return self.data.take(self.positions[indices], self.rand.fold(torch.initial_seed()), _STREAM)
 
 

@@ -95,6 +95,7 @@ class PlainStep:
     def _compare_gradients(
         self, found: Mapping[str, Tensor], expected: Mapping[str, Tensor], loss: float | None
     ) -> Difference:
+        """Return the relative gradient error, with a message if a gradient or the loss exceeds its tolerance."""
         errors = {name: _norm(found[name] - each) for name, each in expected.items()}
         whole, rounding = math.hypot(*map(_norm, expected.values())), 16 * self.epsilon
         error = math.hypot(*errors.values())

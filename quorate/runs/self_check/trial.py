@@ -45,6 +45,7 @@ class Trial:
     def __init__(
         self, training: Training, samples: Data, optimizer: Optimizer | None, *, is_private: bool, is_split: bool
     ) -> None:
+        """Set up the self-check's test steps: a float32 copy of the task on `samples`, and an SGD optimizer."""
         self.samples, self.rand = samples, training.rand.fold("self-check")
         self.mode = IndependentSamples()
         self.training, self._objective = training, training.gradient.objective
@@ -107,12 +108,15 @@ class Trial:
 
         class SameModule(Training):
             def _build_model(self, device: torch.device | str) -> nn.Module:
+                """Return the existing module instead of building a new one."""
                 return module
 
             def _identify_base_model(self, objective: Objective, trained_later: Collection[str]) -> None:
+                """Skip the identification of the base model."""
                 return None
 
             def _changing_buffers(self, objective: Objective) -> Collection[str]:
+                """Return the names of the buffers already known to change in training, without detecting them again."""
                 return state
 
         prepared = SameModule(task, divide_evenly, workers, self.training.rand, self.training.initial().device)

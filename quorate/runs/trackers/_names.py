@@ -19,6 +19,7 @@ class Names:
     """
 
     def __init__(self, library: str, repair: Callable[[str], str]) -> None:
+        """Create an empty mapping from metric or parameter names to names that the tracker `library` accepts."""
         self._library, self._repair = library, repair
         self._known: dict[str, str] = {}
 

@@ -71,6 +71,7 @@ class Follower:
     """
 
     def __init__(self, name: str, make: Callable[[], Tracker], folder: Path, group: str | None) -> None:
+        """Prepare to send a run folder's `metrics.jsonl` to the tracker that `make` creates."""
         self._name, self._make, self._group = name, make, group
         self._given, self._folder = folder, folder.resolve()
         self._sent = Sent(tracker=name)

@@ -25,6 +25,7 @@ class Mlflow(Tracker):
     """
 
     def __init__(self) -> None:
+        """Read MLflow's tracking URI, active run and experiment, and turn its telemetry off by default."""
         os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
         import mlflow
 
@@ -41,9 +42,11 @@ class Mlflow(Tracker):
         return None if self._active is None else str(self._active.info.run_id)
 
     def destination(self) -> str:
+        """Return the tracking URI, followed by the id of the active run or else by the experiment."""
         return f"{self._uri} {self._active_id or self._experiment or self._experiment_name}"
 
     def start(self, run: TrackedRun) -> str:
+        """Adopt, reopen or create an MLflow run, log the parameters that it lacks, and return its id."""
         from mlflow import MlflowClient
         from mlflow.entities import Param
 
@@ -101,6 +104,7 @@ class Mlflow(Tracker):
         self._client.log_batch(self._id, metrics=batch, synchronous=True)
 
     def finish(self, status: Status) -> None:
+        """End the MLflow run with the given status, unless it is the user's own active run."""
         if self._id != self._active_id:
             self._client.set_terminated(self._id, status.upper())
 

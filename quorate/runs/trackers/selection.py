@@ -50,6 +50,7 @@ def find_trackers(track: Track) -> list[tuple[str, Callable[[], Tracker]]]:
 
 
 def _find_tracker(given: object) -> tuple[str, Callable[[], Tracker]]:
+    """Resolve a tracker instance, library name or import path to a name and a factory of the tracker."""
     if isinstance(given, Tracker):
         return type(given).__name__, lambda: given
     if not isinstance(given, str):

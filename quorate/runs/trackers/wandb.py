@@ -34,6 +34,7 @@ class Wandb(Tracker):
     """
 
     def __init__(self) -> None:
+        """Remember the active W&B run, if any, and turn W&B's error reporting off by default."""
         os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
         import wandb
 
@@ -43,11 +44,13 @@ class Wandb(Tracker):
         self._defined: set[str] = set()
 
     def destination(self) -> str:
+        """Return the id of the active W&B run, or else the environment settings that say where runs are sent."""
         if self._active is not None:
             return str(self._active.id)
         return " ".join(os.environ.get(name, "") for name in _DESTINATION)
 
     def start(self, run: TrackedRun) -> str:
+        """Adopt, resume or create a W&B run with the run's parameters, and return its id."""
         import wandb
 
         if self._active is not None and takes_open_run(run, str(self._active.id), self._active.config.keys()):
@@ -79,6 +82,7 @@ class Wandb(Tracker):
             self._run.log({"step": step, **renamed})
 
     def finish(self, status: Status) -> None:
+        """End the W&B run with the status's exit code, unless it is the user's own active run."""
         if self._run is not self._active:
             self._run.finish(exit_code=_EXIT_CODES[status])
 

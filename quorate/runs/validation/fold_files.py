@@ -36,6 +36,7 @@ class FoldFiles:
         self._folder, self._names = run / "folds", names or {}
 
     def _path(self, fold: Fold) -> Path:
+        """Return the path of the safetensors file of the model trained without this fold."""
         return self._folder / f"without-{fold.describe().replace(' ', '-')}.safetensors"
 
     def load(self, fold: Fold) -> Tree:

@@ -27,6 +27,7 @@ class Chosen(Replicated):
         return {CHOICE: []}
 
     def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
+        """Return a line naming the initial strategy, and a caveat on the forecast if some machines are unused."""
         way, every = initial_strategy(recipe, recipe.workers, training), recipe.record.checkpoint
         lines = [(CHOICE, str(way))]
         if not way.uses_all:
@@ -40,13 +41,16 @@ class Chosen(Replicated):
         return ""
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
+        """Return the result's summary lines, preceded by the last training strategy that was chosen."""
         ways = [f"step {each['step']}: {each['way']}" for each in facts.get(CHOICE, [])[-1:]]
         return ways + super().outcome(where, facts)
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+        """Forecast the run's costs from an equivalent recipe whose training strategy is fixed."""
         return super().forecast(*_equivalent_fixed_recipe(recipe, size, training))
 
     def forecast_step(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+        """Forecast one step's costs from an equivalent recipe whose training strategy is fixed."""
         return super().forecast_step(*_equivalent_fixed_recipe(recipe, size, training))
 
 
@@ -70,6 +74,7 @@ class _FirstCommit(NullRecorder):
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> NoReturn:
+        """End the simulation by raising `_StrategyFound` with the strategy in the shared state."""
         raise _StrategyFound(Way.from_state(branch(shared, CHOICE)))
 
 

@@ -29,6 +29,7 @@ class Columns(Replicated):
     fits_one_machine: ClassVar[bool] = False
 
     def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
+        """Return a labelled line for each party of vertical training if the topic is "members", else nothing."""
         parties = (describe_parties(recipe.tables["task"], recipe.folder) or {}) if about == "members" else {}
         return [(f"party {rank}", f"{name}: {what}") for rank, (name, what) in enumerate(parties.items())]
 

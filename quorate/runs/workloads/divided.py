@@ -78,6 +78,7 @@ class Divided(Replicated):
         return super().forecast(recipe, size, training) if found is None else found
 
     def forecast_step(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+        """Forecast one step as the average over a pipeline's run; otherwise as for a replicated model."""
         found, steps = forecast_pipeline_run(recipe, size, training), recipe.steps or 1
         if found is None:
             return super().forecast_step(recipe, size, training)

@@ -54,6 +54,7 @@ class Federated(Replicated):
         return "federation" if asked == "processes" else asked
 
     def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
+        """Return labelled lines that describe one topic of the federation's recipe."""
         return description.describe_federation(recipe, about)
 
     def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
@@ -65,6 +66,7 @@ class Federated(Replicated):
         return description.describe_expected_effects(recipe, training)
 
     def details(self, recipe: Recipe, data: Path | None) -> Details:
+        """Return `Details` with the table of the rounds' costs, and a line on the clients' availability."""
         from quorate.federated.cost_model import rounds_table
 
         require_library(recipe)  # also if the task's data are not here
@@ -85,6 +87,7 @@ class Federated(Replicated):
         check_private_training(recipe, training)
 
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
+        """Try the model on one sample and simulate one round with real training, to raise errors early."""
         from quorate.runs.federation.forecast import ShortFederations
         from quorate.runs.federation.study import is_evaluated
 
@@ -94,11 +97,13 @@ class Federated(Replicated):
         ShortFederations(recipe, size, training, trains=True).run(1)
 
     def progress(self, recipe: Recipe, show: bool, write: Write = write_line) -> AbstractContextManager[Any]:
+        """Return a context manager that shows a live table of the federation's rounds."""
         program = recipe.program.keywords
         rounds = program.get("rounds", recipe.steps or 0)
         return live_table.rounds_table(rounds, program.get("cohort", 0), err_console, show, write)
 
     def facts(self, recipe: Recipe, size: int) -> dict[str, Any]:
+        """Return the entries that a federation adds to the run's metadata, such as `federated` and `readers`."""
         return {"federated": True, "readers": readers(recipe, size), **identify_library(recipe)}
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
@@ -129,6 +134,7 @@ class Federated(Replicated):
     def trained_parameters(
         self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None
     ) -> Tensor:
+        """Return the global parameters, or load the personal parameters of `client` if one is given."""
         if client is None:
             return parameters
         from quorate.runs.federation.personal_models import load_personal_parameters
@@ -136,6 +142,7 @@ class Federated(Replicated):
         return load_personal_parameters(run, recipe, training, parameters, client)
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+        """Forecast the costs of a federated run by simulating a few rounds and extrapolating."""
         from quorate.runs.federation.forecast import forecast_federation
 
         assert isinstance(training, Training)

@@ -40,6 +40,7 @@ class Regression(Federated):
         return adapt_task(task, design.family, describe_predictions(design))
 
     def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
+        """Return the federation's lines and warnings on weak settings for the topic "readers", else nothing."""
         if about != "readers":
             return []
         return description.describe_federation(recipe, about) + [
@@ -47,6 +48,7 @@ class Regression(Federated):
         ]
 
     def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
+        """Return the lines on expected effects, labelled "warning" for problems and "model" otherwise."""
         return [
             ("warning" if isinstance(each, Problem) else "model", each)
             for each in self.describe_expected_effects(recipe, training)
@@ -61,6 +63,7 @@ class Regression(Federated):
         return [model, *map(Problem, describe_random_sites(recipe) if training.size > 1 else ())]
 
     def details(self, recipe: Recipe, data: Path | None) -> Details:
+        """Return empty `Details` that hold only the recipe's cluster."""
         return Details([], [], 0, recipe.cluster)
 
     def require_possible(self, recipe: Recipe, training: PreparedTask) -> None:
@@ -105,5 +108,6 @@ class Regression(Federated):
 
 
 def _build_design(recipe: Recipe, task: Task) -> Design:
+    """Build the regression's `Design` from the task's schema and the program's settings."""
     assert task.records is not None
     return build_design(task.records.schema, read_settings(recipe.program.keywords), recipe.workers)

@@ -28,11 +28,13 @@ class Replicated(Workload):
         return recipe.poisoned(Training(task, recipe.partition, recipe.plan(size).trainers, recipe.rand, device), size)
 
     def require_possible(self, recipe: Recipe, training: PreparedTask) -> None:
+        """Raise an error if the program can't train the task, or early stopping can't select a model."""
         require_trainable(recipe.program, training)
         if recipe.early_stopping.metric is not None and isinstance(training, Training):
             require_selection(recipe, training)
 
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
+        """Simulate one step with real training, without recording anything."""
         from quorate.runs.short_simulations import ShortSimulations
 
         ShortSimulations(recipe, size, training, trains=True).run(1)
@@ -46,11 +48,13 @@ class Replicated(Workload):
         return describe_study(where, facts)
 
     def resize_run(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
+        """Rewrite the run's last checkpoint for `size` workers."""
         from quorate.runs.resizing import resize_replicated
 
         return resize_replicated(where, recipe, size, one_process)
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+        """Forecast the time, bytes and energy of the whole run on `size` workers."""
         from quorate.runs import step_forecast
 
         return step_forecast.forecast_stepwise_run(recipe, size, training)
@@ -61,6 +65,7 @@ class Replicated(Workload):
         return forecast_loaded(recipe, size, training)
 
     def forecast_step(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+        """Forecast the time, bytes and energy of one training step on `size` workers."""
         from quorate.runs import step_forecast
 
         return step_forecast.forecast_one_step(recipe, size, training)

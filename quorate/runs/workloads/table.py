@@ -38,12 +38,14 @@ class Table(Replicated):
         return SparseTraining(task, recipe.partition, recipe.plan(size).trainers, recipe.rand)
 
     def require_possible(self, recipe: Recipe, training: PreparedTask) -> None:
+        """Run the base checks, and require that a server's dense embedding table fits in memory."""
         super().require_possible(recipe, training)
         _require_memory(recipe, training, "a server's dense table", recipe.tables["program"].get("servers", 1))
 
     def resolve_open_settings(
         self, recipe: Recipe, size: int, training: PreparedTask, *, simulated: bool
     ) -> tuple[Recipe, dict[str, Any]]:
+        """Resolve open settings; for a simulation, first require that all dense tables fit in memory together."""
         if simulated:
             _require_memory(recipe, training, "the dense tables of all simulated servers", 1)
         return super().resolve_open_settings(recipe, size, training, simulated=simulated)
@@ -57,13 +59,16 @@ class Table(Replicated):
         return [("data", f"all {len(train):,} training rows are valid; {clicks:,} of them are clicks")]
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+        """Forecast the run's costs as if the embedding table had sparse storage."""
         return super().forecast(_with_sparse_storage(recipe), size, training)
 
     def forecast_step(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
+        """Forecast one step's costs as if the embedding table had sparse storage."""
         return super().forecast_step(_with_sparse_storage(recipe), size, training)
 
 
 def _is_dense(recipe: Recipe) -> bool:
+    """Return whether the recipe's program sets `storage = "dense"` for the embedding table."""
     return bool(recipe.tables["program"].get("storage") == "dense")
 
 

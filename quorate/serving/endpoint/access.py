@@ -58,6 +58,7 @@ class Access:
     """
 
     def __init__(self, key: str | None = None, origins: Sequence[str] = ()) -> None:
+        """Store a hash of the endpoint's API key, and parse the origins that CORS allows."""
         self._digest, self.needs_key = _hash(key or ""), key is not None
         self.origins = frozenset(map(_parse_origin, origins))
 
@@ -91,6 +92,7 @@ class Access:
 
 
 def _hash(key: str) -> bytes:
+    """Return the SHA-256 digest of an API key."""
     return hashlib.sha256(key.encode(errors="replace")).digest()
 
 

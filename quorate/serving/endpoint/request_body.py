@@ -83,6 +83,7 @@ def _require_x(held: Any) -> Any:
 
 
 def _parse_json(body: bytes) -> Tensor:
+    """Parse a JSON list of numbers, or an object with such a list under `x`, into a tensor."""
     held = json.loads(body, parse_constant=_refuse_constant)
     x = _require_x(held) if isinstance(held, dict) else held
     if not isinstance(x, list):

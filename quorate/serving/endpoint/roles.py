@@ -113,6 +113,7 @@ def serve_whole_model(
     final.module.to(device)
 
     def compute(x: Tensor) -> Answer:
+        """Run the whole model on a batch without gradients, and return the logits as the server's answer."""
         with torch.no_grad():
             return Answer(logits(apply(final.module, x.to(device))).cpu(), ("server",) * len(x))
 
@@ -149,6 +150,7 @@ def _open_tier(name: str, final: Final, following: NextSettings | None, log: Log
 
 
 def _run_seed(final: Final) -> int:
+    """Read the seed of the run that trained this model from its run folder."""
     return int(run_folder.read(final.run)["seed"])
 
 

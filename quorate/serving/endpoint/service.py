@@ -65,6 +65,7 @@ class Service:
     """
 
     def __init__(self, final: Final, compute: Callable[[Tensor], Answer], settings: BatchSettings) -> None:
+        """Check that the model takes a single tensor, and start the threads that batch prediction requests."""
         x, y = next(iter(final.task.test.batches(2)))
         if not isinstance(x, Tensor):
             raise RunError(

@@ -27,6 +27,7 @@ class Stopping(RunError):
     """A text is not finished, because the server is stopping."""
 
     def __init__(self, problem: str = "the server is stopping", hint: str | None = None) -> None:
+        """Create the error for a text that is left unfinished because the server is stopping."""
         super().__init__(problem, hint)
 
 
@@ -54,6 +55,7 @@ class TokenStream(Iterator[int]):
         self._asked, self._check, self.text, self.read = asked, check, asked.text, list[int]()
 
     def __next__(self) -> int:
+        """Wait for the next generated token and return it; raise the error if generation has failed."""
         while not self._asked.left:
             self._check()
             with suppress(Empty):
@@ -83,6 +85,7 @@ class Batches:
     """
 
     def __init__(self, model: LanguageModel, computer: Computer, most: int = 32) -> None:
+        """Start the background thread that generates up to `most` texts at once by continuous batching."""
         self._model, self._computer, self.most = model, computer, most
         self._waiting, self._under_way = deque[_GenerationRequest](), list[_GenerationRequest]()
         self._changed, self._closed, self._count = threading.Condition(), False, 0

@@ -65,6 +65,7 @@ class Stage:
     """
 
     def __init__(self, begin: int, end: int, machines: Sequence[str]) -> None:
+        """Define a stage as the model blocks from `begin` to `end`, held by the named machines."""
         self.begin, self.end, self.machines = begin, end, tuple(machines)
         self.steps, self.number = list[Step](), 0
         self.answers = dict[str, tuple[int, Tensor]]()
@@ -108,6 +109,7 @@ class Chain:
         patience: float = 1.0,
         log: Callable[[str], None] = lambda text: None,
     ) -> None:
+        """Set up inference through stages of model blocks; this machine, `name`, computes the model's two ends."""
         self.name, self.stages, self._patience, self._log = name, tuple(stages), patience, log
         self._ends, self._blocks = OneMachine(model), stages[-1].end
         self._own = {stage: OneMachine(model) for stage in stages if name in stage.machines}
@@ -171,12 +173,15 @@ class Chain:
     # Texts
 
     def logits(self, tokens: Tensor, rows: Sequence[Rows]) -> Tensor:
+        """Pass the tokens through all stages, and return the next-token logits of each text."""
         return self._ends.compute(self._compute_blocks(tokens, rows), rows, self._blocks)
 
     def all_logits(self, tokens: Tensor, rows: Rows) -> Tensor:
+        """Pass one text's tokens through all stages, and return the logits at every position."""
         return self._ends.compute(self._compute_blocks(tokens, [rows]), [rows], self._blocks, outputs=rows.tokens)
 
     def _compute_blocks(self, tokens: Tensor, rows: Sequence[Rows]) -> Tensor:
+        """Embed the tokens and return the hidden states after all stages; a text at position 0 is reset first."""
         for text, start, _ in rows:
             if start == 0:
                 self.forget(text)
@@ -186,6 +191,7 @@ class Chain:
         return hidden
 
     def forget(self, text: int) -> None:
+        """Drop a text's cached state from all stages and machines, including this one."""
         with self._changed:
             for stage in self.stages:
                 stage.forget(text)

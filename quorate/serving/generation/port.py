@@ -44,6 +44,7 @@ class _Connection:
         """The number of rows of each answer that is due, by stage and step."""
 
     def compute(self, stage: Stage, step: Step, answers: bool) -> None:
+        """Queue a step's hidden states for the remote machine, and note the expected answer if `answers`."""
         rows = tuple(tuple(each) for each in step.rows)
         header = Compute(number=step.number, begin=stage.begin, end=stage.end, rows=rows, answers=answers)  # type: ignore[arg-type]
         if answers:
@@ -51,6 +52,7 @@ class _Connection:
         self.outgoing.put(frame_hidden_states(header, step.hidden))
 
     def forget(self, text: int) -> None:
+        """Queue a message that tells the remote machine to drop a text's cached state."""
         self.outgoing.put(frame(Forget(text=text)))
 
 
@@ -73,6 +75,7 @@ class LeaderPort:
         identity: ServerIdentity,
         silence: float = 1.0,
     ) -> None:
+        """Configure, without opening it, the port at which worker machines join the leader's `chain`."""
         self._chain, self._blocks, self._model, self._width = chain, blocks, model, width
         self._identity, self._silence = identity, silence
 

@@ -57,6 +57,7 @@ class Worker:
         load: Callable[[Held], LanguageModel],
         log: Callable[[str], None] = lambda text: None,
     ) -> None:
+        """Configure a machine that computes language model blocks for a leader; `model` is the model's digest."""
         self._identity, self._digest, self._load, self._log = identity, model, load, log
         self._stop, self._last_message = threading.Event(), 0.0
         self._held = frozenset[int]()

@@ -75,6 +75,7 @@ class TextChoices:
     prefix, kind, kind_of_part = "cmpl", "text_completion", "text_completion"
 
     def __init__(self, model: LanguageModel, request: TextRequest, notes: list[str]) -> None:
+        """Tokenize a completion request's prompts, and check their number and that each fits the model."""
         self._model, self.request, self.notes, given = model, request, notes, request.prompt
         several = given if isinstance(given, list) and given and isinstance(given[0], str | list) else [given]
         if (count := len(several) * request.n) > MOST_CHOICES:
@@ -82,6 +83,7 @@ class TextChoices:
         self.prompts = [_require_fit(model, self._read_prompt(each), "prompt") for each in several]
 
     def _read_prompt(self, given: Any) -> Prompt:
+        """Build a `Prompt` from a text or a list of valid token ids; refuse any other value."""
         tokens = self._model.tokens
         if isinstance(given, str):
             return Prompt(tokens.encode(given), given)
@@ -141,6 +143,7 @@ class ChatChoices:
     prefix, kind, kind_of_part = "chatcmpl", "chat.completion", "chat.completion.chunk"
 
     def __init__(self, model: LanguageModel, request: ChatRequest, notes: list[str]) -> None:
+        """Validate a chat request, render it into a prompt, and note message fields that the template omits."""
         request.check()
         self._model, self.request, self.notes = model, request, notes
         self._tools = request.tools if request.tool_choice == "auto" else []
@@ -216,6 +219,7 @@ class ChatChoices:
         """Return a token's log-probability and top alternatives in the format of OpenAI's chat API."""
 
         def describe(token: int, logprob: float) -> Json:
+            """Return a token's text, log-probability and bytes in the format of OpenAI's chat API."""
             content = self._model.tokens.token_bytes(token)
             return {"token": _name_token(content), "logprob": max(logprob, _LOWEST), "bytes": list(content)}
 

@@ -35,6 +35,7 @@ class Completions:
     """
 
     def __init__(self, model: LanguageModel, name: str, most: int, batches: Batches | None = None) -> None:
+        """Set up OpenAI-style completions for the model `name`; without `batches`, generate on this machine."""
         self.model, self.name, self.latencies = model, name, Latencies()
         self._batches = Batches(model, OneMachine(model)) if batches is None else batches
         self._most, self._count, self._lock, self._created = most, 0, threading.Lock(), int(time.time())
@@ -58,6 +59,7 @@ class Completions:
         return own | {"max_model_len": self.model.context}
 
     def _require_name(self, name: str) -> None:
+        """Refuse the request with HTTP 404 unless `name` is the name of the served model."""
         if name != self.name:
             problem = f"there is no model `{name[:100]}`; this server has `{self.name}`"
             raise Refused(HTTPStatus.NOT_FOUND, problem, "model", "model_not_found")

@@ -57,6 +57,7 @@ class _Handler(http_endpoint.Handler):
             self.answer(refused.status, refused.content())
 
     def _send_reply(self, reply: Mapping[str, Any] | Generator[Mapping[str, Any]]) -> None:
+        """Send a mapping as one JSON response, or stream a generator's parts as server-sent events."""
         if isinstance(reply, Mapping):
             self.answer(HTTPStatus.OK, reply)
             return

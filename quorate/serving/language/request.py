@@ -47,6 +47,7 @@ class Refused(Exception):
     """
 
     def __init__(self, status: HTTPStatus, message: str, param: str | None = None, code: str | None = None) -> None:
+        """Create an error reply with an HTTP status and the error fields of OpenAI's API."""
         super().__init__(message)
         self.status, self.message, self.param, self.code = status, message, param, code
 
@@ -91,6 +92,7 @@ class Request(_Fields):
     @field_validator("stop", mode="before")
     @classmethod
     def _wrap_single_stop(cls, value: Any) -> Any:
+        """Turn a single `stop` string into a list of one string."""
         return [value] if isinstance(value, str) else value
 
     @classmethod
@@ -183,6 +185,7 @@ class ChatRequest(Request):
 
 
 def _parse_object(body: bytes) -> dict[str, Any]:
+    """Parse a request body as a JSON object; refuse any other content as an invalid request."""
     try:
         given = json.loads(body)
         if not isinstance(given, dict):

@@ -35,6 +35,7 @@ def build_activation_exchange(name: str | None) -> Exchange:
 
 
 def _is_encoded(exchange: Exchange, tensor: Tensor) -> bool:
+    """Return whether the codec applies to a tensor: it is floating point, and the codec is not `Identity`."""
     return tensor.is_floating_point() and not isinstance(exchange.codec, Identity)
 
 

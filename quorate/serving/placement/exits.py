@@ -38,6 +38,7 @@ class ExitHead(nn.Module):
     """
 
     def __init__(self, weight: Tensor, bias: Tensor) -> None:
+        """Store the weight and bias of an early exit's linear classifier as buffers."""
         super().__init__()
         self.register_buffer("weight", weight)
         self.register_buffer("bias", bias)
@@ -83,6 +84,7 @@ def train(x: Tensor, y: Tensor, classes: int) -> ExitHead:
     optimizer = torch.optim.LBFGS([weight, bias], max_iter=_ITERATIONS, line_search_fn="strong_wolfe")
 
     def objective() -> Tensor:
+        """Recompute the L2-regularised cross-entropy and its gradients, as the optimizer's closure."""
         optimizer.zero_grad()
         loss = functional.cross_entropy(functional.linear(given, weight, bias), y) + _DECAY * weight.square().sum()
         loss.backward()

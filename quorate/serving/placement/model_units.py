@@ -132,4 +132,5 @@ def time_function(function: Callable[[Any], object], like: Activations) -> float
 
 
 def _zeros(like: Tensor) -> Tensor:
+    """Return zeros with the shape and dtype of `like`, on the default device."""
     return torch.zeros(like.shape, dtype=like.dtype)

@@ -92,6 +92,7 @@ class _Planner:
     def __init__(
         self, final: Final, units: ModelUnits, tiers: Sequence[Tier], settings: Settings, progress: Progress
     ) -> None:
+        """Compute the costs of units and codecs, choose validation samples, and train early exits if enabled."""
         self._final, self._units, self._tiers, self._settings, self._progress = final, units, tiers, settings, progress
         timed = any(tier.speed is None for tier in tiers)
         self._works = units.unit_costs(timed)
@@ -132,6 +133,7 @@ class _Planner:
         return Plan(self._settings.objective, self._tiers, self._units.names, best, alternatives, self._heads)
 
     def _objective_value(self, option: Option) -> float:
+        """Return a placement option's forecast value of the objective named in the settings."""
         return option.forecast.objective_value(self._settings.objective)
 
     # Exits

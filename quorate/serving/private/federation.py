@@ -161,6 +161,7 @@ async def participate(
     settings, outcomes, refusals = settings or FederationSettings(), list[Outcome](), list[RefusedInputs]()
 
     async def predict(node: RelayNode) -> Outcome:
+        """Run this party's side of the three-party or two-party private prediction, recording refused inputs."""
         try:
             if protocol is _THREE or given is None:
                 return await private_prediction(node, given)
@@ -180,6 +181,7 @@ async def participate(
         return Finished(sha256=_NOTHING, measures={}, not_measured={})
 
     def raise_missed_run(run: str) -> None:
+        """Raise `RunError` to say that the prediction has ended without this process."""
         raise RunError("the prediction has ended without this process", _AGAIN)
 
     client = RelayClient(identity, _PURPOSES[protocol], {}, run_rank, settings, log, _AGAIN, raise_missed_run)

@@ -50,6 +50,7 @@ class TableSchema(BaseModel):
     @field_validator("features")
     @classmethod
     def _check_features(cls, features: tuple[Feature, ...]) -> tuple[Feature, ...]:
+        """Require finite centers, positive finite scales, and a last column with at least two classes."""
         if not all(math.isfinite(each.center) and 0 < each.scale < math.inf for each in features):
             raise ValueError("a column's center or scale is out of range")
         if features[-1].kind != "category" or len(features[-1].categories) < 2:
@@ -104,6 +105,7 @@ def read_table(path: Path, description: bytes | None) -> NewRows:
     settings = read_site_file(path.parent / SITE) or schema.settings
 
     def read(*, needed: dict[str, Kind | None]) -> Rows:
+        """Read the needed columns of the client's table file as `Rows`, with the reader's notes."""
         table, columns = read_columns(path, settings, needed, encoding=schema.encoding, sheet=schema.sheet, partly=True)
         files = pl.zeros(len(next(iter(columns.values())).values), pl.Int64, eager=True)
         return Rows(columns, files, [f"{path.name}: {note}" for note in table.notes])

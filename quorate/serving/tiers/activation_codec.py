@@ -69,6 +69,7 @@ class ActivationCodec:
         return {_message_name(i): self._encode(tensor, samples) for i, tensor in enumerate(activations)}
 
     def _encode(self, tensor: Tensor, samples: int) -> Message:
+        """Encode each sample of a tensor separately and stack the results; pass unencodable tensors through."""
         if not self._is_encodable(tensor, samples):
             return (tensor.contiguous(),)
         rows = tensor.reshape(samples, -1)
@@ -98,6 +99,7 @@ class ActivationCodec:
         return found[0] if len(found) == 1 else found
 
     def _decode(self, message: Message, like: Tensor, samples: int) -> Tensor:
+        """Decode a message sample by sample into a tensor shaped as `like`; pass unencoded tensors through."""
         if not self._is_encodable(like, samples):
             return message[0]
         found = torch.empty(like.shape, dtype=like.dtype)
@@ -107,4 +109,5 @@ class ActivationCodec:
 
 
 def _message_name(number: int) -> str:
+    """Return the number with two digits, so that message names sort in numeric order."""
     return f"{number:02d}"  # messages are sorted by name

@@ -55,6 +55,7 @@ class Batcher(Generic[T, R]):
     """
 
     def __init__(self, compute: Callable[[Sequence[T]], Sequence[R]], settings: BatchSettings) -> None:
+        """Start the worker threads that collect queued requests into batches and call `compute`."""
         self._compute, self._settings = compute, settings
         self._queue = deque[_Waiting[T, R]]()
         self._changed, self._collecting, self._closed = threading.Condition(), threading.Lock(), False

@@ -87,6 +87,7 @@ class Link:
         interval: float = 1.0,
         limit: int = 1 << 28,
     ) -> None:
+        """Open a gRPC channel to each address of the next tier, with messages limited to `limit` bytes."""
         self._identity, self._model, self._timeout, self._log = identity, model, timeout, log
         self._interval, self._lock, self._stop = interval, threading.Lock(), threading.Event()
         self._state = LinkState(False, None, "not connected yet")

@@ -98,12 +98,14 @@ class TierPort:
         latencies: Latencies,
         settings: BatchSettings,
     ) -> None:
+        """Set up the service that answers earlier tiers, and start the threads that compute their requests."""
         self._tier, self._model, self._identity, self._latencies = tier, model, identity, latencies
         self._recent, self._limit = RecentAnswers(), activation_limit(tier.units)
         self._codec = lru_cache(32)(lambda name: ActivationCodec(name, seed))
         self.batcher = Batcher[_Task, Answer](self._compute, settings._replace(samples=1, wait=0.0))
 
     def _compute(self, tasks: Sequence[_Task]) -> list[Answer]:
+        """Compute each task separately on this tier, and return the answers in order."""
         return [self._tier.compute(*task) for task in tasks]
 
     @contextmanager

@@ -36,6 +36,7 @@ class _Pace:
     """Tracks whether the next tier ("next") or this tier ("own") has lately computed the remaining units faster."""
 
     def __init__(self) -> None:
+        """Create empty timing statistics for comparing local computation with the next tier's."""
         self._lock, self._mean, self._since = threading.Lock(), dict[str, float](), dict[str, float]()
 
     def choose(self) -> str:
@@ -102,6 +103,7 @@ class Tier:
         exits: Sequence[EarlyExit] = (),
         log: Callable[[str], None] = lambda text: None,
     ) -> None:
+        """Set up one machine's part in split inference: its model units, early exits and optional next tier."""
         self.name, self.units, self.following, self._exits = name, units, following, tuple(exits)
         self._pace, self._log, self._told = _Pace(), log, -inf
 
@@ -167,6 +169,7 @@ class Tier:
             self._log(f"{self.name}: {samples} samples are computed here: {error.problem}{hint}")
 
     def _compute_on_next_tier(self, following: NextTier, activations: Activations, start: int, samples: int) -> Answer:
+        """Encode the activations, and return the next tier's answer for the units from `start` on."""
         codec, (output,) = following.codec, self.units.like(samples, len(self.units.names))
         messages = codec.encode(activation_tensors(activations), samples)
         return following.link.compute(self.units.names[start], codec.name, samples, messages, output)

@@ -309,6 +309,7 @@ def _impact_assessment_section(subject: Subject) -> str:
 
 
 def _annex(found: Processing) -> str:
+    """Render the HTML annex that lists the messages sent by the site; empty if there are none."""
     rows = [
         (
             page.day_and_time(str(each.get("time", ""))),

@@ -23,6 +23,7 @@ class Followed:
     """
 
     def __init__(self, path: Path, last: int, each: Callable[[dict[str, Any]], None] = lambda line: None) -> None:
+        """Prepare to follow a JSON lines file, keeping the `last` lines and calling `each` for every new one."""
         self._path, self._each, self._read = path, each, 0
         self._last = deque[dict[str, Any]](maxlen=last)
         self._lock = threading.Lock()
@@ -47,6 +48,7 @@ class Events(Followed):
     """The `events.jsonl` of a queue or a site."""
 
     def __init__(self, folder: Path) -> None:
+        """Prepare to follow the folder's `events.jsonl`, and to remember the problems that it reports."""
         super().__init__(folder / "events.jsonl", _EVENTS, self._remember_problem)
         self._problems: dict[tuple[str, str], dict[str, Any]] = {}
 

@@ -215,4 +215,5 @@ def progress(where: Path, started: str) -> Progress:
 
 
 def _is_number(value: Any) -> bool:
+    """Return whether a value is a finite int or float."""
     return isinstance(value, int | float) and math.isfinite(value)

@@ -82,6 +82,7 @@ class _ServedPage:
         return f"quorate-{hashlib.sha256(self.secret.encode()).hexdigest()[:8]}"
 
     def is_secret(self, text: str) -> bool:
+        """Return whether the text equals the page's access secret, comparing in constant time."""
         return hmac.compare_digest(text.encode(), self.secret.encode())
 
 
@@ -90,9 +91,11 @@ class _Handler(RequestHandler):
     timeout, max_body, common_headers = _SECONDS, _FORM_BYTES, _HEADERS
 
     def check_sender(self) -> None:
+        """Refuse a request whose `Host` header is not allowed."""
         self.shown.hosts.require_host(self.headers)
 
     def route(self, method: str, path: str) -> None:
+        """Dispatch a GET or POST request, and show an unexpected exception as an HTTP 500 page."""
         try:
             if method == "GET":
                 self._get(path, parse_qs(self.path.partition("?")[2], keep_blank_values=True))
@@ -105,10 +108,12 @@ class _Handler(RequestHandler):
             self._send_page(HTTPStatus.INTERNAL_SERVER_ERROR, "error", markup.alert(f"This can't be shown: {problem}"))
 
     def refuse(self, refused: Refused) -> None:
+        """Send a refusal's problem and hint as an HTML error page."""
         hint = "" if refused.hint is None else f" ({refused.hint})"
         self._send_page(refused.status, "refused", markup.alert(f"{refused.problem}{hint}"))
 
     def length_refusal(self, length: str | None) -> Refused:
+        """Return the HTTP 413 refusal that states the largest allowed size of a form."""
         return Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"A form has at most {_FORM_BYTES} bytes.")
 
     def _get(self, path: str, query: Mapping[str, list[str]]) -> None:
@@ -147,6 +152,7 @@ class _Handler(RequestHandler):
             self.send(HTTPStatus.SEE_OTHER, _HTML, b"", {"Location": "/"})
 
     def _require_cookie(self) -> None:
+        """Refuse the request with HTTP 403 unless its cookie holds the page's secret."""
         given = (each.strip().partition("=") for each in self.headers.get("Cookie", "").split(";"))
         shown = self.shown
         if not any(name == shown.cookie and shown.is_secret(value) for name, _, value in given):

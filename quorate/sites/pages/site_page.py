@@ -90,6 +90,7 @@ class _View:
     totals: dict[str, Sent] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        """Set up incremental readers of the site's event log and of its log of sent messages."""
         self.events = Events(self.site.home)
         self.sent = Followed(self.site.home / "sent.jsonl", _REPLIES, self._add_to_totals)
 
@@ -159,6 +160,7 @@ class _View:
         return f"This site {'does not take part' if refuses else 'takes part'} in the training {training.name}."
 
     def _budgets(self, rules: Rules | None) -> list[Budget]:
+        """Return the site's epsilon limits and spent amounts, for the last 365 days and in total."""
         spent = self.site.spent_epsilon()
         total, year = (None, None) if rules is None else (rules.epsilon_total, rules.epsilon_year)
         return [Budget("in the last 365 days", year, spent.year), Budget("since the beginning", total, spent.total)]

@@ -81,6 +81,7 @@ class Board:
     """
 
     def __init__(self, registry: Callable[[], Registry], log: Callable[[str, str], None]) -> None:
+        """Create the queue server's empty record of training offers, connected sites and their decisions."""
         self._registry, self._log = registry, log
         self._offers = dict[str, Offer]()
         self._revision, self._ends = 0, False
@@ -154,6 +155,7 @@ class Board:
             self._log(f"`{name}` takes part", training)
 
     def _name(self, number: int) -> str:
+        """Return a client's registered name, or its number as text if it is not registered."""
         clients = self._registry().clients
         return clients[number].name if number < len(clients) else str(number)
 

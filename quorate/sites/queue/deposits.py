@@ -21,6 +21,7 @@ def keep_deposits(answer: Answer, federation: Path, log: Callable[[str], None]) 
     """
 
     async def answer_with_deposit(number: int, report: Report) -> Notice:
+        """Store a site's encrypted privacy account and answer its report, attaching a copy it has not seen."""
         path, stored = federation / FOLDER / str(number), None
         with suppress_and_report("keeping the sites' privacy accounts", log):
             stored = path.read_bytes().decode("ascii", "replace") if path.exists() else ""

@@ -88,6 +88,7 @@ class Queue:
     """
 
     def __init__(self, folder: Path) -> None:
+        """Refer to a folder that holds a queue of training runs; nothing is read yet."""
         self.folder, self._file = folder, folder / "queue.json"
         self.digests = dict[str, str]()
         """The SHA-256 of each recipe's file at the last `refresh`."""
@@ -129,6 +130,7 @@ class Queue:
         """Scan the folder for new, changed and deleted recipes, update the queue, and return all its entries."""
 
         def sync_with_folder(found: list[Entry]) -> list[Entry]:
+            """Update the entries for changed or deleted recipe files, and append entries for new ones."""
             known = {each.recipe for each in found}
             self.digests = self._read_digests(known)  # under the lock, or a recipe just submitted would seem deleted
             for each in found:
@@ -187,6 +189,7 @@ class Queue:
         facts, done = {key: _valid_text(each) if isinstance(each, str) else each for key, each in facts.items()}, False
 
         def update_if_current(found: list[Entry]) -> list[Entry]:
+            """Set the fields of the entry with the same name and recipe digest, unless it has ended."""
             nonlocal done
             for place, each in enumerate(found):
                 if (each.name, each.digest) == (entry.name, entry.digest) and each.state not in OVER:
@@ -231,6 +234,7 @@ class Queue:
         again = Entry(name="", recipe=entry.recipe, priority=entry.priority, digest=entry.digest, salt=salt)
 
         def append_repetition(found: list[Entry]) -> list[Entry]:
+            """Return the entries with the repeated training run appended under an unused name."""
             runs = {each.name for each in (self.folder / "runs").glob("*")}  # an older queue.json may not know all
             again.name, again.submitted = _unused_name(entry.name, runs | {each.name for each in found}), now()
             return [*found, again]
@@ -334,6 +338,7 @@ class Queue:
             yield
 
     def _read(self) -> list[Entry]:
+        """Parse the entries in `queue.json`, if it exists; raise `DataError` if it is damaged."""
         if not self._file.exists():
             return []
         try:
@@ -363,6 +368,7 @@ def _valid_text(text: str) -> str:
 
 
 def _read_bytes(path: Path) -> bytes:
+    """Read a recipe file up to a size limit, allowing symbolic links."""
     return read_bounded(path, _LARGEST, "recipe", links=True)
 
 

@@ -84,6 +84,7 @@ class Offers:
     """
 
     def __init__(self, queue: Queue, board: Board, log: Callable[[str, str], None]) -> None:
+        """Create an empty record of the queue's waiting and running training runs, to offer them to clients."""
         self._queue, self._board, self._log = queue, board, log
         self.open = dict[str, OpenTraining]()
         """The trainings by name, in the order of the queue."""

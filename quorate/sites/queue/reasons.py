@@ -45,6 +45,7 @@ def describe_undecided(tally: Tally, names: Sequence[str], start: str) -> str:
 
 
 def _describe_pending_decisions(tally: Tally, names: Sequence[str]) -> list[str]:
+    """Return phrases that name the sites where a person has to decide, and those with no decision yet."""
     return _format_groups(names, ("a person has to decide at", tally.asking), ("no decision yet from", tally.undecided))
 
 

@@ -85,6 +85,7 @@ class QueueServer:
     log: Log = log_to_stderr
 
     def __post_init__(self) -> None:
+        """Create the board of connected clients, the training offers, and the buffer of unwritten events."""
         self.board = Board(lambda: self.identity.registry, self._log_event)
         self._offers = Offers(self.queue, self.board, self._log_event)
         self._unwritten = deque[tuple[str, str]](maxlen=_UNWRITTEN)
@@ -131,6 +132,7 @@ class QueueServer:
         self._write_events()
 
     def _print(self, text: str) -> None:
+        """Pass the text to the log function, ignoring an `OSError` such as a full disk."""
         with suppress(OSError):  # the log may be on the full disk
             self.log(text)
 
@@ -156,6 +158,7 @@ class QueueServer:
             await asyncio.sleep(_LOOK)
 
     def _refresh(self) -> None:
+        """Update the training offers from the queue's folder, for the current number of registered clients."""
         self._offers.refresh(len(self.identity.registry.clients))
 
     def _set_waiting_reason(self, training: OpenTraining, why: str) -> bool:

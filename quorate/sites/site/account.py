@@ -152,6 +152,7 @@ class Account:
     """
 
     def __init__(self, home: Path, copy: Path | None = None) -> None:
+        """Refer to a site's privacy account file in `home`, and to an optional second copy."""
         self.path, self._lock = home / FILE, home / "account.lock"
         self._paths = [self.path] if copy is None else [self.path, copy]
         self._writer = token_hex(6)
@@ -200,6 +201,7 @@ class Account:
             self._write(entries)
 
     def _write(self, entries: Entries) -> None:
+        """Write the entries atomically to each copy of the privacy account that is missing or differs."""
         content = f"{serialize(entries)}\n".encode()
         for path in self._paths:
             if not path.exists() or path.read_bytes() != content:

@@ -38,6 +38,7 @@ class AccountCopies:
     """
 
     def __init__(self, site: Site, identity: ClientIdentity, log: Callable[[str], None]) -> None:
+        """Prepare to synchronize copies of the privacy account, with a cipher derived from the client's key."""
         self._site, self._identity, self._log = site, identity, log
         self._cipher = ChaCha20Poly1305(HKDF(SHA256(), 32, None, b"quorate privacy account").derive(identity.key))
         self.local: Path | None = None
@@ -126,6 +127,7 @@ class AccountCopies:
         self._log(Problem(f"the privacy account {how}"))
 
     def _note_problem(self, error: QuorateError) -> None:
+        """Report an error in synchronizing the account's copies as a failure of a background task."""
         background.report(_NAME, background.describe(error), self._log)
 
     def _seal(self, text: str) -> str:

@@ -42,6 +42,7 @@ class Attempt(ExitStack):
     """Context that checks a recipe and holds the data gate open; a `QuorateError` is recorded as refusal or failure."""
 
     def __init__(self, place: Place, rules: Rules, training: Training) -> None:
+        """Create the context in which a site checks a training run's recipe and data against its rules."""
         super().__init__()
         self._place, self._rules, self._training = place, rules, training
         self._recipe: Recipe | None = None
@@ -64,6 +65,7 @@ class Attempt(ExitStack):
         return self._recipe, self._gate
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> bool:
+        """Close the stack, and suppress a `QuorateError` after marking the training as refused or failed."""
         super().__exit__(kind, error, trace)
         if not isinstance(error, QuorateError):
             return False

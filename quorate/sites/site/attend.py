@@ -70,6 +70,7 @@ class Attendant:
         device: str | None = None,
         threads: int | None = None,
     ) -> None:
+        """Set up a site's long-running client: validate device options, and load its certificate bundle."""
         check_options(device, threads)
         resolve_device(device)
         self._options = {name: value for name, value in (("device", device), ("threads", threads)) if value}
@@ -90,6 +91,7 @@ class Attendant:
         self._processes = Processes(work.__name__, *_PRELOADED)
 
     def _log(self, text: str, training: Training | None = None) -> None:
+        """Write a line to the site's event log, and print it, prefixed with the training's name if given."""
         with suppress_and_report("writing the site's log", self._print):
             self.site.note(text, "" if training is None else training.id)
         self._print(text if training is None else type(text)(f"{training.name}: {text}"))

@@ -98,6 +98,7 @@ class SiteGate(ExitGate):
         sends_columns: Callable[[Sequence[SharedColumn]], None] = lambda shared: None,
         queries: Path | None = None,
     ) -> None:
+        """Set up the gate that enforces a site's rules on all outgoing messages of one training run."""
         self._rules, self._recipe, self._training, self._account, self._data = rules, recipe, training, account, data
         self._log, self._admitted, self._sends_columns = log, admitted, sends_columns
         self.last = Passage()
@@ -114,12 +115,15 @@ class SiteGate(ExitGate):
         self._logged = set[str]()  # lines on statistics
 
     def note_noise(self, charges: Sequence[Charge]) -> None:
+        """Record the privacy charges of noise that was added to the message in preparation."""
         self._noise += charges
 
     def release_error(self, error: QuorateError) -> str:
+        """Return a redacted text of the error that may be sent to the server."""
         return redact(error, self._recipe)
 
     def release_columns(self, columns: ByName[Column], target: str, describe: Describe) -> list[SharedColumn]:
+        """Return the column descriptions that may leave the site, after checking rules and charging privacy."""
         rows = self._rows = self._usage = measure_rows(self._data, columns, target)
         self._require_people(rows.people, "its table has")
         shared = describe(rows.samples_per_person)
@@ -131,6 +135,7 @@ class SiteGate(ExitGate):
         return shared
 
     def admit(self, recipe: Recipe, clients: Client, number: int, shard: Tensor) -> Client:
+        """Check a training run against the site's rules, and return the client with disclosure limits applied."""
         rules, protected = self._rules, clients.protected
         if rules.secure_aggregation and protected is None:
             raise RuleBroken(violations.UNPROTECTED)
@@ -157,9 +162,11 @@ class SiteGate(ExitGate):
         return clients
 
     def _find_disclosure(self) -> Disclosure:
+        """Return the minimum cell size and minimum group count that the rules require of released statistics."""
         return Disclosure(self._rules.min_cell, self._bound().count_groups(self._rules.min_people))
 
     def _note_contribution(self, statistic: Statistic, contribution: Contribution) -> None:
+        """Record a computed statistic and the site's contribution as part of the answer in preparation."""
         self._computed.append((statistic, contribution))
 
     def _withhold_measures(self, clients: Client, number: int, shard: Tensor) -> Client:
@@ -203,6 +210,7 @@ class SiteGate(ExitGate):
         return max(1, self._data.count_people(samples, positions)) if len(positions) else 0
 
     def release_reply(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
+        """Compute a client's reply under the site's rules for its kind: update, statistic, metric or keys."""
         kind = task.request.kind
         if kind in KINDS or kind.startswith(MASKS):  # keys and shares, by which others complete a sum
             self.last = Passage()
@@ -353,6 +361,7 @@ class SiteGate(ExitGate):
             raise RuleBroken(f"{rules.epsilon_rule}, and no noise that this site can count on protects the message")
 
         def check(entries: Entries) -> None:
+            """Raise `RuleBroken` if the account's entries exceed a privacy limit of the site's rules."""
             if limit := describe_excess(entries.values(), rules):
                 raise RuleBroken(f"{limit} at `delta = {rules.delta:g}`, and the next message would exceed it")
 

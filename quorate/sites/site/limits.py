@@ -29,6 +29,7 @@ def describe_excess(entries: Iterable[Entry], rules: Rules) -> str:
 
 
 def _is_within(entries: Sequence[Entry], delta: float, limit: float | None) -> bool:
+    """Return whether the entries' composed privacy cost at `delta` is within the epsilon `limit`, if any."""
     return limit is None or is_within(costs.compose(each.cost for each in entries), delta, limit)
 
 
@@ -45,6 +46,7 @@ class Forecast:
     def __init__(
         self, recipe: Recipe, training: str, entries: Iterable[Entry], samples: int = 0, samples_per_person: int = 1
     ) -> None:
+        """Prepare to predict the privacy cost that a training run would add to the account's `entries`."""
         self._recipe, self._training, self._entries = recipe, training, list(entries)
         self._samples, self._per_person = samples, samples_per_person
         self.rounds = int(recipe.program.keywords["rounds"])
@@ -70,6 +72,7 @@ class Forecast:
         return self._entries + added
 
     def _list_costs(self, updates: int) -> Iterator[costs.Cost]:
+        """Yield the privacy costs of sending `updates` updates, for client-level and example-level noise."""
         recipe, privacy, program = self._recipe, self._recipe.privacy, self._recipe.tables["program"]
         if privacy.noise_multiplier:
             yield costs.cost_of_updates(privacy, updates, self.rounds, costs.is_synchronous(program))

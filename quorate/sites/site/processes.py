@@ -28,6 +28,7 @@ class Processes:
     """
 
     def __init__(self, *preload: str) -> None:
+        """Choose the multiprocessing context, and set the modules that its fork server preloads."""
         self._context = choose_context()
         self._context.set_forkserver_preload(list(preload))
 
@@ -73,6 +74,7 @@ def _call_in_daemon_thread(
     result: asyncio.Future[None] = loop.create_future()
 
     def call() -> None:
+        """Run the function, undo it if the future was cancelled meanwhile, and resolve the future."""
         function()
         if result.cancelled():
             undo()
@@ -89,6 +91,7 @@ def _resolve_future(result: asyncio.Future[None]) -> None:
 
 
 def _send_signal(pid: int, number: int) -> None:
+    """Send a signal to a process, ignoring a process that no longer exists."""
     with suppress(ProcessLookupError):
         os.kill(pid, number)
 

@@ -152,6 +152,7 @@ class Rules(BaseModel):
     @field_validator("line", mode="before")
     @classmethod
     def _parse_rate(cls, value: Any) -> Any:
+        """Convert the setting `line`, a bandwidth, to bytes per second."""
         return bytes_per_second(value)
 
     @property

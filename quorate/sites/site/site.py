@@ -79,6 +79,7 @@ class Site:
     """
 
     def __init__(self, home: Path) -> None:
+        """Refer to the home folder that holds a site's records of training runs; nothing is read yet."""
         self.home, self._trainings = home, home / "trainings"
 
     def create(self) -> None:

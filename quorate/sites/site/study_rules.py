@@ -117,6 +117,7 @@ class AnsweredQueries:
     """
 
     def __init__(self, path: Path | None) -> None:
+        """Load the queries that the site has already answered from `path`, if that file exists."""
         self._path = path
         self._lines = set(path.read_text("utf-8").splitlines()) if path is not None and path.exists() else set()
 

@@ -116,6 +116,7 @@ def write_report(place: Place, id: str) -> None:
 
 
 def _log(site: Site, training: Training, text: str) -> None:
+    """Write a line about a training run to the site's event log and to standard error."""
     site.note(text, training.id)
     log_to_stderr(type(text)(f"{training.name}: {text}"))
 
@@ -124,6 +125,7 @@ class _Recorder:
     """Records what the data gate and the exit gate let pass during a training run, before it is sent."""
 
     def __init__(self, place: Place, rules: Rules, training: Training) -> None:
+        """Prepare to record the data that a site uses and the messages that it sends in a training run."""
         self._site, self._rules, self._training = place.site, rules, training
         self._began, self._knows_run = time.time(), False
         self._gate: SiteGate | None = None
@@ -136,6 +138,7 @@ class _Recorder:
         """Return the training's exit gate, whose messages are recorded here."""
 
         def note_data(usage: Usage) -> None:
+            """Add the usage of the site's data to the training's record, and save the record."""
             record_data(self._training, self._rules, data, usage)
             self._site.save(self._training)
 
@@ -144,6 +147,7 @@ class _Recorder:
         return self._gate
 
     def _note_columns(self, shared: Sequence[SharedColumn]) -> None:
+        """Record the size and SHA-256 of the shared column descriptions as a sent message."""
         content = json.dumps([each.model_dump(mode="json", exclude_defaults=True) for each in shared]).encode()
         self._record_sent(
             round=0, kind=COLUMNS, bytes=len(content), sha256=hashlib.sha256(content).hexdigest(), numbers={}

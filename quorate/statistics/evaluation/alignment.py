@@ -50,6 +50,7 @@ def _read_counts(cohort: Cohort, row: CohortRow | None) -> dict[int, int | None]
 
 
 def _list_withheld(counts: Mapping[int, int | None]) -> set[int]:
+    """Return the numbers of the sites whose count is withheld, that is, None."""
     return {site for site, count in counts.items() if count is None}
 
 
@@ -82,6 +83,7 @@ def _choose_incomplete_sites(cohort: Cohort, incomplete: Mapping[int, Floats]) -
 
 
 def _align(validation: Validation, without_rows: Collection[int], without_events: Collection[int]) -> Validation:
+    """Return the validation with the given sites' row or event counts withheld, and AUC gains rounded."""
     by_site, gains = dict(validation.by_site), dict(validation.gains)
     for site, shown in validation.by_site.items():
         if site in without_events and shown.events is not None:
@@ -96,6 +98,7 @@ def _align(validation: Validation, without_rows: Collection[int], without_events
 
 
 def _withhold_events(shown: Performance) -> Performance:
+    """Return a copy without the event count and the metrics that would reveal it, with a note saying so."""
     measures = dict(Report({}, shown.measures).cover(EVENTS).measures)
     note = "; ".join(filter(None, [shown.note, f"{SUBJECTS[EVENTS]}, as in the cohort's table"]))
     return shown.model_copy(update={"events": None, "measures": measures, "note": note})
@@ -121,4 +124,5 @@ def _choose_auc_digits(shown: Performance) -> int:
 
 
 def _round(estimate: Estimate, digits: int) -> Estimate:
+    """Round an estimate and its interval to `digits` decimals, avoiding negative zero."""
     return disclosure.decode_estimate(disclosure.encode_estimate(estimate).round(digits) + 0.0) or estimate  # no -0

@@ -76,6 +76,7 @@ class Concordance(EvaluationStatistic):
 
 
 def _estimate_concordance(moments: Moments) -> dict[str, Estimate | None]:
+    """Return Harrell's concordance index with its confidence interval, from summed counts of pairs."""
     value, std_error = moments.linearize(lambda _, concordant, comparable: concordant / comparable)
     # Each pair is in the totals twice, so a person's influence is twice that on a ratio of plain sums.
     return {"concordance": make_auc_interval(value, 2 * std_error, moments.effective_people)}

@@ -101,6 +101,7 @@ def find_limit(tier: Tier, limits: Disclosure) -> int:
 
 
 def _is_unsafe(tier: Tier, counts: Mapping[str, float], limits: Disclosure) -> bool:
+    """Return whether any count of this disclosure tier is too small to be released."""
     return any(is_small(counts.get(name, 0), find_limit(tier, limits)) for name in tier.counts)
 
 
@@ -201,6 +202,7 @@ def decode_estimate(numbers: Floats) -> Estimate | None:
 
 
 def _encode_limits(limits: Disclosure) -> Floats:
+    """Return the disclosure limits as the float64 array `[min_cell, min_people]`."""
     return np.array([limits.min_cell, limits.min_people], dtype=np.float64)
 
 

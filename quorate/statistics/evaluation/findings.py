@@ -49,6 +49,7 @@ def _explain_withheld(
 
 
 def _to_performance(report: Report, has_events: bool, note: str, **curves: Any) -> Performance:
+    """Convert a report's counts and metrics to a `Performance`, noting if all rows have the same outcome."""
     rows, events = report.counts.get("rows"), report.counts.get("event_rows") if has_events else None
     if rows and events in (0, rows) and not note:
         note = "all rows have the same outcome, so some measures are undefined"

@@ -82,6 +82,7 @@ class NumberMeasures(EvaluationStatistic):
 
 
 def _sum_moments(rows: Rows, unit: Floats) -> Moments:
+    """Sum the standardized targets, predictions, their products and errors for the regression metrics."""
     y, p = _standardize(rows, unit)
     return Moments.from_rows([np.ones_like(y), y, p, y * y, p * p, y * p, (y - p) ** 2, np.abs(y - p)], rows.person)
 
@@ -102,6 +103,7 @@ def _estimate_metrics(moments: Moments, unit: Floats, outcome: Outcome) -> dict[
         return bool(n * squares - total**2 > _CONSTANT * n * max(squares, 1e-6 * n))
 
     def compute_slope(n: Any, y: Any, p: Any, pp: Any, yp: Any) -> Any:
+        """Compute the least-squares slope of targets on predictions from their sums."""
         return (n * yp - y * p) / (n * pp - p * p)
 
     measures = {

@@ -54,6 +54,7 @@ def _format_counts(performance: Performance) -> list[str]:
 
 
 def _describe_gain(gain: Gain) -> str:
+    """Format the verdict on a site's gain from federating, with the metric's difference if it is known."""
     if gain.difference is None:
         return gain.verdict
     return f"{gain.verdict}, {LABELS.get(gain.measure, gain.measure)} {format_estimate(gain.difference, '+')}"

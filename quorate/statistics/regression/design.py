@@ -39,6 +39,7 @@ class RegressionSettings:
     max_rounds: int = 50
 
     def __post_init__(self) -> None:
+        """Raise `RecipeError` if `ridge` or `max_rounds` is out of range."""
         if not 0 <= self.ridge <= 1e12:
             raise RecipeError(f"`ridge` must be between 0 and 1e12; got {self.ridge}", "ridge = 1.0")
         if not 2 <= self.max_rounds <= MAX_ROUNDS:

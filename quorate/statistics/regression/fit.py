@@ -178,6 +178,7 @@ def _has_possible_counts(design: Design, products: Floats) -> bool:
 
 
 def _read_count(moments: Arrays, name: str) -> int:
+    """Return the named entry of the summed `counts` array, rounded to an integer."""
     return round(float(moments["counts"][COUNTS.index(name)]))
 
 

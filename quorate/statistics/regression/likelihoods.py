@@ -87,6 +87,7 @@ def differentiate_cox(
     at = slot[events]
 
     def sum_by_time(values: Floats, slots: np.ndarray) -> Floats:
+        """Sum the rows of `values` by their index in `slots`, giving one row for each distinct time."""
         total = np.zeros((len(times), values.shape[1]))
         np.add.at(total, slots, values)
         return total

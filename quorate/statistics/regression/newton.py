@@ -105,6 +105,7 @@ def measure_reach(problem: Problem) -> Floats:
 
 
 def _penalised_objective(problem: Problem, coefficients: Floats, found: Derivatives) -> float:
+    """Return the log-likelihood minus the ridge penalty of the coefficients."""
     return found.objective - float(problem.penalty @ coefficients**2) / 2
 
 

@@ -58,6 +58,7 @@ class _PerModelStatistic:
         return records, self.models.select_rows(site.number, fold), people
 
     def _scale_outcome(self, records: Records) -> Floats:
+        """Return the records' outcomes, centered and scaled as the design specifies."""
         return (self.design.read_outcome(records) - self.design.target_center) / self.design.target_scale
 
 
@@ -78,10 +79,12 @@ class Moments(_PerModelStatistic):
 
     @property
     def argument_shapes(self) -> Shapes:
+        """Return no shapes, since this query takes no arguments from the server."""
         return {}
 
     @property
     def summed_shapes(self) -> Shapes:
+        """Return the shapes of the arrays that are summed over sites: cross-products, missing values, counts."""
         products = (len(self.models), count_triangle(self.design.width + 1))
         shapes = {"products": products, "missing": (len(self.design.schema.predictors) + 1,), "counts": (len(COUNTS),)}
         if self.design.family == "poisson":
@@ -90,9 +93,11 @@ class Moments(_PerModelStatistic):
 
     @property
     def own_shapes(self) -> Shapes:
+        """Return the shape of the flag `has_rows`, which each site reports separately."""
         return {"has_rows": (1,)}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        """Compute a site's Gram matrix for each model, its counts, and the sums for the first coefficients."""
         design, (records, selections, people) = self.design, self._select_model_rows(site)
         y, time = self._scale_outcome(records), site.train.time
         columns = np.column_stack([design.build_matrix(records, site.number), y])
@@ -128,14 +133,17 @@ class NewtonSums(_PerModelStatistic):
 
     @property
     def max_queries(self) -> int:
+        """Return how often a site may be asked for these sums: once in each round after the first."""
         return self.design.settings.max_rounds - 1
 
     @property
     def argument_shapes(self) -> Shapes:
+        """Return the shapes of the server's arguments: each model's coefficients and its `is_wanted` flag."""
         return {"coefficients": (len(self.models), self.design.width), "is_wanted": (len(self.models),)}
 
     @property
     def summed_shapes(self) -> Shapes:
+        """Return the shapes of the arrays summed over sites, such as objective, gradient and information."""
         count, width = len(self.models), self.design.width
         return {
             "objective": (count,),
@@ -147,9 +155,11 @@ class NewtonSums(_PerModelStatistic):
 
     @property
     def own_shapes(self) -> Shapes:
+        """Return no shapes, since a site reports nothing outside the sum over sites."""
         return {}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        """Compute a site's log-likelihood, gradient and information matrix for each wanted model."""
         records, selections, people = self._select_model_rows(site)
         x, summed = self.design.build_matrix(records, site.number), self._build_zeros()
         coefficients = limit_coefficients(arguments["coefficients"])
@@ -170,9 +180,11 @@ class NewtonSums(_PerModelStatistic):
         return Contribution(summed, {}, people)
 
     def _build_zeros(self) -> dict[str, Floats]:
+        """Return an array of zeros for each entry of `summed_shapes`."""
         return {name: np.zeros(shape) for name, shape in self.summed_shapes.items()}
 
     def _differentiate(self, x: Floats, records: Records, coefficients: Floats, with_scores: bool) -> Derivatives:
+        """Return the Cox or GLM log-likelihood of the rows and its derivatives at the given coefficients."""
         design, y = self.design, self._scale_outcome(records)
         eta = x @ coefficients + design.read_offset(records)
         if design.family == "cox":
@@ -191,4 +203,5 @@ def _gram_matrix(columns: Floats) -> Floats:
 
 
 def _center(columns: Floats) -> Floats:
+    """Subtract each column's mean; return an array without rows unchanged."""
     return columns - columns.mean(axis=0) if len(columns) else columns

@@ -33,6 +33,7 @@ def describe(regression: Regression) -> list[str]:
 
 
 def _format_row(term: Coefficient, is_ratio: bool) -> tuple[str, str, str, str, str]:
+    """Format a coefficient as table cells: name, estimate, confidence interval, p-value and note."""
     name = term.term if len(term.term) <= _LONGEST_TERM else f"{term.term[: _LONGEST_TERM - 3]}..."
     note = term.note or f"against {term.reference[:_LONGEST_TERM]}" * bool(term.reference)
     if term.estimate is None:
@@ -47,6 +48,7 @@ def _format_row(term: Coefficient, is_ratio: bool) -> tuple[str, str, str, str, 
     digits = min(15, 2 + math.ceil(math.log10(max(precision, 100.0))))  # so that the ends of an interval differ
 
     def format_value(value: float) -> str:
+        """Format a coefficient or a bound, exponentiated if the table shows ratios."""
         if not is_ratio:
             return f"{value:.{digits}g}"
         if abs(value) > 700:

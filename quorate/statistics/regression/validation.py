@@ -175,6 +175,7 @@ def _compares_with_own_models(scheme: Scheme) -> bool:
 
 
 def _describe_scheme(scheme: Scheme) -> Iterator[str]:
+    """Yield notes on how a validation scheme selects rows and compares models."""
     yield "Only complete rows are evaluated."
     if scheme.kind == "cross_validation":
         yield "A small site has rows in only as many folds as can each hold its minimum number of people."

@@ -47,4 +47,5 @@ def is_relative_to_medians(model: FittedModel) -> bool:
 
 
 def _compute_typical_log_hazard(model: FittedModel) -> float:
+    """Return the sum of the coefficients, each multiplied by its term's center divided by its scale."""
     return float(model.coefficients @ [term.center / term.scale for term in model.problem.design.terms])

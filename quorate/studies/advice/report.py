@@ -26,6 +26,7 @@ _GREY = "#9aa1ab"
 
 
 def _objectives(advice: Advice) -> dict[str, Objective]:
+    """Return the cost objectives that apply to the recipe's cluster, by name."""
     return cluster_objectives(advice.recipe.cluster)
 
 
@@ -43,6 +44,7 @@ def _format_metric_or_steps(advice: Advice, outcome: Outcome) -> str:
 
 
 def _column_headings(advice: Advice) -> list[str]:
+    """Return the ranking table's headings: the costs, then steps, accuracy or loss."""
     measures = advice.best.measures or {}
     last = "steps" if advice.goal.target is not None else "accuracy" if "accuracy" in measures else "loss"
     return [*(_objectives(advice)[name].title for name in _cost_columns(advice)), last]

@@ -228,6 +228,7 @@ class Search:
     def __init__(
         self, simulations: Simulations, trainings: Trainings, steps: int, progress: Progress, total: int
     ) -> None:
+        """Start an empty search for the cheapest strategy, and forward the simulations' progress reports."""
         self.simulations, self._trainings, self._steps = simulations, trainings, steps
         self._progress, self._total = progress, total
         self.outcomes: list[Outcome] = []
@@ -237,6 +238,7 @@ class Search:
 
     @property
     def _share(self) -> float:
+        """Return the fraction of strategies that have an outcome, for progress reports."""
         return min(1.0, len(self.outcomes) / self._total)
 
     @property
@@ -246,6 +248,7 @@ class Search:
         return sorted(reached, key=lambda each: self._cost(each.costs))
 
     def _record_outcome(self, strategy: Strategy, status: Status, costs: Costs, **more: Any) -> None:
+        """Append a strategy's status and costs to the outcomes, and report the search's progress."""
         self.outcomes.append(Outcome(strategy, status, costs, **more))
         self._progress(self._share, {})
 
@@ -352,6 +355,7 @@ _RANKS = ("reached", "stopped", "missed", "forecast", "refused")
 
 
 def _outcome_sort_key(outcome: Outcome, least: str) -> tuple[int, float]:
+    """Return a key that sorts outcomes by status, then by the cost named `least`."""
     return _RANKS.index(outcome.status), outcome.costs.get(least) or 0.0
 
 

@@ -35,6 +35,7 @@ class Trainings:
     """
 
     def __init__(self, data: Path | None) -> None:
+        """Create an empty cache of `Training` objects for the task in the given data folder."""
         self._data, self._made = data, dict[tuple[int, int, bool], Training]()
 
     def get_or_build(self, recipe: Recipe) -> Training:

@@ -34,6 +34,7 @@ class CurveStore:
     """
 
     def __init__(self, folder: Path, key: CacheKey | None = None, fresh: bool = False) -> None:
+        """Load the cached learning curves whose input files are unchanged; reuse none if `fresh`."""
         self.folder, self.key, self.reused = folder, key or CacheKey(""), set[str]()
         self._files: Mapping[str, str] = {}
         try:

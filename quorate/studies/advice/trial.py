@@ -63,6 +63,7 @@ class _Observer(IntervalRecorder):
     """
 
     def __init__(self, recipe: Recipe, training: Training, trace: Trace, enough: Callable[[Point], bool]) -> None:
+        """Set up a recorder that keeps a learning curve in memory; `enough` tells at which point to stop."""
         super().__init__(recipe.record)
         self._recipe, self._training, self._trace, self._enough = recipe, training, trace, enough
         self.points: list[Point] = []
@@ -82,6 +83,7 @@ class _Observer(IntervalRecorder):
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
+        """If an evaluation is due, evaluate the model and add its metrics and costs to the learning curve."""
         divided = isinstance(self._training, DividedTraining)
         due = is_due(self._recipe.record.evaluate, step) or (divided and step == self._recipe.steps)
         if not due or (rank != 0 and self._model is None):

@@ -141,6 +141,7 @@ def _count_missing(found: Experiment, row: Row) -> str:
 
 
 def _format_mean(found: Experiment, name: str) -> str:
+    """Format the named variant's mean value of the experiment's metric."""
     return found.measure.text(found.intervals[name].mean)
 
 

@@ -47,6 +47,7 @@ class Options:
     fresh: bool = False
 
     def __post_init__(self) -> None:
+        """Raise `RecipeError` unless there is at least one seed."""
         if self.seeds < 1:
             raise RecipeError(f"an experiment needs at least one seed, got {self.seeds}", "--seeds 5")
 
@@ -159,6 +160,7 @@ class Experiment:
 
     @cached_property
     def _pairs(self) -> dict[tuple[str, str], Difference]:
+        """Return the differences between variants, keyed by pairs of names in both orders."""
         return {(each.one, each.other): each for own in self.differences for each in (own, own.reverse())}
 
     @property

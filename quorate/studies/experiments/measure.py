@@ -88,6 +88,7 @@ def require_direction(wanted: Wanted, recipes: Iterable[Recipe], data: Path | No
 
 
 def _split_mode(wanted: str | WithMode | None) -> tuple[str | None, str]:
+    """Return a metric's name and mode; the mode is "auto" unless a `WithMode` is given."""
     return wanted if isinstance(wanted, WithMode) else (wanted, "auto")
 
 

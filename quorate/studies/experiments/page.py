@@ -130,6 +130,7 @@ def plot_intervals(found: Experiment) -> Picture:
 
 
 def _axis_unit(found: Experiment) -> units.Unit:
+    """Choose the time or byte unit that suits the largest mean; other metrics get no unit."""
     largest = max(each.mean for each in found.intervals.values())
     if found.measure.target is not None or found.measure.name == "clock_seconds":
         return units.unit_of_seconds(largest)

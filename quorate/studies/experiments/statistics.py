@@ -150,6 +150,7 @@ def differences(
 
 
 def _relative_width(difference: Difference) -> float:
+    """Return the confidence interval's width divided by the absolute mean; infinity if the mean is 0."""
     own = difference.interval
     return (own.high - own.low) / abs(own.mean) if own.mean else inf
 

@@ -166,6 +166,7 @@ def _warn_of_old_trials(names: set[str]) -> None:
 
 
 def _is_done(folder: Path) -> bool:
+    """Return whether the folder holds a run that has ended."""
     return (folder / "run.json").is_file() and run_folder.is_over(folder)
 
 

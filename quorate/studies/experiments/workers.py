@@ -117,4 +117,5 @@ def _serve(_: OwnFiles, connection: Connection, function: Callable[[Any], Any]) 
 
 
 def _interrupt(*_: object) -> None:
+    """Raise `KeyboardInterrupt`, as a signal handler."""
     raise KeyboardInterrupt

@@ -161,6 +161,7 @@ def _affordable_samples(played: RunViews, models: float) -> int:
 
 
 def _test_samples(played: RunViews, rand: Rand, most: int) -> Data:
+    """Return a random subset of at most `most` samples of the task's test set."""
     test = played.training.task.test
     return _random_subset(test, torch.arange(len(test)), rand.fold("others"), most)
 

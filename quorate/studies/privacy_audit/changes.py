@@ -153,6 +153,7 @@ def _generate_split_learning_changes(
 
 
 def _changed_keys(change: Change) -> set[str]:
+    """Return the names of the settings that a proposed change sets, across all recipe tables."""
     return {key for table in change.tables.values() for key in table}
 
 

@@ -76,6 +76,7 @@ def _format_attack_name(each: Record) -> str:
 
 
 def _finding_colour(each: Record | None) -> str:
+    """Return "red" for a finding that leaks, "green" for one that does not, and "" for None."""
     return "" if each is None else "red" if each["leaks"] else "green"
 
 
@@ -262,6 +263,7 @@ def _captioned_recoveries(columns: Sequence[Column], row: Sequence[Any]) -> list
 
 
 def _caption(column: Column, each: Record) -> str:
+    """Return a finding's caption: the column's title, the target, the attack and the measured value."""
     measure, _, unit = each["measure"].partition(", ")
     return f"{column.title}: {each['target']}, by {each['attack']}, {measure} {format_amount(each['value'], unit)}"
 

@@ -60,6 +60,7 @@ class _ObservedExchange(Exchange):
     on_decode: Callable[[Tensor, StepContext], None] | None = field(default=None, repr=False, compare=False)
 
     def decode(self, message: Message, like: Tensor, at: StepContext) -> Tensor:
+        """Decode a message, and also pass the decoded update to the `on_decode` callback."""
         found = super().decode(message, like, at)
         if self.on_decode is not None:
             self.on_decode(found, at)
@@ -70,6 +71,7 @@ class _Rounds(NullRecorder):
     """Records each round's global model, its accepted replies, and the updates that the server decoded."""
 
     def __init__(self, training: Training, algorithm: Algorithm, size: int, progress: Progress, rounds: int) -> None:
+        """Set up a recorder of each round's global model, replies and decoded updates, from the initial model."""
         self.models = [training.initial().clone()]
         self.decoded: dict[tuple[int, int], Tensor] = {}
         self.replies: dict[int, list[Reply]] = {}
@@ -110,6 +112,7 @@ class _Rounds(NullRecorder):
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
+        """Store a copy of the round's global parameters, and report progress."""
         self.models.append(leaf(shared, "parameters").clone())
         self._progress(step, self._rounds)
 
@@ -301,6 +304,7 @@ def _client_label(number: int) -> str:
 
 
 def _group_label(count: int) -> str:
+    """Return the label of a group of clients, such as "3 clients"."""
     return f"{count} clients"
 
 

@@ -179,9 +179,11 @@ def _fit_surrogate(run: SplitRun, final: Tensor, activations: Tensor, x: Tensor,
     (start, *_), (_, own, *_) = run.split(run.training.initial()), run.split(final)
 
     def loss(given: Tensor, targets: Tensor) -> Tensor:
+        """Return the task's loss after passing the activations `given` through the server's layers."""
         return run.training.task.loss(middle.differentiable_outputs(own, given), targets)
 
     def train(steps: int) -> Tensor:
+        """Train the surrogate of the clients' first layers for `steps` steps, and return its parameters."""
         rand = run.training.rand.fold("audit", "surrogate")
         whole = None if ends else loss
         return train_surrogate(first.differentiable_outputs, start, (x, y), activations, rand, loss=whole, steps=steps)

@@ -99,10 +99,12 @@ class _Server(_NodeProxy):
     """A proxy for the server's node that records activations, labels and output gradients, and may forge replies."""
 
     def __init__(self, node: Node, batches: _Batches) -> None:
+        """Wrap the server's node, to record in `batches` the tensors that it sees at the cut."""
         super().__init__(node)
         self._batches, self._batch = batches, cast("Batch", None)
 
     def compute(self, function: Callable[..., Any], *args: Any, samples: float = 0, donate: bool = False) -> Any:
+        """Run a computation, recording the tensors at the cut; return a forged gradient if one is supplied."""
         part, name, forged = getattr(function, "__self__", None), getattr(function, "__name__", ""), None
         if isinstance(part, ModelPart) and name == "forward":
             self._batch = args[2]
@@ -134,10 +136,12 @@ class _Client(_NodeProxy):
     """
 
     def __init__(self, node: Node, sent: dict[int, Tensor], seen: Gradients) -> None:
+        """Wrap a client's node, to record exchanged parameters in `sent` and gradients in `seen`."""
         super().__init__(node)
         self._sent, self._seen, self._step = sent, seen, -1
 
     def compute(self, function: Callable[..., Any], *args: Any, samples: float = 0, donate: bool = False) -> Any:
+        """Forward a computation to the node, noting the step if it runs the model's first part."""
         if (
             isinstance(part := getattr(function, "__self__", None), ModelPart)
             and part.name == "first"
@@ -147,6 +151,7 @@ class _Client(_NodeProxy):
         return self._node.compute(function, *args, samples=samples, donate=donate)
 
     def send(self, dst: int, message: Message, tag: int = 0) -> Awaitable[None]:
+        """Send a message, recording the first parameters sent to each rank and this rank's first gradient."""
         rank = self._node.rank
         if tag == PARAMETERS and dst not in self._sent:
             self._sent[dst] = message[0].clone()
@@ -168,6 +173,7 @@ class _Start(NullRecorder):
     parts: dict[int, Tensor]
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        """Return the preset step and the rank's state, with its model part replaced if one was given."""
         return self.step, shared, {**own, "part": self.parts[rank]} if rank in self.parts else own
 
 
@@ -205,6 +211,7 @@ class SplitRun:
 
     @cached_property
     def _of_clients(self) -> JoinedParts:
+        """Return the model parts that the clients hold, joined: all but the server's middle part."""
         return JoinedParts([self.parts[0], *self.parts[2:]])
 
     def _merge_client_and_server(self, clients: Tensor, server: Tensor) -> Tensor:

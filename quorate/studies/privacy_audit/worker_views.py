@@ -68,6 +68,7 @@ class _MessageRecorder:
     pieces: dict[int, list[Tensor]] = field(default_factory=dict)
 
     def __call__(self, update: Tensor, at: StepContext) -> None:
+        """Record an update as its receiver decodes it, only in each rank's first step from `first` on."""
         if at.step >= self.first and self.steps.setdefault(at.rank, at.step) == at.step:
             self.pieces.setdefault(at.rank, []).append(_encode_and_decode(self.exchange, update, at))
 

@@ -68,6 +68,7 @@ class ByName(dict[str, T]):
         )
 
     def __missing__(self, name: str) -> T:
+        """Look up a column by a name that may differ in case, spaces and punctuation."""
         return self[self.resolve_name(name)]
 
 

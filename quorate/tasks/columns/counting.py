@@ -33,6 +33,7 @@ class Sum(nn.Module):
     """A linear model without a bias, whose parameters are 0 at first; (n, d) -> (n,)."""
 
     def __init__(self, size: int) -> None:
+        """Create the `size` weights of a linear model without a bias, all zero."""
         super().__init__()
         self.total = nn.Parameter(torch.zeros(size))
 

@@ -143,6 +143,7 @@ def require_rows(path: Path, lines: int, columns: int, separator: str, encoding:
 
 
 def _has_quotes(path: Path) -> bool:
+    """Return whether the file's content contains a double quote anywhere."""
     with open_content(path) as file:
         return any(b'"' in block for block in iter(lambda: file.read(_BLOCK), b""))
 

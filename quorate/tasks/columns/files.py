@@ -97,6 +97,7 @@ def keep_table_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
 
 
 def _read_parquet(path: Path, is_code: Callable[[str], bool]) -> Table:
+    """Read a Parquet file as a `Table`; integer columns for which `is_code` holds become text."""
     try:
         with open_file(path) as file:
             found = _read_columns(path, file)
@@ -135,6 +136,7 @@ def read_nested(path: Path) -> pl.DataFrame:
 
 
 def _read_arrow(path: Path, file: BinaryIO) -> pl.DataFrame:
+    """Read an Arrow IPC file or stream as a DataFrame, after checking that it fits in memory."""
     limits.require_memory(f"`{path}`", 2 * path.stat().st_size)
     content = file.read()
     try:

@@ -200,6 +200,7 @@ class _Reader:
         return self._parse_texts(cells)
 
     def _make_column(self, kind: Kind, values: pl.Series, note: str = "", unit: str = "") -> Column:
+        """Build the `Column` from parsed values; a unit in the settings overrides `unit`."""
         # Not under the column's name: polars would take one like `^a$` for a pattern.
         return Column(self.name, kind, values.alias("values"), self.settings.unit or unit, note)
 

@@ -55,6 +55,7 @@ class _Footer:
     """A reader of Thrift's compact protocol that skips all fields but those with sizes."""
 
     def __init__(self, path: Path, content: bytes) -> None:
+        """Start reading a Parquet footer's Thrift-encoded bytes at offset 0."""
         self._path, self._content, self._place = path, content, 0
 
     def read(self) -> DeclaredSizes:

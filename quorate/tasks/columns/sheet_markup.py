@@ -85,6 +85,7 @@ def _inspect_xlsx(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) -
     zeros, has_results = list[tuple[int, int]](), False
 
     def on_start_tag(tag: str, attributes: dict[str, str]) -> None:
+        """Track the current cell and whether it has a formula, and record hidden rows and columns."""
         nonlocal row, column, kind, value, is_formula, in_value
         if tag == "c":
             column = _column_index(attributes["r"]) if "r" in attributes else column + 1
@@ -101,6 +102,7 @@ def _inspect_xlsx(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) -
             found["hidden_columns"].append((int(attributes["min"]) - 1, int(attributes["max"])))
 
     def on_end_tag(tag: str) -> None:
+        """At the end of a formula cell, record whether its result is missing, zero or another value."""
         nonlocal in_value, has_results
         in_value = False
         if tag == "c" and is_formula:
@@ -112,6 +114,7 @@ def _inspect_xlsx(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) -
                 has_results = True
 
     def on_text(data: str) -> None:
+        """Append text inside a `<v>` element to the current cell's value."""
         nonlocal value
         value += data if in_value else ""
 
@@ -134,6 +137,7 @@ def _inspect_ods(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) ->
     formula: tuple[int, int] | None = None  # without a value so far
 
     def on_start_tag(tag: str, attributes: dict[str, str]) -> None:
+        """Track the position in the chosen sheet, record hidden rows and columns, and note valueless formulas."""
         nonlocal is_inside, row, next_row, column, next_column, formula
         if tag == "table":
             is_inside = attributes.get("table:name") == sheet
@@ -154,6 +158,7 @@ def _inspect_ods(archive: zipfile.ZipFile, sheet: str, found: dict[str, Any]) ->
             formula = None
 
     def on_end_tag(tag: str) -> None:
+        """At the end of a cell, record its position if it has a formula without a result."""
         if is_inside and tag == "table-cell" and formula is not None:
             found["uncomputed"].append(formula)
 

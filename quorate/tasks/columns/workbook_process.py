@@ -84,6 +84,7 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=_
 
 
 def _write_json_line(value: Any) -> None:
+    """Write a value as one line of JSON to standard output."""
     sys.stdout.buffer.write(_ENCODER.encode(value).encode() + b"\n")
 
 

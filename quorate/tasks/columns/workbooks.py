@@ -135,6 +135,7 @@ def _run_script(path: Path, given: bytes, seconds: int) -> subprocess.CompletedP
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment) as process:
 
         def kill_if_hanging() -> None:
+            """Watch the process that reads the workbook; if it hangs, set `hangs` and kill the process."""
             if wait_for_hang(process.pid, limits.WORKBOOK_IDLE_SECONDS, _SLOWEST * seconds, ended):
                 hangs.set()
                 process.kill()

@@ -211,6 +211,7 @@ def _replace_month_names(text: pl.Series) -> pl.Series:
 
 
 def _read_numeric_dates(text: pl.Series, order: str, first_year: int) -> Dates:
+    """Parse all-digit dates as days since 1970, inferring the order of day, month and year if not given."""
     parts = text.str.extract_groups(_DATE).struct.unnest()
     a, b, c = (parts[name].cast(pl.Int32, strict=False) for name in "abc")
     year_first = parts["a"].str.len_chars() == 4

@@ -86,6 +86,7 @@ class Data:
         ) -> None: ...
 
     def __post_init__(self) -> None:
+        """Keep a data frame's column names, convert `x`, `y` and `key` to tensors, and check their lengths."""
         if hasattr(self.x, "columns"):
             object.__setattr__(self, "columns", [str(each) for each in self.x.columns])
         for name in ("x", "y", "key"):
@@ -181,15 +182,19 @@ class CompactData(Data):
     weight: float = 1.0
 
     def to(self, device: torch.device | str) -> Data:
+        """Return a copy with the compact `x` and `y` on the device, and without `key`."""
         return replace(self, x=self.x.to(device), y=self.y.to(device), key=None).set_origins(self.origins)
 
     def take(self, indices: Tensor, rand: Rand, stream: Sequence[str | int] = ()) -> tuple[Tensor, Tensor]:
+        """Return the batch at `indices`, with tokens widened to int64 and the mask `y` scaled by `weight`."""
         return self.move_batch(self.x[indices].long(), self.y[indices] * self.weight)
 
     def batches(self, size: int) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield batches with tokens widened to int64 and the mask `y` scaled by `weight`."""
         return ((x.long(), y * self.weight) for x, y in super().batches(size))
 
     def digest(self) -> str | None:
+        """Hash the tokens (strided if large) and the weights in their widened form, chunk by chunk."""
         hashed, rows = blake2b(digest_size=16), max(1, _WIDENED // self.x.shape[1])
         for x in self.x[:: digest_stride(self.x.numel() * torch.int64.itemsize)].split(rows):
             hashed.update(x.cpu().long().contiguous().numpy().data)

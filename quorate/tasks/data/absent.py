@@ -43,6 +43,7 @@ class AbsentData(Data):
     absent = True
 
     def __init__(self, like: Tensor, y: Tensor, error: DataError) -> None:
+        """Create two all-zero samples shaped like the rows of `like` and `y`, and store the loading error."""
         super().__init__(like.new_zeros(2, *like.shape[1:]), y.new_zeros(2, *y.shape[1:]))
         object.__setattr__(self, "_error", error)
 

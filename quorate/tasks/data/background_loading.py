@@ -44,6 +44,7 @@ class BackgroundLoader:
     """
 
     def __init__(self, read: Read, workers: int) -> None:
+        """Start the worker pool; its processes import the main module only if the data set needs that module."""
         self._pending: dict[tuple[Any, ...], Future[Any]] = {}
         try:
             self._pool = _start_pool(read, workers, _ContextWithoutMain())
@@ -79,6 +80,7 @@ class _ProcessWithoutMain(SpawnProcess):
     """A process that does not import the program's main module, which would run a script again."""
 
     def start(self) -> None:
+        """Start the process while `__main__` is temporarily replaced by an empty module."""
         main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
         try:
             super().start()
@@ -91,6 +93,7 @@ class _ContextWithoutMain(SpawnContext):
 
 
 def _start_pool(read: Read, workers: int, context: SpawnContext) -> ProcessPoolExecutor:
+    """Create a pool of processes that load batches with `read`, and start its first process at once."""
     # Not by fork: the process may have threads, of gloo for instance, which hold locks.
     pool = ProcessPoolExecutor(workers, context, _init_worker, (OwnFiles(), read))
     try:

@@ -55,6 +55,7 @@ class Damage:
     samples: int
 
     def __str__(self) -> str:
+        """List the indices of the first few damaged samples, with the reason for the first one."""
         first = sorted(self.reasons)[:_NAMED]
         named = [f"{first[0]} ({self.reasons[first[0]]})", *map(str, first[1:])]
         more = f" and {len(self.reasons) - _NAMED:,} more" if len(self.reasons) > _NAMED else ""
@@ -196,6 +197,7 @@ class _Trial:
     thorough: bool
 
     def __call__(self, indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> list[tuple[str | None, Any]]:
+        """Try to read each sample separately, and return its problem (or None) and its shapes."""
         return [self._check_sample(index) for index in indices.split(1)]
 
     def _check_sample(self, index: Tensor) -> tuple[str | None, Any]:

@@ -145,6 +145,7 @@ def _quantiles(numbers: Tensor) -> Quantiles | None:
 
 
 def _round_to_two_digits(number: float) -> float:
+    """Round a number to two significant digits."""
     return float(f"{number:.2g}")
 
 
@@ -158,6 +159,7 @@ def differences(own: Description, others: Description) -> list[Difference]:
 
 
 def _normalize_name(name: str) -> str:
+    """Strip surrounding whitespace from a name, and convert the name to lower case."""
     return name.strip().lower()
 
 
@@ -250,10 +252,12 @@ def _magnitude(quantiles: Quantiles) -> float:
 
 
 def _format_numbers(values: Sequence[float]) -> str:
+    """Join the first few numbers with commas, adding the total count if some are omitted."""
     more = f", ... ({len(values)} values)" if len(values) > _SHOWN else ""
     return ", ".join(f"{each:g}" for each in values[:_SHOWN]) + more
 
 
 def _format_names(names: Sequence[str]) -> str:
+    """Join the first few names in backticks with commas, adding the number of omitted names."""
     more = f" and {len(names) - _SHOWN} others" if len(names) > _SHOWN else ""
     return ", ".join(f"`{each}`" for each in names[:_SHOWN]) + more

@@ -26,6 +26,7 @@ class Rows(Sequence[dict[str, Any]]):
     """A row-wise view of a mapping of equally long columns, such as a tokenizer's `BatchEncoding`."""
 
     def __init__(self, columns: Mapping[str, Any]) -> None:
+        """Store the columns, converting pandas objects to arrays, and check that their lengths are equal."""
         self._columns = {name: each.to_numpy() if hasattr(each, "iloc") else each for name, each in columns.items()}
         lengths = {name: len(each) for name, each in self._columns.items()}
         if len(set(lengths.values())) > 1:
@@ -37,6 +38,7 @@ class Rows(Sequence[dict[str, Any]]):
         return self._length
 
     def __getitem__(self, index: Any) -> Any:
+        """Return a dict that maps each column's name to the column's entries at `index`."""
         return {name: each[index] for name, each in self._columns.items()}
 
 
@@ -49,6 +51,7 @@ def as_rows(given: Any) -> Any:
 
 
 def _is_column(value: Any) -> bool:
+    """Return whether a value has a length and is not a mapping, a string or a zero-dimensional array."""
     return hasattr(value, "__len__") and not isinstance(value, Mapping | str) and getattr(value, "ndim", 1) > 0
 
 
@@ -128,6 +131,7 @@ def _list_unused_columns(row: Any, collate: Callable[[list[Any]], Any]) -> list[
 
 
 def _holds_numbers(value: Any) -> bool:
+    """Return whether a value, or the first element of nested lists or tuples, is numeric or an empty list."""
     while isinstance(value, list | tuple) and value:
         value = value[0]
     if isinstance(value, np.ndarray | np.generic):
@@ -136,6 +140,7 @@ def _holds_numbers(value: Any) -> bool:
 
 
 def _is_list_of_numbers(value: Any) -> bool:
+    """Return whether a value is an empty or possibly nested list of numbers, judging by its first element."""
     if not isinstance(value, list):
         return False
     return not value or isinstance(value[0], int | float | np.number) or _is_list_of_numbers(value[0])

@@ -98,6 +98,7 @@ class Samples(Data):
         sampling_weights: Tensor | None = None,
         takes_lists: bool = False,
     ) -> None:
+        """Wrap a map-style data set without reading samples; raise `DataError` if its length is 0 or unknown."""
         try:
             length = len(dataset)
         except TypeError as error:
@@ -258,6 +259,7 @@ class Reader:
     seeds_others: bool = False
 
     def __call__(self, indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> Any:
+        """Read and collate the samples at `indices`, seeding the global random generators for each sample."""
         samples, base = [], Rand(seed).fold("samples", *stream).seed
         with _preserve_random_state() as used:
             for index in [indices.tolist()] if self.takes_lists else indices.tolist():
@@ -524,6 +526,7 @@ def _collect_labels(samples: list[Any]) -> Tensor | None:
 
 
 def _is_number(value: Any) -> bool:
+    """Return whether a value is a Python number, a NumPy scalar or a tensor of any shape."""
     return isinstance(value, int | float | Tensor | np.generic)
 
 
@@ -553,6 +556,7 @@ def _preserve_random_state() -> Iterator[Callable[[], bool]]:
     of_numpy: Any = before[1]
 
     def has_state_changed() -> bool:
+        """Return whether NumPy's or Python's global random generator was used since the context was entered."""
         now: Any = np.random.get_state()  # name, keys, position and more
         same = now[2:] == of_numpy[2:] and np.array_equal(now[1], of_numpy[1])
         return not same or random.getstate() != before[2]

@@ -35,6 +35,7 @@ class ColumnRules:
 
     @cached_property
     def _ignored(self) -> set[str]:
+        """The normalized mapped and source names of the columns that `site.toml` marks as `ignore`."""
         ignored = [(name, each.source or name) for name, each in self.described if each.kind == "ignore"]
         return fold_names(name for both in ignored for name in both)
 
@@ -76,6 +77,7 @@ class ColumnRules:
 
     @cached_property
     def _person_spellings(self) -> dict[str, str]:
+        """The person id for each cell text that `site.toml` remaps; "" for texts that mean a missing value."""
         own = [each for name, each in self.described if self.is_person([each.source or name])]
         meant = {key: str(value) for each in own for key, value in each.values.items()}
         return meant | {text: "" for each in own for text in each.missing}

@@ -67,6 +67,7 @@ class DataGate:
     """
 
     def __init__(self, rules: DataRules, readers: Readers) -> None:
+        """Begin an empty record of reads, and find the software and cache folders inside the data root."""
         self._list_site_files, self._read_site_file, self._holds_table = readers
         self.rules = rules
         self.files = dict[str, str]()

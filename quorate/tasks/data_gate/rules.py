@@ -64,6 +64,7 @@ class DataRules:
 
     @cached_property
     def _private(self) -> list[Path]:
+        """The resolved paths of the site's private files and folders that lie inside the data root."""
         return [each for each in map(resolve_path, self.private) if self.root in each.parents]
 
     def is_private(self, path: Path) -> bool:
@@ -136,6 +137,7 @@ def _find_stored_name(folder: Path, name: str) -> str:
 
 
 def _make_absolute(path: Path) -> Path:
+    """Return the normalized absolute path without resolving symbolic links."""
     return Path(os.path.abspath(path))
 
 

@@ -70,6 +70,7 @@ def _read_start(path: Path) -> bytes:
 
 
 def _split_into_cells(lines: Sequence[str], separator: str) -> list[list[str]]:
+    """Parse lines as CSV, falling back to a plain split at the separator if parsing fails."""
     try:
         return list(csv.reader(lines, delimiter=separator, skipinitialspace=True))
     except csv.Error:

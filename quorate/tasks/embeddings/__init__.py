@@ -85,6 +85,7 @@ class SparseTask:
     """The name of a program that can train this kind of task."""
 
     def __post_init__(self) -> None:
+        """Check that in-memory samples are int64 ids (n, fields) within the range of the embedding table."""
         parts = {"training": self.train, "test": self.test}
         for name, x in ((name, part.x) for name, part in parts.items() if isinstance(part, Data)):
             if x.dtype != torch.int64 or x.dim() != 2:

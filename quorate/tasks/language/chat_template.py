@@ -68,6 +68,7 @@ class ChatTemplate:
     """
 
     def __init__(self, tokenizer: Any) -> None:
+        """Render a sample chat to find the special token that ends the assistant's turn."""
         self._tokenizer = tokenizer
         self._arguments = {*inspect.signature(tokenizer.apply_chat_template).parameters, "messages", "conversations"}
         self._added = _compile_any([each for each in tokenizer.get_added_vocab() if each.strip()])

@@ -51,6 +51,7 @@ class Corpus:
     """
 
     def __init__(self, size: int) -> None:
+        """Create an empty token store; the vocabulary size `size` determines the bytes per token."""
         self._tokens, self._switches = array("H" if size <= 1 << 16 else "i"), array("q")
         self._documents, self._owners = array("q"), dict[int | str, int]()
 
@@ -107,6 +108,7 @@ class Encoder:
     """
 
     def __init__(self, tokens: Tokens, length: int, remarks: Remarks) -> None:
+        """Set up the tokenization of documents with a tokenizer, a sequence length and a collector of remarks."""
         self._tokens, self._length, self._remarks = tokens, length, remarks
 
     def add_all(self, documents: Iterable[Document], corpus: Corpus) -> Iterator[Document]:

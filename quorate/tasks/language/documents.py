@@ -169,6 +169,7 @@ class _RecordFile:
     def __init__(
         self, folder: Path, name: str, selection: Selection, owner: str, whose: int | str, remarks: Remarks
     ) -> None:
+        """Prepare to read documents from the table or JSON file `folder / name` under the current data gate."""
         self._folder, self._name, self._path = folder, name, folder / name
         self._selection, self._owner, self._whose, self._remarks = selection, owner, whose, remarks
         self._gate = get_gate()

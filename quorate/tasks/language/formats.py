@@ -73,6 +73,7 @@ class Layout(NamedTuple):
     fields: tuple[str, ...]
 
     def __str__(self) -> str:
+        """Return the name of the record format, followed by its field names in parentheses."""
         return f"{_NAMES[self.format]} ({' and '.join(f'`{each}`' for each in self.fields)})"
 
 

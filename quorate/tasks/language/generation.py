@@ -53,6 +53,7 @@ class OneMachine:
     """Runs a model, or some of its blocks, locally, with a key-value cache for each text."""
 
     def __init__(self, model: LanguageModel) -> None:
+        """Wrap a language model for local generation, initially without any key-value caches."""
         self._model, self._caches = model, dict[int, Cache]()
         self._device = next(model.parameters()).device
 
@@ -70,12 +71,15 @@ class OneMachine:
             return self._model.compute(x.to(self._device), parts, begin, end).float().cpu()
 
     def logits(self, tokens: Tensor, rows: Sequence[Rows]) -> Tensor:
+        """Feed each text's new tokens to the model, and return the next-token logits (texts, vocabulary)."""
         return self.compute(tokens, rows)
 
     def all_logits(self, tokens: Tensor, rows: Rows) -> Tensor:
+        """Feed one text's n new tokens to the model, and return the logits (n, vocabulary) after each token."""
         return self.compute(tokens, [rows], outputs=rows.tokens)
 
     def forget(self, text: int) -> None:
+        """Free the key-value cache of the text with this id."""
         self._caches.pop(text, None)
 
 
@@ -97,6 +101,7 @@ class Continuation:
     """
 
     def __init__(self, model: LanguageModel, text: int, prompt: Sequence[int], sampling: Sampling) -> None:
+        """Set up the random generator, logits processing and initial context for generating after `prompt`."""
         self.text, self._sampling, self._model = text, sampling, model
         self._generator = Rand(sampling.seed).fold("generation").generator()
         self._written, self._count = list(prompt) or [model.tokens.end], 0
@@ -140,6 +145,7 @@ class Continuation:
 
     @property
     def _scores_prompt(self) -> bool:
+        """Whether scores of the prompt's tokens are requested and no token has been generated yet."""
         return self._sampling.scores_prompt and not self._count
 
     @property
@@ -189,6 +195,7 @@ class Continuation:
         return token
 
     def _apply_penalties(self, logits: Tensor) -> Tensor:
+        """Apply the model's logits processors, then the penalties for repeated tokens, to next-token logits."""
         if self._process is not None:
             logits = self._process(self._written, logits)
         if self._penalty is not None:
@@ -244,6 +251,7 @@ class Decoder:
     """Decodes the tokens after a prompt one by one, as soon as their characters are complete."""
 
     def __init__(self, decode: Callable[[Sequence[int]], str], prompt: Sequence[int]) -> None:
+        """Start incremental detokenization, keeping the prompt's last tokens as context for `decode`."""
         self._decode, self._written = decode, list(prompt[-_BEFORE:])
         self._begin, self._done = 0, len(self._written)
 

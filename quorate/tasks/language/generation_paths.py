@@ -56,6 +56,7 @@ def is_divisible(model: Any) -> bool:
     """Test whether the model's logits are reproduced when each block runs separately, from hidden states alone."""
 
     def compute_block_by_block(blocks: PretrainedBlocks, x: Tensor, parts: Sequence[Part]) -> Tensor:
+        """Compute logits by running the embedding, each block and the head in separate calls."""
         x = blocks.compute(x, parts, 0, 0)
         with blocks.without_ends():
             for number in range(blocks.count):

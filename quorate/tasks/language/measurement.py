@@ -66,6 +66,7 @@ def _measure_rounding(model: Any, tokens: Tensor) -> float:
     """
 
     def add_rounding_noise(_module: Any, _inputs: Any, output: Tensor) -> Tensor:
+        """Perturb a module's output by seeded relative noise of the size of float32 epsilon (a forward hook)."""
         noise = torch.randn(output.shape, generator=torch.Generator().manual_seed(0)).to(output)
         return output * (1 + torch.finfo(torch.float32).eps * noise)
 
@@ -82,6 +83,7 @@ def measure(model: Any, function: Callable[[], _T]) -> _T:
     """
 
     def run() -> _T:
+        """Call `function` in evaluation mode, without gradients, and with a temporary fixed seed."""
         with _evaluation_mode(model), torch.no_grad(), seed_temporarily(0, next(model.parameters()).device):
             return function()
 
@@ -93,6 +95,7 @@ def measure(model: Any, function: Callable[[], _T]) -> _T:
 
 @contextmanager
 def _evaluation_mode(model: Any) -> Iterator[None]:
+    """Put the model into evaluation mode, and restore each submodule's own mode on exit."""
     modes = [(module, module.training) for module in model.modules()]
     model.eval()
     try:

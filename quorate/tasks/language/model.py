@@ -67,6 +67,7 @@ class LanguageModel(nn.Module, ABC):
         self._plain_reason: str | None = None
 
     def forward(self, x: Tensor) -> Tensor:
+        """Return the loss (n, length) of each next token in packed sequences (n, length + 1)."""
         if self._find_plain_reason() is not None:
             return self.forward_plain(x)
         if torch.is_grad_enabled():
@@ -178,6 +179,7 @@ class Gpt(LanguageModel):
     def __init__(
         self, layers: int, width: int, heads: int, length: int, dropout: float, held: Held | None = None
     ) -> None:
+        """Build the transformer's layers; with `held`, build only the parts that this machine holds."""
         super().__init__(Bytes(), length)
         self._width = width
         scale = (2 * layers) ** -0.5
@@ -191,6 +193,7 @@ class Gpt(LanguageModel):
 
     @property
     def blocks(self) -> int:
+        """The number of transformer blocks, including those on other machines."""
         return len(self.attention)
 
     @property
@@ -198,12 +201,14 @@ class Gpt(LanguageModel):
         return self._width
 
     def logits(self, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:
+        """Return next-token logits (n, length, vocabulary) for token ids, positions and attention mask `sees`."""
         x = self.embedding(tokens, positions)
         for attention, feed_forward in zip(self.attention, self.feed_forward, strict=True):
             x = feed_forward(attention(x, sees))
         return self._project_to_logits(x)
 
     def compute(self, x: Tensor, parts: Sequence[Part], begin: int = 0, end: int | None = None) -> Tensor:
+        """Run blocks `begin` to `end` with key-value caches; return hidden states, or logits if `end` is None."""
         x = self.embedding(x[None], rows.positions(parts)[None].to(x.device)) if x.dtype == torch.int64 else x[None]
         for number in range(begin, self.blocks if end is None else end):
             attend = partial(rows.attention, parts, number)

@@ -94,6 +94,7 @@ class PretrainedModel(LanguageModel):
     def __init__(
         self, name: str, length: int, lora: Lora | None, held: Held | None = None, quantize: Quantization = "none"
     ) -> None:
+        """Load a causal model (or its `held` part) and its tokenizer, with optional quantization and LoRA."""
         with loading_pretrained(name) as transformers, announce_use(is_trained=lora is None):
             if held is None:
                 model, checkpoint = load_whole(transformers, name)
@@ -159,6 +160,7 @@ class PretrainedModel(LanguageModel):
             ) from error
 
     def _find_plain_reason(self) -> str | None:
+        """Return the reason why each document must be computed separately; None if documents can be packed."""
         return self._plain_reason or (self._path.reason if self._can_measure else "nothing is measured yet")
 
     @property
@@ -167,6 +169,7 @@ class PretrainedModel(LanguageModel):
         return "_path" in vars(self) or not torch._C._are_functorch_transforms_active()
 
     def logits(self, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:
+        """Return next-token logits for packed sequences, in one call if possible, else document by document."""
         if self._plain_reason is None and self._path.packing is not None:
             return call_packed(self.model, self._path.packing, tokens, positions, sees)
         spans = document_spans(torch.where(positions == 0, -1, 0))
@@ -180,6 +183,7 @@ class PretrainedModel(LanguageModel):
         return self._path.auxiliary
 
     def _document_losses(self, tokens: Tensor, ends_document: bool) -> Tensor:
+        """Return the next-token losses (n,) of one document (n + 1,), plus any auxiliary loss in training."""
         count = len(tokens) - 1
         # The model is given the last token of a document, too, as it is with `labels`, unless that changes positions.
         document = tokens[: count + (ends_document and count not in (self.context, self.rope_switch))]
@@ -199,6 +203,7 @@ class PretrainedModel(LanguageModel):
 
     @cached_property
     def _blocks(self) -> PretrainedBlocks:
+        """The wrapper that runs a range of the model's transformer blocks, created on first use."""
         return make_blocks(self.model)
 
     @cached_property
@@ -211,10 +216,12 @@ class PretrainedModel(LanguageModel):
 
     @property
     def blocks(self) -> int:
+        """The number of transformer blocks; 0 if the model can't be divided among machines."""
         return self._blocks.count if self._is_divisible else 0
 
     @property
     def generation_notes(self) -> list[str]:
+        """Notes for the user on unused generation settings, and on generation without a key-value cache."""
         notes = [describe_unused(self.generation_config), _NO_CACHE if self._generation_path.way == "plain" else None]
         return [each for each in notes if each]
 
@@ -223,6 +230,7 @@ class PretrainedModel(LanguageModel):
         return int(self.model.config.get_text_config().hidden_size)
 
     def compute(self, x: Tensor, parts: Sequence[Part], begin: int = 0, end: int | None = None) -> Tensor:
+        """Run a generation step: blocks `begin` to `end` if supported, else the whole model on each text."""
         if self._generation_path.way == "blocks":
             return self._blocks.compute(x, parts, begin, end)
         return compute_each(self.model, self._generation_path, x, parts)

@@ -57,6 +57,7 @@ class _Block(nn.Module):
                 setattr(self, name, getattr(block, name))
 
     def forward(self, hidden: Tensor, *args: Any, **options: Any) -> Any:
+        """Skip the block before the requested range, run it within, and raise `_EarlyExit` at the range's end."""
         begin, end, given = self._blocks.step
         if given is not None and self._number == max(0, begin - 1):
             hidden = given
@@ -74,9 +75,11 @@ class _Keys:
     """A stand-in for the key-value cache of `transformers` that passes new keys and values on to our attention."""
 
     def __init__(self, parts: Sequence[Part]) -> None:
+        """Create a stand-in for the key-value cache of `transformers`, for the texts in `parts`."""
         self.parts = parts
 
     def update(self, keys: Tensor, values: Tensor, block: int, *_: Any, **__: Any) -> tuple[Any, Tensor]:
+        """Return the keys bundled with the texts and the block's number, and the values; cache nothing."""
         return (self.parts, block, keys), values
 
 
@@ -105,6 +108,7 @@ class PretrainedBlocks:
     """
 
     def __init__(self, model: Any, cache: str) -> None:
+        """Find the model's blocks, wrap them so that they can be skipped, and register our attention function."""
         import transformers
 
         self._model = getattr(model, "get_base_model", lambda: model)()
@@ -276,4 +280,5 @@ class _Absent(nn.Module):
     """A placeholder for a layer that another machine holds."""
 
     def forward(self, *_: Any, **__: Any) -> Any:
+        """Raise `RunError`, because this layer is on another machine."""
         raise RunError("this part of the model is on another machine")

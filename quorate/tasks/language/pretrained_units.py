@@ -43,6 +43,7 @@ class _Reached(Exception):
     """Raised to stop the forward pass at a block; carries the arguments of the block's call."""
 
     def __init__(self, hidden: Tensor, others: Any) -> None:
+        """Store the hidden states and other arguments with which the forward pass reached a block."""
         super().__init__()
         self.hidden, self.others = hidden, others
 
@@ -60,6 +61,7 @@ class PretrainedUnits:
     """
 
     def __init__(self, whole: Any, packing: Packing, x: Tensor) -> None:
+        """Group the layers into embedding, blocks and head by observing a pass on `x`, or raise `Indivisible`."""
         model = getattr(whole.model, "get_base_model", lambda: whole.model)()
         self._packing, self._vocabulary = packing, whole.tokens.size
         self._prefix = next(f"{name}." for name, each in whole.named_modules() if each is model)
@@ -197,12 +199,14 @@ class _Unit(nn.Module):
     """A module that wraps a function of some layers, and registers them under their names in the whole model."""
 
     def __init__(self, layers: nn.Module, function: Callable[[Sequence[Tensor]], Any]) -> None:
+        """Register the children of `layers` under their own names, and use `function` as the forward pass."""
         super().__init__()
         self._function = function
         for name, each in layers.named_children():
             self.add_module(name, each)
 
     def forward(self, *inputs: Tensor) -> Any:
+        """Call the wrapped function with the tuple of all inputs."""
         return self._function(inputs)
 
 
@@ -244,6 +248,7 @@ def _observe_calls(model: nn.Module, names: Sequence[str], call: Callable[[], An
     calls = list[tuple[str, Any]]()
 
     def record(name: str, _module: nn.Module, _inputs: Any, output: Any) -> None:
+        """Append a layer's name and output to the list of calls (a forward hook)."""
         calls.append((name, output))
 
     with ExitStack() as hooks:

@@ -91,6 +91,7 @@ def _iter_json_list(lines: Iterable[str]) -> Iterator[Any]:
     text, decoder = "\n".join(lines), json.JSONDecoder()
 
     def skip_blanks(place: int) -> int:
+        """Return the position of the first non-whitespace character of the text at or after `place`."""
         found = _BLANKS.match(text, place)
         return found.end() if found else place
 

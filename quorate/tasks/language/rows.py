@@ -22,6 +22,7 @@ class Cache:
     """The key-value cache of one text, for some blocks of a model."""
 
     def __init__(self) -> None:
+        """Create an empty key-value cache for one text."""
         self._held = dict[int, tuple[Tensor, Tensor, int]]()
         self.past: object = None
         """The text's cached state, for a model that can't be divided into blocks."""

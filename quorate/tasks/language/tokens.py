@@ -112,21 +112,27 @@ class Bytes:
     size, end, ends = 257, 256, frozenset({256})
 
     def encode(self, text: str) -> list[int]:
+        """Return the UTF-8 bytes of a text as token ids."""
         return list(text.encode("utf-8", "replace"))
 
     def encode_long(self, pieces: Iterable[str]) -> Iterator[np.ndarray]:
+        """Yield the UTF-8 bytes of each piece of a long text as an array of token ids."""
         return (np.frombuffer(each.encode("utf-8", "replace"), dtype=np.uint8) for each in pieces)
 
     def decode(self, tokens: Sequence[int]) -> str:
+        """Decode byte tokens as UTF-8, dropping the end token and replacing invalid bytes by U+FFFD."""
         return bytes(each for each in tokens if each < self.end).decode("utf-8", "replace")
 
     def spell(self, tokens: Sequence[int]) -> str:
+        """Decode byte tokens as UTF-8, showing the end token as `<end>`."""
         return b"".join(bytes([each]) if each < self.end else b"<end>" for each in tokens).decode("utf-8", "replace")
 
     def token_bytes(self, token: int) -> bytes:
+        """Return the single byte of a token, or `<end>` for the end token."""
         return bytes([token]) if token < self.end else b"<end>"
 
     def encode_chat(self, chat: Chat) -> tuple[Tokenized, Sequence[str]]:
+        """Tokenize a chat with a loss mask on its answers; also return remarks on omitted tools and reasoning."""
         if any("tool_calls" in each.extra for each in chat.messages):
             raise UnsupportedChat("a `gpt` does not support tool calls", "use a pretrained model that supports them")
         remarks = ["a `gpt` leaves out the `tools` of {} chats"] if chat.tools else []
@@ -135,6 +141,7 @@ class Bytes:
         return join_pieces(self.chat(chat.messages)), remarks
 
     def chat(self, messages: Sequence[Message]) -> list[Piece]:
+        """Tokenize each message as a role line and its content; only the answers to learn count in the loss."""
         pieces = list[Piece]()
         for message in messages:
             pieces.append(Piece(self.encode(f"{message.role}\n"), False))
@@ -143,14 +150,17 @@ class Bytes:
         return pieces
 
     def question(self, messages: Sequence[Message]) -> list[int]:
+        """Tokenize messages as a prompt for generation, ending with the assistant's role line."""
         return [*(token for piece in self.chat(messages) for token in piece.tokens), *self.encode(f"{ANSWERS}\n")]
 
     def encode_question(self, chat: Chat) -> list[int]:
+        """Tokenize a chat as a prompt for generation; raise `UnsupportedChat` if the chat has tool calls."""
         self.encode_chat(chat)  # refuses calls of tools
         return self.question(chat.messages)
 
     @property
     def tool_call_parser(self) -> ToolCallParser:
+        """Raise `UnsupportedChat`, because the byte-level tokenizer has no format for tool calls."""
         raise UnsupportedChat("a `gpt` has no chat template with tools", "use a pretrained model that has one")
 
     def save_pretrained(self, folder: str) -> None:
@@ -173,6 +183,7 @@ class Pretrained:
     """
 
     def __init__(self, tokenizer: Any, *configs: Any) -> None:
+        """Wrap a tokenizer, give it a plain chat template if it has none, and find its start and end tokens."""
         self._tokenizer, self.size = tokenizer, len(tokenizer)
         self._has_template = bool(tokenizer.chat_template)
         tokenizer.chat_template = tokenizer.chat_template or PLAIN
@@ -195,13 +206,16 @@ class Pretrained:
             self._after.pop()
 
     def _tokenize(self, text: str, **arguments: Any) -> Any:
+        """Call the tokenizer without special tokens, attention mask or warnings about the text's length."""
         # Not verbose: it would warn of texts that are longer than the model sees, which are cut later.
         return self._tokenizer(text, add_special_tokens=False, return_attention_mask=False, verbose=False, **arguments)
 
     def encode(self, text: str) -> list[int]:
+        """Tokenize a text with the tokenizer's surrounding special tokens, but without a final end token."""
         return [*self._before, *self._tokenize(_replace_surrogates(text))["input_ids"], *self._after]
 
     def encode_long(self, pieces: Iterable[str]) -> Iterator[Sequence[int]]:
+        """Tokenize the concatenation of `pieces` as `encode` would, and yield the tokens in chunks."""
         if not self._tokenizer.is_fast:  # it tells no offsets, by which windows are joined
             yield self.encode("".join(pieces))
             return
@@ -210,16 +224,20 @@ class Pretrained:
         yield self._after
 
     def _encode_with_offsets(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
+        """Return a text's token ids, without special tokens, and each token's range of characters."""
         found = self._tokenize(text, return_offsets_mapping=True)
         return found["input_ids"], found["offset_mapping"]
 
     def decode(self, tokens: Sequence[int]) -> str:
+        """Decode tokens to text, leaving out special tokens."""
         return str(self._tokenizer.decode(list(tokens), skip_special_tokens=True, clean_up_tokenization_spaces=False))
 
     def spell(self, tokens: Sequence[int]) -> str:
+        """Decode tokens to text, including special tokens."""
         return str(self._tokenizer.decode(list(tokens), clean_up_tokenization_spaces=False))
 
     def token_bytes(self, token: int) -> bytes:
+        """Return the UTF-8 bytes of a token in the middle of a text, which may be part of a character."""
         before = self.spell(self._letter)  # at the beginning of a text, some tokenizers drop a token's blank
         text = self.spell([*self._letter, token])[len(before) :]
         if "\ufffd" in text:
@@ -281,13 +299,16 @@ class Pretrained:
         return tokens, spans
 
     def chat(self, messages: Sequence[Message]) -> list[Piece]:
+        """Tokenize messages for training, as runs of tokens that do or don't count in the loss."""
         return split_pieces(self.encode_chat(Chat(messages))[0])
 
     def question(self, messages: Sequence[Message]) -> list[int]:
+        """Tokenize messages with the chat template as a prompt that ends where the model's answer begins."""
         chat, given = Chat(messages), [each.to_dict() | {"content": each.content or ""} for each in messages]
         return list(self._template.apply(chat, given, add_generation_prompt=True, return_dict=False, **_QUIET))
 
     def encode_question(self, chat: Chat) -> list[int]:
+        """Tokenize a chat, which may have tools, tool calls and their results, as a prompt for generation."""
         if not chat.tools and not any(each.role == "tool" or "tool_calls" in each.extra for each in chat.messages):
             return self.question(chat.messages)
         # `write` finds the form of calls that the template expects, and refuses a chat of which it drops a part.
@@ -299,6 +320,7 @@ class Pretrained:
         return ToolCallParser(self._tokenizer, self._template)
 
     def save_pretrained(self, folder: str) -> None:
+        """Write the tokenizer's files to a folder."""
         self._tokenizer.save_pretrained(folder)
 
 

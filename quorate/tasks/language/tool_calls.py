@@ -46,6 +46,7 @@ class ToolCallParser:
     """
 
     def __init__(self, tokenizer: Any, template: ChatTemplate) -> None:
+        """Render sample tool calls with the chat template, and choose a parser that recovers those calls."""
         question = Chat([Message("user", "Question")], _TOOLS)
         samples = list[tuple[str, str, list[ToolCall]]]()
         with suppress(UnsupportedChat):  # some templates take only one call at a time
@@ -139,6 +140,7 @@ class _JsonFormat:
     special: re.Pattern[str]
 
     def __call__(self, prompt: str, answer: str, tools: Tools) -> tuple[str, list[ToolCall]]:
+        """Split an answer into its plain text and the tool calls that are written in it as JSON."""
         if not self.opening and (marker := self.special.match(answer)):  # such as Llama's `<|python_tag|>`
             answer = answer[marker.end() :]
         text, calls = "", list[ToolCall]()

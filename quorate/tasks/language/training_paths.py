@@ -48,10 +48,12 @@ class _Selections(TorchFunctionMode):
     """
 
     def __init__(self) -> None:
+        """Begin an empty record of the sizes of the dimensions from which `topk` selects."""
         super().__init__()
         self.sizes = set[int]()
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Call the function and, if it is `topk`, record the size of the dimension that it shortens."""
         result = function(*args, **(kwargs or {}))
         if function in (torch.topk, Tensor.topk) and args:
             self.sizes |= {size for size, kept in zip(args[0].shape, result[0].shape, strict=True) if kept < size}

@@ -24,10 +24,12 @@ def exclude_from_state_dict(module: nn.Module, names: set[str]) -> None:
     """Register hooks that drop the named entries from a module's state dict, and ignore their absence on loading."""
 
     def drop_entries(_: nn.Module, state: dict[str, Any], prefix: str, metadata: Any) -> None:
+        """Remove the excluded names from a state dict in place (a state dict hook)."""
         for name in names:
             state.pop(prefix + name, None)
 
     def ignore_missing_keys(_: nn.Module, keys: Any) -> None:
+        """Remove the excluded names from the missing keys that `load_state_dict` reports."""
         keys.missing_keys[:] = [each for each in keys.missing_keys if not any(map(each.endswith, names))]
 
     module.register_state_dict_post_hook(drop_entries)

@@ -187,6 +187,7 @@ def _digest_tokenizer(place: str) -> str:
 
 
 def _digest_processor(place: str) -> str:
+    """Return a hash of selected settings of a pretrained model's image processor."""
     processor = image_processor(place)
     settings = {} if processor is None else json.loads(processor.to_json_string())
     return digest_value({key: settings.get(key) for key in _PROCESSOR_SETTINGS})

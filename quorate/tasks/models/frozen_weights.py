@@ -62,6 +62,7 @@ class Stored:
         return self.tensor.nbytes
 
     def decode(self, begin: int, end: int, out: Tensor | None = None) -> Tensor:
+        """Return the values from `begin` to `end` as float32, or copy them into `out` if it is given."""
         return self.tensor[begin:end].float() if out is None else out.copy_(self.tensor[begin:end])
 
     def to(self, device: torch.device) -> Stored:
@@ -125,6 +126,7 @@ class FrozenWeight(Tensor):
 
     @property
     def _is_in_main_memory(self) -> bool:
+        """Whether the encoded values are on the CPU."""
         return self._memory.encoded.tensor.is_cpu
 
     @property
@@ -143,6 +145,7 @@ class FrozenWeight(Tensor):
 
     @data.setter
     def data(self, value: Tensor) -> None:
+        """Replace the weight's values, first wrapping a plain tensor as a `FrozenWeight` marked as written."""
         if not isinstance(value, FrozenWeight):
             memory = _Memory(Stored(value.detach().flatten()), value.numel(), is_written=True)
             value = FrozenWeight(memory, value.shape, _make_meta(value.shape).stride(), 0, value.dtype)
@@ -257,6 +260,7 @@ def _is_bound_by_memory(x: Tensor, weight: Tensor) -> bool:
 
 
 def _make_meta(shape: Sequence[int]) -> Tensor:
+    """Return an empty tensor of this shape on the "meta" device."""
     return torch.empty(shape, device="meta")
 
 

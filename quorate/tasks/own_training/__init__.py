@@ -49,6 +49,7 @@ class OwnTrainingTask(Task):
 
     @property
     def has_loss(self) -> bool:
+        """Whether the user's training code comes with a loss function."""
         return self.code.has_loss
 
 

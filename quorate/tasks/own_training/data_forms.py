@@ -86,6 +86,7 @@ class _WithTargets:
     collate: Callable[[list[Any]], Any]
 
     def __call__(self, samples: list[Any]) -> tuple[Any, Tensor]:
+        """Collate the samples, and return the batch with all-zero placeholder targets."""
         return self.collate(samples), torch.zeros(len(samples), dtype=torch.int64)
 
 

@@ -58,6 +58,7 @@ def keep_groups(partition: Partition, task: Task) -> Partition:
 
 
 def _divide_groups(partition: Partition, person: NDArray[np.int64], data: Data, size: int, rand: Rand) -> list[Tensor]:
+    """Return each worker's row indices, applying `partition` to whole groups of rows with equal `person`."""
     _, first, group = np.unique(person, return_index=True, return_inverse=True)
     if 0 < len(first) < size:
         raise RecipeError(

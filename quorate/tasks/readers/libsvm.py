@@ -81,6 +81,7 @@ class _Lines:
         return b"".join(self)
 
     def __iter__(self) -> Iterator[bytes]:
+        """Yield each line of the file as UTF-8 bytes, keeping the current line number in `number`."""
         for number, text in read_lines(self._path, MAX_LINE_LENGTH):
             self.number = number
             yield text.encode()

@@ -49,6 +49,7 @@ class BlockParser:
     """
 
     def __init__(self, layout: Layout, schema: Schema, bits: int, *, for_prediction: bool = False) -> None:
+        """Find the positions of the schema's columns in the file, and derive each feature's hash seed."""
         self.layout, self._bits = layout, bits
         numbers, categories = sorted(schema.numbers, key=normalize_name), sorted(schema.categories, key=normalize_name)
         self._numbers, self._categories = (

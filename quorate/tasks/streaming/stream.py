@@ -43,6 +43,7 @@ class ClickStream:
     """
 
     def __init__(self, parsers: Sequence[BlockParser]) -> None:
+        """Scan all files once to count their rows, index their blocks, and compute a checksum."""
         self._parsers, self._blocks, self._ends = parsers, list[_Block](), list[int]()
         self._rows = self._checksum = 0
         for file, parser in enumerate(parsers):

@@ -14,6 +14,7 @@ class Scaled(nn.Module):
     """The last layer of a regression model, (n, 1) -> (n,): maps standardized outputs to the target's unit."""
 
     def __init__(self, center: float, scale: float) -> None:
+        """Store the center and scale that map standardized outputs back to the target's unit."""
         super().__init__()
         self.center, self.scale = center, scale
 

@@ -41,6 +41,7 @@ class TableReader:
     warnings: Sequence[str] = ()
 
     def __call__(self, path: Path) -> NewRows:
+        """Read a table of new rows, and encode the rows as inputs of the trained model, with notes for the user."""
         source = self.source
         read = partial(
             read_rows,

@@ -20,6 +20,7 @@ class MeanModel(nn.Module):
     """A linear predictor in float64, or its exponential, (n, inputs) -> (n,)."""
 
     def __init__(self, inputs: int, has_log_link: bool) -> None:
+        """Create a float64 linear predictor, whose output is exponentiated if `has_log_link` is true."""
         super().__init__()
         self.linear, self.has_log_link = nn.Linear(inputs, 1, dtype=torch.float64), has_log_link
 
@@ -50,6 +51,7 @@ class RegressionReader(TableReader):
     has_classes: bool = True
 
     def __call__(self, path: Path) -> NewRows:
+        """Read new rows for prediction, add the regression's notes, and drop class information if it has none."""
         found = super().__call__(path)
         found = found._replace(notes=[*found.notes, *self._describe_missing(found.x), *self.notes])
         return found if self.has_classes else found._replace(classes=None, logits=False, decision=None)

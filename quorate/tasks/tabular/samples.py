@@ -81,6 +81,7 @@ class RecordBuilder:
         return DeferredRecords.create(partial(self._read_again, rows, target, len(part.selection)), *others)
 
     def _read_target(self, columns: ByName[Column], rows: Integers) -> Floats:
+        """Return the target column's original values for the given rows."""
         return original_values(columns[self.features[-1].name], self.features[-1])[rows]
 
     def _read_values(self, columns: ByName[Column], rows: Integers) -> Floats:

@@ -41,6 +41,7 @@ class Roles:
     categories: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        """Check that no column has conflicting roles or is listed twice as a predictor."""
         for role, other in (("time", "target"), ("group", "target"), ("group", "time"), ("owner", "time")):
             if (name := getattr(self, role)) and normalize_name(name) == normalize_name(getattr(self, other)):
                 raise RecipeError(f"`{name}` can't be both `{other}` and `{role}`", f"name another column as `{role}`")
@@ -118,6 +119,7 @@ class Selection:
     notes: list[str]
 
     def __len__(self) -> int:
+        """Return the number of selected rows."""
         return len(self.owner)
 
 

@@ -19,6 +19,7 @@ class HeadsOfAttention(nn.Module):
     """
 
     def __init__(self, whole: nn.MultiheadAttention, share: Share) -> None:
+        """Keep the slices of the input and output projections that belong to this worker's heads."""
         super().__init__()
         if whole.in_proj_weight is None or whole.bias_k is not None or whole.add_zero_attn:
             raise RecipeError(

@@ -15,6 +15,7 @@ class OutputsOfLinear(nn.Module):
     """
 
     def __init__(self, layer: nn.Linear, share: Share) -> None:
+        """Keep the weights and biases of this worker's share of the layer's output features."""
         super().__init__()
         mine, self.outputs = share.of(layer.out_features), layer.out_features
         self.start, self.stop = mine.start, mine.stop
@@ -30,6 +31,7 @@ class RowsOfEmbedding(nn.Module):
     """An embedding's shard that holds some rows, and returns zeros for all other indices."""
 
     def __init__(self, layer: nn.Embedding, share: Share) -> None:
+        """Keep this worker's share of the rows of the embedding table."""
         super().__init__()
         mine = share.of(layer.num_embeddings)
         self.start, self.stop, self.padding = mine.start, mine.stop, layer.padding_idx
@@ -53,6 +55,7 @@ class DropoutOfShare(nn.Module):
     """
 
     def __init__(self, dropout: nn.Dropout, width: int, mine: range) -> None:
+        """Set up dropout for the features `mine` of a layer that has `width` features in total."""
         super().__init__()
         self.p, self.width, self.mine = dropout.p, width, mine
 

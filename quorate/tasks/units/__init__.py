@@ -31,6 +31,7 @@ class Units:
     tied: Mapping[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        """Check that the model has at least one unit."""
         if not self.builders:
             raise RecipeError("a model needs at least one unit", 'Units({"0": lambda: nn.Linear(64, 10)})')
 
@@ -55,6 +56,7 @@ class Chain(nn.Module):
     """Modules that are applied in order, each under its own name."""
 
     def __init__(self, order: Collection[str]) -> None:
+        """Create an empty container that will apply its submodules in the given order of names."""
         super().__init__()
         self.order = tuple(order)
 

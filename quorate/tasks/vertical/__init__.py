@@ -170,6 +170,7 @@ class PartyData(Data):
     key: None
 
     def __init__(self, tables: PartyTables, part: Literal["train", "test"]) -> None:
+        """Refer to the training or test rows of the parties' tables, without reading any table."""
         for name, value in {"tables": tables, "part": part, "key": None}.items():
             object.__setattr__(self, name, value)
 
@@ -190,6 +191,7 @@ class PartyData(Data):
 
     @property
     def _first(self) -> PartyTable:
+        """The table of the first party whose data is on this machine."""
         return self.tables[self.tables.here[0]]
 
     @cached_property
@@ -277,6 +279,7 @@ class PartyModel(nn.Module):
     """
 
     def __init__(self, parts: Mapping[str, tuple[int, nn.Module] | None], top: nn.Module) -> None:
+        """Register each party's bottom layers, given as (number of inputs, module), and the shared top model."""
         super().__init__()
         self.inputs = {name: 0 if part is None else part[0] for name, part in parts.items()}
         """The number of inputs of each party."""

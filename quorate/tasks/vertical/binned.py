@@ -39,6 +39,7 @@ class BinnedColumns:
         return torch.Size((len(self.place), self.place.shape[1] * self.bins))
 
     def __len__(self) -> int:
+        """Return the number of rows."""
         return len(self.place)
 
     def __getitem__(self, rows: Tensor | slice) -> Tensor:

@@ -57,6 +57,7 @@ class Reader(NamedTuple):
         return read_with(path, self._decode, self.transform.draft)
 
     def _decode(self, path: Path, image: Image.Image) -> Tensor:
+        """Convert an open image to a model input, scaling images of more than 8 bits by `pixel_range`."""
         channels = self.transform.shape[0]
         used = 1 if self.is_grey else channels
         if self.is_old or not is_deep(image):
@@ -157,4 +158,5 @@ def _format_image_count(paths: Sequence[Path], adjective: str) -> str:
 
 
 def _list_names(paths: Sequence[Path]) -> str:
+    """Join the first few file names in backticks with commas, adding "..." if some are omitted."""
     return ", ".join(f"`{each.name}`" for each in paths[:_SHOWN]) + (", ..." if len(paths) > _SHOWN else "")

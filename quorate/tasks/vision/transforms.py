@@ -43,6 +43,7 @@ class Squares:
     """Resizes an image by its shorter side, crops the centre square, and applies ImageNet normalisation."""
 
     def __init__(self, size: int, channels: int) -> None:
+        """Set up a transform of images to normalised center crops of shape (channels, size, size)."""
         self.shape: tuple[int, ...] = (channels, size, size)
         self.draft: tuple[str, int] | None = (pillow_mode(channels), 2 * size)
 
@@ -68,6 +69,7 @@ class Processed:
     draft: tuple[str, int] | None = None
 
     def __init__(self, processor: Any, size: int | None, channels: int) -> None:
+        """Copy an image processor of `transformers`, and configure the copy to give outputs of one fixed shape."""
         self._processor, self._channels = copy.copy(processor), channels
         self.square: int | None = None
         """The size of the squares that are cut first, if the processor's outputs would differ in shape."""

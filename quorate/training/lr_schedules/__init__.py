@@ -20,4 +20,5 @@ class Product:
     factors: tuple[LearningRate, ...]
 
     def __call__(self, step: int, size: int) -> float:
+        """Return the product of all schedules' learning-rate factors at a step."""
         return math.prod(factor(step, size) for factor in self.factors)

@@ -4,4 +4,5 @@ from __future__ import annotations
 
 
 def constant(step: int, size: int) -> float:
+    """Return the learning-rate factor 1 at every step."""
     return 1.0

@@ -26,4 +26,5 @@ class ByLayer(torch.optim.Optimizer):
         return result
 
     def _step(self, parameter: Tensor, gradient: Tensor, group: dict[str, Any]) -> None:
+        """Update one parameter tensor in place, using its gradient and the settings of its parameter group."""
         raise NotImplementedError

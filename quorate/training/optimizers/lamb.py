@@ -56,6 +56,7 @@ class Lamb(ByLayer):
         )
 
     def _step(self, parameter: Tensor, gradient: Tensor, group: dict[str, Any]) -> None:
+        """Apply an Adam update with weight decay to one tensor, scaled by the ratio of weight and update norms."""
         state, (beta1, beta2) = self.state[parameter], group["betas"]
         if "step" not in state:
             state["step"] = torch.tensor(0.0)

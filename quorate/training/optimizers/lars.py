@@ -49,6 +49,7 @@ class Lars(ByLayer):
         super().__init__(params, {"lr": lr, "momentum": momentum, "weight_decay": weight_decay, "trust": trust})
 
     def _step(self, parameter: Tensor, gradient: Tensor, group: dict[str, Any]) -> None:
+        """Apply momentum SGD to one tensor, scaling the learning rate by the ratio of weight and gradient norms."""
         decay, state = group["weight_decay"], self.state[parameter]
         weight_norm, gradient_norm = parameter.norm(), gradient.norm()
         scaled = group["trust"] * weight_norm / (gradient_norm + decay * weight_norm)

@@ -65,6 +65,7 @@ class Muon(torch.optim.Optimizer):
         adamw_betas: tuple[float, float] = (0.9, 0.95),
         adamw: tuple[str, ...] = (),
     ) -> None:
+        """Assign the matrices of hidden layers to Muon, and all other parameters to AdamW."""
         if not 0 <= momentum < 1:
             raise ValueError(f"Invalid momentum value: {momentum}")
         if not 1 <= ns_steps < 100:
@@ -112,6 +113,7 @@ class Muon(torch.optim.Optimizer):
         return result
 
     def _step(self, parameter: Tensor, gradient: Tensor, group: dict[str, Any]) -> None:
+        """Update one matrix in place with its orthogonalised momentum and decoupled weight decay."""
         state, momentum = self.state[parameter], group["momentum"]
         if "momentum_buffer" not in state:
             state["momentum_buffer"] = torch.zeros_like(gradient)

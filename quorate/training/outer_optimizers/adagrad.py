@@ -42,6 +42,7 @@ class Adagrad:
         return {"mean": torch.zeros_like(like), "square": torch.full_like(like, self.adaptivity**2)}
 
     def step(self, parameters: Tensor, pseudo_gradient: Tensor, state: Tree) -> tuple[Tensor, Tree]:
+        """Apply one FedAdagrad step to the parameters and moments in place; return the parameters and state."""
         mean = leaf(state, "mean").lerp_(pseudo_gradient, 1 - self.beta1)
         square = leaf(state, "square")
         square.addcmul_(pseudo_gradient, pseudo_gradient)

@@ -45,6 +45,7 @@ class Adam:
         return {"mean": torch.zeros_like(like), "square": torch.full_like(like, self.adaptivity**2)}
 
     def step(self, parameters: Tensor, pseudo_gradient: Tensor, state: Tree) -> tuple[Tensor, Tree]:
+        """Apply one FedAdam step in place, without bias correction; return the parameters and state."""
         mean = leaf(state, "mean").lerp_(pseudo_gradient, 1 - self.beta1)
         square = leaf(state, "square")
         self.second_moment(square, pseudo_gradient)

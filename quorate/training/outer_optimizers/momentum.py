@@ -38,9 +38,11 @@ class Momentum:
         require_share("momentum", self.momentum, 0.9)
 
     def init(self, like: Tensor) -> Tree:
+        """Return the initial optimizer state: a zero momentum buffer shaped like `like`."""
         return {"momentum": torch.zeros_like(like)}
 
     def step(self, parameters: Tensor, pseudo_gradient: Tensor, state: Tree) -> tuple[Tensor, Tree]:
+        """Apply one heavy-ball or Nesterov momentum step in place; return the parameters and state."""
         velocity = leaf(state, "momentum").mul_(self.momentum).add_(pseudo_gradient)
         direction = pseudo_gradient.add(velocity, alpha=self.momentum) if self.nesterov else velocity
         return parameters.sub_(direction, alpha=self.lr), {"momentum": velocity}

@@ -30,7 +30,9 @@ class Sgd:
         require_positive("lr", self.lr, 1.0)
 
     def init(self, like: Tensor) -> Tree:
+        """Return an empty optimizer state."""
         return {}
 
     def step(self, parameters: Tensor, pseudo_gradient: Tensor, state: Tree) -> tuple[Tensor, Tree]:
+        """Subtract `lr` times the pseudo-gradient in place; return the parameters and the unchanged state."""
         return parameters.sub_(pseudo_gradient, alpha=self.lr), state

@@ -28,5 +28,6 @@ class Yogi(Adam):
     """
 
     def second_moment(self, square: Tensor, pseudo_gradient: Tensor) -> None:
+        """Move `square` in place towards the squared pseudo-gradient g^2, by the additive step (1 - beta2) g^2."""
         new = pseudo_gradient.square()
         square.addcmul_(new, (square - new).sign_(), value=self.beta2 - 1)

@@ -86,18 +86,23 @@ class FixedPeriod:
     needs: ClassVar[frozenset[Need]] = frozenset()
 
     def init(self) -> Tree:
+        """Return an empty state, because a fixed period needs none."""
         return {}
 
     def due(self, state: Tree, step: int) -> bool:
+        """Return whether the fixed rule calls for a synchronisation after `step` steps."""
         return self.rule(step)
 
     def next(self, state: Tree, statistics: Statistics) -> Tree:
+        """Return the state unchanged after a synchronisation."""
         return state
 
     def over(self, state: Tree) -> bool:
+        """Return False, because a fixed period never ends a run early."""
         return False
 
     def metrics(self, state: Tree) -> Mapping[str, float]:
+        """Return an empty mapping, because a fixed period has no values to record."""
         return {}
 
 

@@ -46,6 +46,7 @@ class Adaptive:
     needs: ClassVar[frozenset[Need]] = frozenset(["variance"])
 
     def __post_init__(self) -> None:
+        """Validate the initial period, the sampling fraction and the bounds on the variance."""
         if self.initial < 1:
             raise RecipeError(f"`initial` is the first period in steps, at least 1; got {self.initial}", "initial = 4")
         if not 0 <= self.sampling <= 1:
@@ -59,9 +60,11 @@ class Adaptive:
             )
 
     def init(self) -> Tree:
+        """Return the state before the first step, with the initial period and zeroed variance statistics."""
         return _make_state(self.initial, 0, 0.0, 0, 0.0)
 
     def due(self, state: Tree, step: int) -> bool:
+        """Return whether the current period has elapsed since the last synchronisation."""
         return step - scalar(state, "last") >= scalar(state, "period")
 
     def next(self, state: Tree, statistics: Statistics) -> Tree:
@@ -80,13 +83,16 @@ class Adaptive:
         return _make_state(period, statistics.step, mean, count, variance)
 
     def over(self, state: Tree) -> bool:
+        """Return False, because this period never ends a run early."""
         return False
 
     def metrics(self, state: Tree) -> Mapping[str, float]:
+        """Return the current period and the last measured variance of the parameters across workers."""
         return {"period": scalar(state, "period"), "variance": scalar(state, "variance")}
 
 
 def _make_state(period: int, last: int, mean: float, count: int, variance: float) -> Tree:
+    """Pack the period, the last synchronisation's step and the variance statistics into scalar tensors."""
     integers: dict[str, Tensor] = {
         name: torch.tensor(value) for name, value in (("period", period), ("last", last), ("count", count))
     }

@@ -56,6 +56,7 @@ class ResourceAdaptive:
     needs: ClassVar[frozenset[Need]] = frozenset(["control"])
 
     def __post_init__(self) -> None:
+        """Check that there is a finite budget of seconds or bytes, and that all settings are in range."""
         if not (self.seconds > 0 and self.bytes > 0):
             raise RecipeError(
                 f"a budget must be positive; got {self.seconds} seconds and {self.bytes} bytes", "seconds = 60"
@@ -74,6 +75,7 @@ class ResourceAdaptive:
         return _make_state(dict.fromkeys(_INTEGERS + _FLOATS, 0.0) | {"period": 1})
 
     def due(self, state: Tree, step: int) -> bool:
+        """Return whether the current period has elapsed since the last synchronisation."""
         return step - scalar(state, "last") >= scalar(state, "period")
 
     def next(self, state: Tree, statistics: Statistics) -> Tree:
@@ -108,9 +110,11 @@ class ResourceAdaptive:
         return _make_state(new)
 
     def over(self, state: Tree) -> bool:
+        """Return whether the run should end because its budget of seconds or bytes is used up."""
         return bool(scalar(state, "over"))
 
     def metrics(self, state: Tree) -> Mapping[str, float]:
+        """Return the period, the Lipschitz, smoothness and divergence estimates, and the spent budget."""
         return {name: scalar(state, name) for name in ("period", *_FLOATS)}
 
 
@@ -157,6 +161,7 @@ def _affordable_steps(step: float, sync: float, rest: float) -> int:
 
 
 def _make_state(values: Mapping[str, float]) -> Tree:
+    """Convert the named values of the period's state to int64 and float64 scalar tensors."""
     integers: dict[str, Tensor] = {name: torch.tensor(int(values[name])) for name in _INTEGERS}
     return integers | {name: torch.tensor(values[name], dtype=torch.float64) for name in _FLOATS}
 

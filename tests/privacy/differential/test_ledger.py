@@ -1,8 +1,8 @@
+import errno
 import os
 import subprocess
 import sys
 
-import errno
 import pytest
 
 from quorate.core.errors import DataError

@@ -57,6 +57,7 @@ class PeerChannels:
         return bytes(content)
 
     def _connect(self, peer: Peer) -> Any:
+        """Open a direct gRPC channel to another client, trusting the certificate authority in its credentials."""
         address, authority = format_address(str(peer.host), peer.port), peer.credentials.authority.encode()
         options = channel_options(self._settings, direct=True)
         return open_channel(self._identity, address, options, server_name=HOST, authority=authority)

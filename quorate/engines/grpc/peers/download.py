@@ -66,6 +66,7 @@ class ChunkDownload:
         timeout: float,
         at_once: int = 64,
     ) -> None:
+        """Queue each missing chunk at a peer that has it, and leave the chunks without a source to the server."""
         self._partial, self._actions, self._timeout = partial, actions, timeout
         self._sources = {sha256: list(peers) for sha256, peers in sources.items() if sha256 in partial.missing}
         self._open = set(self._sources)

@@ -53,6 +53,7 @@ class PeerExchange:
         send: Callable[[MessageHeader], None],
         on_chunk: Callable[[], None],
     ) -> None:
+        """Set up an idle exchange of request chunks with other clients; no port is opened yet."""
         self._identity, self._settings, self._log = identity, settings, log
         self._send, self._on_chunk = send, on_chunk
         self._own: PortIdentity | None = None
@@ -168,19 +169,23 @@ class PeerExchange:
         return True
 
     def _build_download_actions(self, partial: PartialRequest, channels: PeerChannels) -> DownloadActions:
+        """Return the callbacks by which a download fetches chunks, reports to the server and suspends peers."""
         id, numbers = partial.header.id, chunk_numbers(partial.header.chunks)
 
         def chunk_written() -> None:
+            """Notify this client's chunk port and the `on_chunk` callback that a chunk has arrived."""
             if self._port is not None:
                 self._port.chunk_arrived()
             self._on_chunk()
 
         def report(chunks: Sequence[str], wrong: Sequence[int]) -> None:
+            """Tell the server which chunks were downloaded and which peers sent corrupt ones, and log those peers."""
             for peer in wrong:
                 self._log(Problem(f"client {peer} has sent a chunk that does not match its SHA-256"))
             self._send(Downloaded(id=id, chunks=_chunk_indices(numbers, chunks), wrong=tuple(wrong)))
 
         def suspend(peer: int) -> None:
+            """Mark a peer as unusable for downloads during the next `_SUSPENSION` seconds."""
             self._suspended[peer] = time.monotonic() + _SUSPENSION
 
         return DownloadActions(
@@ -198,6 +203,7 @@ def _chunk_indices(numbers: Mapping[str, int], chunks: Sequence[str]) -> tuple[i
 
 
 async def _download_and_close(download: ChunkDownload, channels: PeerChannels) -> None:
+    """Run a chunk download, then close the connections to the peers, even after an error."""
     try:
         await download.run()
     finally:

@@ -41,6 +41,7 @@ class ChunkPort:
     """
 
     def __init__(self, identity: ClientIdentity, own: PortIdentity, settings: FederationSettings) -> None:
+        """Prepare the gRPC server that serves this client's chunks to other clients, without starting it."""
         self._identity, self._own, self._settings = identity, own, settings
         self._server: Any = None
         self._uploads, self._arrival = asyncio.Semaphore(_UPLOADS), asyncio.Event()
@@ -93,9 +94,11 @@ class ChunkPort:
         self.chunk_arrived()
 
     def _location(self, sha256: str) -> ChunkLocation | None:
+        """Return a chunk's location on disk, in the current request if there is one, else in the cache; or None."""
         return self._cached.get(sha256) if self._request is None else self._request.location(sha256)
 
     def _is_chunk_expected(self, sha256: str) -> bool:
+        """Return whether the chunk belongs to the request being received and has not arrived yet."""
         return self._receiving and self._request is not None and sha256 in self._request.missing
 
     async def _serve(self, request: bytes, context: Any) -> None:

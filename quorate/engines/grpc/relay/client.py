@@ -258,6 +258,7 @@ class RelayClient:
         return header
 
     def _raise_if_refused(self, header: MessageHeader) -> None:
+        """Raise if the message is a refusal: `ServerUnreachable` if it is temporary, else a fatal error."""
         if isinstance(header, Refusal):
             if not header.final:
                 raise ServerUnreachable(header.why)
@@ -314,6 +315,7 @@ class RelayClient:
             reading = asyncio.create_task(read_message(call, FROM_SERVER))  # to cancel one would end the stream
 
     def _dispatch_message(self, header: MessageHeader, content: memoryview) -> None:
+        """Handle a server message: an acknowledgement, the start, the resume step, a departure or relayed data."""
         self._raise_if_refused(header)
         if isinstance(header, Acknowledgement):
             self._session.acknowledge(header.received)
@@ -346,9 +348,11 @@ class RelayClient:
             )
 
         def report(header: MessageHeader) -> None:
+            """Send a header-only message to the server from the rank's thread, through the event loop."""
             loop.call_soon_threadsafe(self._session.send, frame(header))
 
         def transmit(dst: int, header: MessageHeader, content: bytes) -> None:
+            """Send a frame to the server, which relays it to the destination rank."""
             self._session.send(frame(header, content))
 
         def report_invalid_message(src: int, error: MalformedMessage) -> None:

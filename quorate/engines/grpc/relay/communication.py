@@ -59,6 +59,7 @@ class RelayCommunication:
         return departed
 
     def send(self, dst: int, message: Message, tag: int = 0) -> Work[None]:
+        """Start sending a message to rank `dst` of this group through the relay server."""
         if not 0 <= dst < self.size:
             raise no_such_rank(self, "sends to", dst)  # type: ignore[arg-type]
         validate_ragged(message, tag)
@@ -67,6 +68,7 @@ class RelayCommunication:
         return self._make_work(f"send to rank {peer} (tag {tag})", sent, lambda _: None)
 
     def recv(self, src: int | None, like: Message, tag: int = 0) -> Work[tuple[int, Message]]:
+        """Start receiving from rank `src`, or any rank if None; the result is (source rank, message)."""
         if src is not None and not 0 <= src < self.size:
             raise no_such_rank(self, "receives from", src)  # type: ignore[arg-type]
         validate_ragged(like, tag)
@@ -82,6 +84,7 @@ class RelayCommunication:
         work = self._worker.pending(what, future)
 
         def block() -> None:
+            """Wait for the operation, converting the rank in a `Departed` error to this group's numbering."""
             try:
                 work.wait()
             except Departed as error:
@@ -132,6 +135,7 @@ class RelayCommunication:
         gathered: dict[int, Message] = {self.rank: message}
 
         def complete() -> None:
+            """Collect the messages of all other ranks, then wait for this rank's sends to finish."""
             gathered.update({other: receive.wait()[1] for other, receive in receives.items()})
             for send in sends:
                 send.wait()
@@ -148,4 +152,5 @@ class RelayGroupNode(RelayCommunication, GroupNode):
         self._init_communication(worker, ranks, tag_offset)
 
     def _renumber_departure(self, departed: Departed) -> Departed:
+        """Convert the rank in a `Departed` error from the run's numbering to this group's."""
         return self.renumber_departure(departed)

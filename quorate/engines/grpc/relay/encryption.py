@@ -33,6 +33,7 @@ class PairCipher:
     """
 
     def __init__(self, sending: bytes, receiving: bytes) -> None:
+        """Create one ChaCha20-Poly1305 cipher per direction from the two keys, with message counters at 0."""
         self._sending, self._receiving = ChaCha20Poly1305(sending), ChaCha20Poly1305(receiving)
         self._sent = self._received = 0
 
@@ -67,6 +68,7 @@ class KeyAgreement:
     """
 
     def __init__(self, identity: ClientIdentity, run: str) -> None:
+        """Generate an X25519 key pair, and sign its public key for this run with the client's identity key."""
         self._identity, self._run, self._private = identity, run, X25519PrivateKey.generate()
         self._public = self._private.public_key().public_bytes_raw()
         signature = x509.sign(identity.key, _signature_payload(run, identity.number, self._public))
@@ -110,6 +112,7 @@ class KeyAgreement:
         return x509.client_that_signed(certificate, self._identity.ca, content, signature)
 
     def _derive_cipher(self, other: bytes) -> PairCipher:
+        """Derive the sending and receiving keys shared with another client from its X25519 public key."""
         shared = self._private.exchange(X25519PublicKey.from_public_bytes(other))
         pairs = (self._public + other, other + self._public)
         sending, receiving = (_derive_key(shared, self._run.encode() + pair) for pair in pairs)
@@ -122,4 +125,5 @@ def _signature_payload(run: str, number: int, public: bytes) -> bytes:
 
 
 def _derive_key(shared: bytes, info: bytes) -> bytes:
+    """Derive a symmetric key from a shared secret and a context string with HKDF-SHA256."""
     return HKDF(SHA256(), _KEY_BYTES, None, b"quorate messages between clients " + info).derive(shared)

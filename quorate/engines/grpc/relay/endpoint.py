@@ -146,6 +146,7 @@ class Endpoint:
         ciphers: Mapping[int, PairCipher] | None = None,
         on_invalid: Callable[[int, MalformedMessage], None] | None = None,
     ) -> None:
+        """Set up one rank's message queues, with a flow-control window for each other rank."""
         self.rank, self.size = rank, size
         self._loop = asyncio.get_running_loop()
         self._transmit, self._chunk, self._ciphers = transmit, chunk, ciphers or {}
@@ -183,6 +184,7 @@ class Endpoint:
     # Sending.
 
     def _enqueue(self, dst: int, outgoing: _Outgoing) -> None:
+        """Queue an outgoing message for rank `dst`, and transmit as much as flow control allows."""
         self._peers[dst].outgoing.append(outgoing)
         self._transmit_next(dst)
 
@@ -216,6 +218,7 @@ class Endpoint:
                 message.sent.set_result(None)
 
     def _peer(self, rank: int) -> _Peer:
+        """Return the transfer state for another rank; raise `MalformedMessage` if there is no such rank."""
         if rank not in self._peers:
             raise MalformedMessage(f"a message from rank {rank}, which does not exist")
         return self._peers[rank]
@@ -314,6 +317,7 @@ class Endpoint:
         call.result.set_result((src, message))
 
     def _deliver_to_self(self, tag: int, message: Message) -> None:
+        """Deliver a message that this rank sent to itself, failing the endpoint if it is malformed."""
         try:
             self._deliver(self.rank, tag, message)
         except MalformedMessage as error:
@@ -339,6 +343,7 @@ class Endpoint:
         self._fail_receives()
 
     def _fail_on_invalid_message(self, src: int, error: MalformedMessage) -> None:
+        """Fail the whole endpoint with a `RunError` that names the rank that sent a malformed message."""
         self.fail(RunError(f"rank {src} has sent {error.problem}", error.hint))
 
     # Ranks that leave, and the end.

@@ -55,6 +55,7 @@ class RelayNode(RealRank, RelayCommunication):
         self._init_communication(self, range(self.size))
 
     def among(self, ranks: Sequence[int]) -> Node:
+        """Return the cached node for a subgroup of ranks, or this node if the group is all ranks in order."""
         chosen = members(self, ranks)
         if chosen == tuple(range(self.size)):
             return self
@@ -63,6 +64,8 @@ class RelayNode(RealRank, RelayCommunication):
         return self._groups[chosen]
 
     def pending(self, what: str, future: Future[T]) -> Work[T]:
+        """Wrap a future as `Work` whose wait raises on a timeout or if a background coroutine fails."""
+
         def block() -> None:
             """Wait for the future; raise if it times out or a background coroutine fails."""
             with self._waiting():
@@ -86,6 +89,7 @@ class RelayNode(RealRank, RelayCommunication):
             yield
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        """Load the checkpoint and broadcast its shared state; return the step and copies of both states."""
         is_shared = bool(shared)
         self._step, shared, own = self._recorder.restore(self.rank, shared, own)
         if self._step and is_shared:
@@ -114,6 +118,7 @@ def in_thread(function: Callable[[], T]) -> Future[T]:
     result: Future[T] = Future()
 
     def run() -> None:
+        """Call the function with one torch thread, and set its result or exception on the future."""
         torch.set_num_threads(1)
         try:
             result.set_result(function())

@@ -254,6 +254,7 @@ class RelayServer:
         rank, size, settings = self.ranks.clients, self.ranks.size, self._rules.settings
 
         def on_invalid(src: int, error: MalformedMessage) -> None:
+            """Drop the client that has sent a malformed message to the server's rank."""
             self.drop_client(src, f"it has sent {error.problem}")
 
         endpoint = Endpoint(rank, size, self._router.send, settings.chunk, on_invalid=on_invalid)
@@ -294,6 +295,7 @@ class RelayServer:
         """Report the checkpoints of the server's rank, and block until the step to resume from has been chosen."""
 
         def choose() -> None:
+            """Record the server rank's checkpoints, and choose the resume step if all ranks have reported theirs."""
             self._saved[self.ranks.clients] = self._recorder.saved
             self._resume_if_ready()
 
@@ -305,6 +307,7 @@ class RelayServer:
         done: Future[None] = Future()
 
         def call() -> None:
+            """Call the function, and signal its completion or exception to the waiting thread."""
             try:
                 function()
             except Exception as error:
@@ -418,9 +421,11 @@ class _OwnRecorder:
     """A proxy through which the thread of the server's rank calls the recorder on the event loop."""
 
     def __init__(self, server: RelayServer, recorder: ServerRecorder) -> None:
+        """Wrap the server's recorder so that the thread of the server's own rank can call it."""
         self._server, self._recorder = server, recorder
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
+        """Wait until the resume step has been chosen, then return the recorder's restored step and states."""
         self._server.await_resume_step()
         return self._recorder.restore(rank, shared, own)
 
@@ -428,6 +433,7 @@ class _OwnRecorder:
         return self._recorder.should_checkpoint(step)
 
     def evaluates(self, step: int) -> bool:
+        """Return whether the model is evaluated at this step."""
         return self._recorder.evaluates(step)
 
     def commit(
@@ -440,7 +446,9 @@ class _OwnRecorder:
         own: Tree,
         metrics: Mapping[str, float] | None = None,
     ) -> None:
+        """Record a finished step on the server's event loop, and wait until that is done."""
         self._server.on_loop(lambda: self._recorder.commit(rank, step, now, loss, shared, own, metrics))
 
     def leave(self, rank: int, now: float) -> None:
+        """Record a rank's departure on the server's event loop, and wait until that is done."""
         self._server.on_loop(lambda: self._recorder.leave(rank, now))

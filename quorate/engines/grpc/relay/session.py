@@ -15,6 +15,7 @@ class Session:
     """One side of a reliable connection, which buffers sent messages until the other side acknowledges them."""
 
     def __init__(self) -> None:
+        """Create one side of a reliable connection, with no stream and no unacknowledged messages yet."""
         self._kept: deque[bytes] = deque()
         self._acknowledged, self.received = 0, 0
         self._write: Callable[[bytes], None] | None = None

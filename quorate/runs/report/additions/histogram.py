@@ -62,6 +62,7 @@ def read(run: Path) -> tuple[Distribution, ...]:
 
 
 def _parse_distribution(raw: Mapping[str, Any]) -> Distribution:
+    """Validate a recorded histogram of an update's entries, and return it as a `Distribution`."""
     positive, negative = _parse_bin_counts(raw["positive"]), _parse_bin_counts(raw["negative"])
     step, entries, zeros = (_parse_count(raw[key]) for key in ("step", "entries", "zeros"))
     first = raw["first"]
@@ -86,6 +87,7 @@ def _parse_distribution(raw: Mapping[str, Any]) -> Distribution:
 
 
 def _parse_count(value: Any) -> float:
+    """Return a bounded non-negative integer as a float; raise `ValueError` for any other value."""
     if type(value) is not int or not 0 <= value <= LARGEST_COUNT:
         raise ValueError(f"not a valid count: {str(value)[:40]}")
     return float(value)
@@ -169,6 +171,7 @@ def _log_colorbar(z: Floats) -> dict[str, Any]:
 
 
 def _magnitudes_caption(noted: Sequence[Distribution]) -> str:
+    """Return the caption of the figure that shows the magnitudes of an update's entries by step."""
     last = noted[-1]
     zeros = 100 * last.zeros / last.entries
     return (
@@ -246,6 +249,7 @@ def draw_top_k_loss(noted: Sequence[Distribution]) -> Picture:
 
 
 def _top_k_loss_caption(noted: Sequence[Distribution]) -> str:
+    """Return the caption of the figure that shows the share of an update's energy that top-k drops."""
     measured = [(k / each.entries, 1 - energy) for each in noted for k, energy in each.top if energy == energy]
     above = sum(lost > (1 - share) ** 2 + 1e-12 for share, lost in measured)
     verdict = (

@@ -112,6 +112,7 @@ def _stage_labels(held: dict[float, Floats]) -> list[str]:
 
 
 def _schedule_caption(trace: Trace, held: dict[float, Floats], idle: float) -> str:
+    """Return the caption of the pipeline schedule's figure, with the workers' share of idle time."""
     text = "One row per worker; the numbers identify micro-batches. White: idle, since the worker waits for others."
     if any(len(parts) > 1 for parts in held.values()):
         text += " Light: the further parts of the model that a stage holds."

@@ -71,6 +71,7 @@ def _has_tests(regression: Regression) -> bool:
 
 
 def _build_row(term: Coefficient, is_ratio: bool, unit: str) -> ForestRow:
+    """Build the forest plot's row for a coefficient, with its estimate, interval and p-value."""
     step, term = term.rescale_for_ratio() if is_ratio else (1.0, term)
     estimate = _term_estimate(term, is_ratio)
     text = (

@@ -61,12 +61,14 @@ def _build_table(study: Study, cohort: Cohort, caption: str, chosen: Sequence[in
 
 
 def _name_column(study: Study, column: CohortColumn) -> str:
+    """Return the heading of a cohort table's column from its site and outcome, or "All"."""
     names = [] if column.site is None else [name_site(study, column.site)]
     names += [] if column.outcome is None else [f"{study.target}: {column.outcome}"]
     return ", ".join(names) or "All"
 
 
 def _build_row(row: CohortRow, chosen: Sequence[int], unit: str) -> Row:
+    """Format a row of the cohort table as counts or as means (SD), for the chosen column indices."""
     if row.kind == "rows":
         return Row((row.variable, "n"), [(_format_count(row.cells[i], False), "") for i in chosen])
     if row.kind != "mean":
@@ -79,6 +81,7 @@ def _build_row(row: CohortRow, chosen: Sequence[int], unit: str) -> Row:
 
 
 def _format_count(cell: Cell, with_share: bool = True) -> str:
+    """Format a cell's count, optionally with its percentage, or mark the count as withheld."""
     if cell.count is None:
         return WITHHELD
     return (
@@ -87,6 +90,7 @@ def _format_count(cell: Cell, with_share: bool = True) -> str:
 
 
 def _format_mean(cell: Cell, decimals: int) -> Text:
+    """Format a cell as "mean (SD)", marking missing and withheld values."""
     if cell.mean is None:
         return "no values" if cell.count == 0 else WITHHELD, ""
     if cell.count is None:  # the values are rounded, so zeros at their end mean nothing

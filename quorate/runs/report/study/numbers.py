@@ -72,6 +72,7 @@ def format_ratio(estimate: Estimate) -> tuple[str, str]:
     narrow = count_decimals(width, 2) if 0 < width < 0.1 else 0
 
     def write(value: float) -> str:
+        """Format a ratio or a bound with enough decimals for its magnitude and the interval's width."""
         usual = count_decimals(value, 3) if value >= 1 else max(2, count_decimals(value, 2))
         return format_number(value, max(usual, narrow))
 

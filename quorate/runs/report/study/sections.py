@@ -94,5 +94,6 @@ def sketch_regression(study: Study, regression: Regression) -> str:
 
 
 def _name_study(study: Study) -> str:
+    """Return a study's title, from its regression family, if any, and its target."""
     kind = "Study" if study.regression is None else f"{summary.FAMILIES[study.regression.family]} regression"
     return f"{kind} of {study.target}"

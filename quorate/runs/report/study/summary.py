@@ -77,6 +77,7 @@ def describe_quality(study: Study) -> str:
 
 
 def _describe_fit(regression: Regression) -> str:
+    """Return a sentence with the numbers of rows and events to which the regression was fitted."""
     text = f"The regression was fitted to {count_things(regression.rows, 'row')}"
     if regression.events is not None:
         text += f" with {count_things(regression.events, 'event')}"

@@ -106,6 +106,7 @@ def _build_forest(validation: Validation, named: Sequence[tuple[str, Performance
     )
 
     def build_row(site: str, found: Performance, is_total: bool = False) -> ForestRow:
+        """Build the forest plot's row for a site or the total, with its counts and the metric's interval."""
         counts = (found.rows, found.events) if has_events else (found.rows,)
         cells = (
             *(WITHHELD if each is None else count(each) for each in counts),
