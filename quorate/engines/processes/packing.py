@@ -24,7 +24,7 @@ Group = Callable[[torch.device], Any]
 
 def _default_group(_: torch.device) -> None:
     """Return None, which selects torch.distributed's default process group, for any device."""
-    return None
+    return
 
 
 def _group_or_world(group: Any) -> Any:

@@ -113,7 +113,7 @@ class Trial:
 
             def _identify_base_model(self, objective: Objective, trained_later: Collection[str]) -> None:
                 """Skip the identification of the base model."""
-                return None
+                return
 
             def _changing_buffers(self, objective: Objective) -> Collection[str]:
                 """Return the names of the buffers already known to change in training, without detecting them again."""
