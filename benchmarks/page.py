@@ -26,9 +26,8 @@ _SUMMARY = """\
 {rows}
 
 Below each table stand its command, machine and commit. Run the command in the repository's root; `make bench` runs a
-quick form of all. All timings come from an otherwise idle machine. Ratios are medians of alternating runs, and brackets
-hold the lower and upper quartile unless a table says otherwise. Slow networks are shaped network namespaces on one
-machine, and need root. Nothing was measured on a GPU.
+quick form of all. All timings come from an otherwise idle machine. Ratios are medians of alternating runs. Slow networks
+are shaped network namespaces on one machine, and need root. Nothing was measured on a GPU.
 
 A full run stores its figures in `benchmarks/results/`, from which `python -m benchmarks.page` writes these pages.
 """
@@ -43,7 +42,10 @@ def render_pages() -> dict[Path, str]:
 
 def _render_topic(topic: Topic) -> str:
     sections = filter(None, map(_render_section, topic.benchmarks))
-    introduction = "The [summary](../benchmarks.md) explains how these figures are measured.\n"
+    introduction = (
+        "Unless a section says otherwise, a figure with brackets is a median with its lower and upper quartile. The"
+        " [summary](../benchmarks.md) explains how the figures are measured.\n"
+    )
     return "\n".join([f"# {topic.title}\n", introduction, *sections])
 
 

@@ -206,8 +206,9 @@ class Adversary:
         return (self.knowledge == "all" or coded) and not is_client_attack(self.attack)
 
     def forge_update(self, update: Tensor, at: StepContext, aggregator: Aggregator) -> Tensor:
-        """Return the update (d,) that a worker sends: unchanged if it is honest, else forged from its own update
-        alone.
+        """Return the update (d,) that a worker sends.
+
+        It is unchanged if the worker is honest, and otherwise forged from the worker's own update alone.
         """
         byzantine = self.byzantine(at.step, at.size)
         if at.rank not in byzantine:

@@ -83,8 +83,9 @@ class Backdoor(Attack):
         return replace(data, x=x, y=y)
 
     def success(self, output: Tensor, y: Tensor) -> float:
-        """Return the fraction of triggered samples of other classes that are classified as the target; 0 if there are
-        none.
+        """Return the fraction of triggered samples of other classes that are classified as the target.
+
+        The result is 0 if there are no such samples.
 
         Args:
             output: (n, classes), the model's output for `add_trigger(x)`.

@@ -48,9 +48,7 @@ class Mimic(Attack):
         return view.known[_furthest(view.known) if self.rank is None else self._row_for_rank(view, self.rank)].clone()
 
     def _row_for_rank(self, view: AdversaryView, rank: int) -> int:
-        """Return the row of `view.known` that holds this rank's update, or that of the next rank whose update is
-        known.
-        """
+        """Return the row of `view.known` with this rank's update, or else with the next known rank's."""
         size, m = view.at.size, len(view.known)
         honest = [each for each in range(size) if each not in view.byzantine]
         ranks = honest if m == len(honest) else list(view.byzantine) if m == view.f else list(range(m))

@@ -32,8 +32,9 @@ class MinMax(DistanceLimitedAttack):
 
 
 def _largest_step(gram: Tensor, along: Tensor, square: float) -> float:
-    """Return the largest step that keeps the forged update within the maximum honest distance of every honest
-    update.
+    """Return the largest step that keeps the forged update within the maximum honest distance.
+
+    This limit applies to its distance from every honest update.
     """
     room = squared_distances(gram).max() - gram.diagonal()
     roots = ((along.square() + square * room.clamp_min(0)).sqrt() - along) / square

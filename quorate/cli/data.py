@@ -78,8 +78,9 @@ def data(
 
 
 def _show_tokens(file: Path, found: Preview, as_json: bool) -> None:
-    """Print token counts, notes and examples; example lines get a margin, so they can't pass for the command's
-    output.
+    """Print token counts, notes and examples.
+
+    Example lines get a margin, so that they can't pass for the command's output.
     """
     print(escape_line(f"{file}: {found.documents:,} documents, {found.tokens:,} tokens, {found.learnt:,} are learnt"))
     for note in found.notes:

@@ -198,8 +198,9 @@ def challenge(
         bool, typer.Option("--sealed", help="Request a response that is encrypted to a new key.")
     ] = False,
 ) -> None:
-    """Create a challenge: pick random segments whose checkpoints the worker must send, after it has committed to
-    all.
+    """Create a challenge: pick random segments whose checkpoints the worker must send.
+
+    The segments are picked after the worker has committed to all checkpoints.
     """
     from quorate.core.files import write_atomically
     from quorate.proofs.challenge import draw_challenge, required_segments
@@ -371,8 +372,9 @@ def dispute(
     size: Size = None,
     data: Data = None,
 ) -> None:
-    """Compare two proofs of the same training run: recompute the first segment that differs, and report which is
-    wrong.
+    """Compare two proofs of the same training run, and report which is wrong.
+
+    The first segment that differs is recomputed.
     """
     from quorate.proofs.dispute import Prover, settle
 

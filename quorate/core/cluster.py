@@ -227,9 +227,7 @@ class Cluster(StoredAsBefore):
         return self
 
     def machine_value(self, rank: int, field: str) -> Any:
-        """Return a field's value for one machine: the last override that names its rank, or else the cluster's
-        value.
-        """
+        """Return a field's value for one machine: the last override naming its rank, else the cluster's."""
         for exception in reversed(self.node):
             if rank in exception.ranks and getattr(exception, field) is not None:
                 return getattr(exception, field)

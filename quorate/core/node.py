@@ -163,8 +163,9 @@ class Node(Protocol):
         """
 
     def spawn(self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        """Start a coroutine concurrently with the caller; several on one rank make progress in the order of their
-        start.
+        """Start a coroutine concurrently with the caller.
+
+        Several coroutines on one rank make progress in the order in which they were started.
         """
 
     def background(self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:

@@ -128,8 +128,9 @@ class _LayerSettings(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _flatten_dotted_keys(cls, table: Any) -> Any:
-        """Flatten nested tables into dotted keys, since TOML turns an unquoted layer name with dots into nested
-        tables.
+        """Flatten nested tables into dotted keys.
+
+        This is needed because TOML turns an unquoted layer name with dots into nested tables.
         """
         while isinstance(table, Mapping) and any(isinstance(each, Mapping) for each in table.values()):
             pairs = ((key, each if isinstance(each, Mapping) else {"": each}) for key, each in table.items())

@@ -77,8 +77,9 @@ class StopSignals:
             self.interrupt()
 
     def note(self, number: int) -> bool:
-        """Record a signal, and return whether it is a second Ctrl-C; several threads may each record the same
-        signal.
+        """Record a signal, and return whether it is a second Ctrl-C.
+
+        Several threads may each record the same signal.
         """
         self.requested, now = True, time.monotonic()
         self.wakeups.put(None)

@@ -99,8 +99,9 @@ class CodecCost:
         return sum(self.sizes)
 
     def travel(self, link: LinkModel) -> tuple[float, Way]:
-        """Predict the network time of all collectives, without coding; also return the best algorithm for the
-        largest.
+        """Predict the network time of all collectives, without coding.
+
+        The best algorithm for the largest collective is also returned.
         """
         if link.size == 1:
             return 0.0, "backend" if self.summed else "gather"

@@ -235,9 +235,7 @@ class Exchange:
 
     @cached_property
     def _route(self) -> Callable[..., Coroutine[Any, Any, tuple[Tensor, State]]]:
-        """The method that carries out an exchange: all-reduce, the codec's own collective, a sparse sum, or a
-        gather.
-        """
+        """The method that performs an exchange: all-reduce, the codec's own collective, sparse sum or gather."""
         if self.needs_individual_updates:
             return Exchange._gather_and_aggregate
         if not self.uses_all_reduce:
@@ -557,8 +555,9 @@ class Exchange:
 
     @cached_property
     def combines_entries(self) -> bool:
-        """Whether messages are sparse (values and indices) and only their sum is needed, so a sparse collective
-        applies.
+        """Whether messages are sparse (values and indices) and only their sum is needed.
+
+        In that case, a sparse collective applies.
         """
         return sends_entries(self.codec) and not self.needs_individual_updates
 

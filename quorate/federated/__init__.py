@@ -211,6 +211,7 @@ class Server(Protocol):
         """
 
     def should_checkpoint(self, round: int) -> bool:
-        """Return whether the state is saved after `round` completed rounds; a real server saves it after every
-        round.
+        """Return whether the state is saved after `round` completed rounds.
+
+        A real server saves it after every round.
         """

@@ -152,8 +152,9 @@ class BatchShares:
         return samples / total
 
     def _remaining_seconds(self, client: int, now: float) -> float:
-        """Return the seconds until a client's reply is expected; if it is overdue, the request's full expected
-        duration.
+        """Return the seconds until a client's reply is expected.
+
+        If the reply is overdue, the result is the request's full expected duration.
         """
         usual = self._measured[client].duration(self._asked[client])
         return usual if self._reply_deadline(client) <= now else max(0.0, self._since[client] + usual - now)

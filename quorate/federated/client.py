@@ -242,9 +242,7 @@ class Client:
         return ClientEvaluator(training, self.held_out if task.validation is None else 0.0)
 
     def find_selection_data(self, client: int, shard: Tensor) -> ClientTestData:
-        """Return the samples on which a client computes the early-stopping metric: validation data, or else test
-        data.
-        """
+        """Return a client's samples for the early-stopping metric: validation data, or else test data."""
         if self.training.task.early_stopping.validation is None:
             return self._validator.find_test_data(client, shard)
         return ClientTestData("held out", self._split(client, shard)[1])

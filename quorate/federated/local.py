@@ -150,8 +150,9 @@ class Local:
         )
 
     def accumulation(self, at: Tensor, samples: Tensor) -> LocalWork:
-        """Plan the computation of the mean gradient at parameters `at` (d,) over `samples` (n,), in the recipe's
-        batches.
+        """Plan the computation of the mean gradient at parameters `at` (d,) over `samples` (n,).
+
+        The computation uses the recipe's batches.
         """
         stream, settings = ("forward", "accumulation", self.round, self.client), self.settings
         return LocalWork(
@@ -357,8 +358,9 @@ def train(
 
 
 def find_gpu(gradient: object) -> torch.device | None:
-    """Return the GPU on which a gradient function computes, and to which local work must move; None if there is
-    none.
+    """Return the GPU on which a gradient function computes, or None.
+
+    Local work must move to this GPU.
     """
     return gradient.device if isinstance(gradient, DeviceGradient) else None
 

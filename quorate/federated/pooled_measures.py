@@ -122,8 +122,10 @@ def _regression_metrics(schema: Schema) -> dict[str, PooledMeasure]:
         return _stack(((output - y) / scale).abs().pow(power).sum(), len(y))
 
     def sum_squares(output: Tensor, y: Tensor) -> Tensor:
-        """Return the sums for R^2: squared errors, rows, and the standardised targets' squares, positive and negative
-        parts.
+        """Return the sums for R^2.
+
+        They are the sums of the squared errors, of the rows, and of the standardised targets' squares, positive parts
+        and negative parts.
         """
         z = (y.double() - center) / scale
         return _stack(*sum_errors(2, output, y), z.square().sum(), z.relu().sum(), (-z).relu().sum())
@@ -151,8 +153,9 @@ def _divide(total: Tensor) -> Tensor:
 
 
 def _sum_losses(loss: Callable[[Tensor, Tensor], Tensor], output: Tensor, y: Tensor) -> Tensor:
-    """Return the numerator and denominator of the mean loss; with class weights, the denominator is not the row
-    count.
+    """Return the numerator and denominator of the mean loss.
+
+    With class weights, the denominator is not the row count.
     """
     denominator = compute_normalizer(loss, y)
     denominator = len(y) if denominator is None else denominator

@@ -81,9 +81,7 @@ class PrivateMean:
         return protects_clients(self._privacy)
 
     def rescale_mean(self, mean: Tensor, replies: float) -> Tensor:
-        """With noise, rescale the mean (d,) of `replies` updates to their sum divided by the expected number of
-        updates.
-        """
+        """With noise, rescale the mean (d,) of `replies` updates to their sum divided by the expected count."""
         return mean * (replies / self._clients) if self.is_noisy else mean
 
     def weights(self, norms: Sequence[float], weights: Sequence[float], discounts: Sequence[float]) -> list[float]:
@@ -101,8 +99,9 @@ class PrivateMean:
         return [weight * clip_factor(norm, self.clip_norm) for weight, norm in zip(weights, norms, strict=True)]
 
     def finish(self, mean: Tensor, round: int, norms: Sequence[float]) -> dict[str, float]:
-        """Add the server's noise to a mean (d,) in place; with adaptive clipping, update `clip_norm` and report the old
-        one.
+        """Add the server's noise to a mean (d,) in place.
+
+        With adaptive clipping, this also updates `clip_norm` and reports its old value.
 
         Args:
             norms: L2 norms of the updates.

@@ -130,8 +130,9 @@ class ProtectedUpdates:
 
     @property
     def _numbers(self) -> int:
-        """The number of scalars summed per client: its loss, and with an unpooled early-stopping metric, the value and
-        a 1.
+        """The number of scalars summed per client.
+
+        They are its loss and, with an unpooled early-stopping metric, the metric's value and a 1.
         """
         return 1 if self.training.task.early_stopping.metric is None or self._pooled is not None else 3
 
@@ -147,8 +148,9 @@ class ProtectedUpdates:
 
     @cached_property
     def words(self) -> Words:
-        """Integer templates of the protected data: one for the update elements, one for the scalars and running
-        statistics.
+        """Integer templates of the protected data.
+
+        One is for the update elements, and one for the scalars and running statistics.
         """
         buffers = sum(self._buffers.values())
         count = sum(part.numel() for message in self._encoded.values() for part in message) - buffers

@@ -169,8 +169,9 @@ class ServerModel:
         return messages
 
     def _lend_parameters(self) -> Tensor:
-        """Return the parameters without a copy; `_loan` tracks whether the result, or any view of it, is still in
-        use.
+        """Return the parameters without a copy.
+
+        `_loan` tracks whether the result, or any view of it, is still in use.
         """
         if self.parameters.device.type != "cpu":
             return self.parameters.clone()

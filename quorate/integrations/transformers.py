@@ -63,9 +63,7 @@ def distribute(
 
 
 def _require_supported(trainer: Trainer) -> None:
-    """Raise `QuorateError` if the trainer uses parallelism, an optimizer or checkpoints that `distribute` can't
-    handle.
-    """
+    """Raise `QuorateError` if `distribute` can't handle the trainer's parallelism, optimizer or checkpoints."""
     if not isinstance(trainer, Trainer):
         raise QuorateError(
             f"`distribute` takes a `transformers.Trainer`; got {type(trainer).__name__}",

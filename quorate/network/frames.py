@@ -53,8 +53,9 @@ H = TypeVar("H", bound=MessageHeader)
 
 
 def frame(header: MessageHeader, *content: bytes | memoryview) -> bytes:
-    """Serialize a message: the length of kind and header (4 bytes), the kind (8 bytes), the JSON header, the
-    content.
+    """Serialize a message.
+
+    The result holds the length of kind and header (4 bytes), the kind (8 bytes), the JSON header and the content.
     """
     text = header.kind.encode().ljust(8) + header.model_dump_json().encode()
     return b"".join((_LENGTH.pack(len(text)), text, *content))

@@ -75,8 +75,9 @@ class RequestHandler(BaseHTTPRequestHandler):
         return self.common_headers
 
     def length_refusal(self, length: str | None) -> Refused:
-        """Build the `Refused` error for a `Content-Length` that is too large or, if None, missing, repeated or
-        invalid.
+        """Build the `Refused` error for an unacceptable `Content-Length`.
+
+        A given length is too large; None means that the header is missing, repeated or invalid.
         """
         if length is None:
             problem = "the request does not state its length in exactly one valid header"
@@ -194,8 +195,9 @@ class RequestHandler(BaseHTTPRequestHandler):
             self.refuse(Refused(HTTPStatus.INTERNAL_SERVER_ERROR, f"the server has failed{cause}"))
 
     def _stated_length(self) -> str:
-        """Return the request's `Content-Length` as a string; raise `Refused` unless there is exactly one valid
-        value.
+        """Return the request's `Content-Length` as a string.
+
+        `Refused` is raised unless there is exactly one valid value.
         """
         length, *others = self.headers.get_all("Content-Length", [""])
         if others or "Transfer-Encoding" in self.headers or not (length.isascii() and length.isdigit()):

@@ -55,8 +55,9 @@ class KeyEncryption:
         self._exponent = ec.generate_private_key(_CURVE)
 
     def encrypt(self, keys: Sequence[str]) -> tuple[Tensor, Tensor]:
-        """Encrypt keys; return the points in ascending order, which looks random to others, and each one's key index
-        (n,).
+        """Encrypt keys, and return the points in ascending order and each one's key index (n,).
+
+        This order looks random to others.
         """
         points = _parallel_map(lambda key: self._exponent.exchange(ec.ECDH(), _hash_to_curve(key)), keys)
         order = sorted(range(len(points)), key=points.__getitem__)
@@ -75,7 +76,8 @@ class KeyEncryption:
             )
         except ValueError as error:
             raise RunError(
-                "another party has sent data that are not encrypted keys", "start all parties with the same version"
+                "another party has sent data that are not encrypted row identifiers",
+                "start all parties with the same version",
             ) from error
 
 

@@ -1,5 +1,6 @@
-"""Decides how `auto` continues after a check: with the fastest strategy within the limits that protect model
-quality.
+"""Decides how `auto` continues after a check.
+
+It chooses the fastest strategy within the limits that protect model quality.
 """
 
 from __future__ import annotations
@@ -172,8 +173,9 @@ class Chooser:
         return self.training.any_data and self.exchange.aggregator is mean and self.exchange.adversary is None
 
     def _longest_period(self, timings: Timings) -> int:
-        """Return the longest synchronisation period that suits the run's length; a user's own loop may end at any
-        time.
+        """Return the longest synchronisation period that suits the run's length.
+
+        A user's own loop may end at any time.
         """
         done = self.node.done
         steps = max(2 * done, _FEWEST) if self.training.in_loop else self.steps

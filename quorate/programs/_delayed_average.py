@@ -98,8 +98,9 @@ class DelayedAverage:
         return after
 
     def shared_state(self) -> Mapping[str, Tensor | Tree]:
-        """Return the state that is equal on all workers, to be committed; for a checkpoint, first
-        `wait_for_average`.
+        """Return the state that is equal on all workers, to be committed.
+
+        For a checkpoint, `wait_for_average` must come first.
         """
         if not self._overlap:
             return {"average": self._average}

@@ -218,9 +218,7 @@ class Limits:
         return (COMPRESSION_ERROR, self.lag) if self.lag else (CAUTION, 0.0)
 
     def optimistic_bounds(self, longest: int) -> tuple[int, int]:
-        """Return the longest period and strongest compression that later checks may allow, given the evidence so
-        far.
-        """
+        """Return the longest period and strongest compression that later checks may allow, on current evidence."""
         period = longest if self.period_reason == CAUTION else min(longest, self.period)
         return period, self.compression if self.lag else max(_FIRST_COMPRESSION, self.compression)
 

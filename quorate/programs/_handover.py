@@ -191,8 +191,9 @@ class HandoverNode:
         self.worker.commit(self.done, self._loss, {**shared, CHOICE: self._choice}, own, gain)
 
     def _tick_sender(self) -> int | None:
-        """Return the rank that notifies an idle rank 0 of each step, so that it can record times; None if not
-        needed.
+        """Return the rank that notifies an idle rank 0 of each step; None if none is needed.
+
+        The notifications let rank 0 record times.
         """
         way = self._way
         if way.alone == 0 or (way.alone < 0 and 0 not in way.left_out) or not self.worker.supports_point_to_point:
@@ -200,8 +201,9 @@ class HandoverNode:
         return way.members(self.worker.size)[0]
 
     async def run(self, program: Callable[[], Awaitable[object]], until: int) -> None:
-        """Run a program, or wait if this worker is left out, until step `until` or a checkpoint that needs all
-        workers.
+        """Run a program until step `until` or a checkpoint that needs all workers.
+
+        If this worker is left out, it waits until then instead.
         """
         self._last_batch = None
         is_member = self.worker.rank in self._way.members(self.worker.size)
@@ -212,8 +214,9 @@ class HandoverNode:
         await self._finish_ticks()
 
     async def _finish_step(self) -> None:
-        """Do the asynchronous work that `commit` can't await (drift comparison, state sharing), then commit the
-        step.
+        """Do the asynchronous work that `commit` can't await, then commit the step.
+
+        This work is the drift comparison and the state sharing.
         """
         if self._needs_comparison() and (batch := self._last_batch) is not None:
             _, gradient = await self.worker.compute(self._training.gradient, self.parameters, batch, samples=batch.size)
@@ -266,8 +269,9 @@ class HandoverNode:
         self._reset_exchange()
 
     async def average_all(self) -> None:
-        """Average parameters and optimizer state over all workers, on resuming a checkpoint at which only some
-        trained.
+        """Average the parameters and optimizer state over all workers.
+
+        This is done on resuming from a checkpoint at which only some workers trained.
         """
         self.own["parameters"] = await self.worker.all_reduce(self.parameters.clone(), 1 / self.worker.size)
         await self._average_optimizer(self.worker, 1 / self.worker.size)
@@ -315,6 +319,4 @@ class HandoverNode:
 
 
 class _Interrupted(Exception):
-    """Raised in `commit` to stop a program when the workers have asynchronous work to do before the step is
-    recorded.
-    """
+    """Raised in `commit` to stop a program when workers have asynchronous work before the step is recorded."""

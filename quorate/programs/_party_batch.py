@@ -72,8 +72,9 @@ class PartyBatch:
         return self.channel.send(0, with_noise(activations, self.noise, secret), step, tag)
 
     async def train(self, parameters: Tensor, batch: Batch, step: int) -> Tensor:
-        """Run a batch on a party without labels: send activations, receive derivatives, and return its gradient
-        (k,).
+        """Run a batch on a party without labels, and return its gradient (k,).
+
+        The party sends activations and receives derivatives.
         """
         part = self._own
         assert part is not None

@@ -105,8 +105,9 @@ class Way:
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
     def should_report_after(self, other: Way) -> bool:
-        """Return whether to tell the user about this strategy: it differs from the previous one, or has a new
-        reason.
+        """Return whether to tell the user about this strategy.
+
+        The user is told if it differs from the previous one, or has a new reason.
         """
         return not self.is_equivalent_to(other) or self.reason not in (other.reason, NO_REASON, CAUTION)
 

@@ -161,8 +161,9 @@ async def _changes_to_send(
     known: dict[int, Tensor],
     workers: Sequence[int],
 ) -> list[Tensor] | None:
-    """Return the parameter changes (d,) that this worker sends for the given workers' periods; None if it sends
-    nothing.
+    """Return the parameter changes (d,) that this worker sends for the given workers' periods.
+
+    The result is None if it sends nothing.
 
     Args:
         recompute: function that runs a worker's period and returns its parameter change.

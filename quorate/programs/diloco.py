@@ -256,8 +256,9 @@ class _Replica:
         await self._apply_outer_gradient(name, AVERAGE, {}, 0.0)
 
     async def _apply_outer_gradient(self, name: str, optimizer: OuterOptimizer, state: Tree, keep: float) -> Tree:
-        """Step a fragment of the outer parameters, merge it into the local ones, and return the optimizer's new
-        state.
+        """Step a fragment of the outer parameters, and merge it into the local ones.
+
+        The optimizer's new state is returned.
         """
         gradient, place = await self._await_outer_gradient(name), self._places[name]
         del self.pending[name]

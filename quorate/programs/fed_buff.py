@@ -206,8 +206,9 @@ class _Buffer:
         return sorted(replies, key=lambda reply: (reply.client, reply.round))
 
     def _restart_if_weights_too_large(self, version: int) -> bool:
-        """Empty the buffer if the remaining clients' weights are too large for its secure sum; return whether it
-        did.
+        """Empty the buffer if the remaining clients' weights are too large for its secure sum.
+
+        The result says whether the buffer was emptied.
         """
         try:
             self._clients.require_unit(self._received)
@@ -218,8 +219,9 @@ class _Buffer:
         return False
 
     def _select(self, request: Request, ready: float) -> int:
-        """Select more clients and send them the request; before time `ready`, only if there are enough for all
-        vacancies.
+        """Select more clients and send them the request.
+
+        Before time `ready`, this happens only if there are enough clients for all vacancies.
 
         Returns:
             The number of vacancies that remain.

@@ -185,8 +185,9 @@ class _Stages:
         )
 
     def init(self, parameters: Tensor) -> dict[str, Tensor | Tree]:
-        """Return this worker's initial state for both exchanges; with a lossy site codec, also the site's last
-        `average`.
+        """Return this worker's initial state for both exchanges.
+
+        With a lossy site codec, the state also holds the site's last `average`.
         """
         codecs: dict[str, Tensor | Tree] = {
             "within": self.inner.init(parameters),
@@ -221,8 +222,9 @@ class _Stages:
         return {**own, "parameters": average.clone(), "average": average}
 
     async def average_between_sites(self, outer: Tensor, own: Tree, step: int) -> tuple[Tensor, Tree]:
-        """Return the outer gradient (d,), i.e. the outer parameters minus the mean of all sites, and the worker's
-        state.
+        """Return the outer gradient (d,) and the worker's state.
+
+        The outer gradient is the outer parameters minus the mean of all sites.
 
         Args:
             own: this worker's state, whose `parameters` have already been averaged within the site.

@@ -127,8 +127,9 @@ async def _gradients_to_send(
     at: StepContext,
     held: Sequence[int],
 ) -> list[Tensor] | None:
-    """Return the gradients (d,) that this worker sends for the `held` batches, forged if Byzantine; None for
-    nothing.
+    """Return the gradients (d,) that this worker sends for the `held` batches; None if it sends nothing.
+
+    They are forged if the worker is Byzantine.
     """
     coming = [node.compute(replicas.gradient, parameters, batches, each, samples=batches[each].size) for each in held]
     gradients = [(await each)[1] for each in coming]

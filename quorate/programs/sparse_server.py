@@ -144,8 +144,9 @@ async def sparse_server(
         return node.compute(training.batch, node.rank, step, batch, servers, is_dense) if step < steps else None
 
     async def push_and_pull(gradients: Sequence[Tensor], ids: Sequence[Tensor], clock: int) -> tuple[Tensor, int]:
-        """Push gradients to, and pull rows from, each server; return the rows, and the clock that all workers have
-        reached.
+        """Push gradients to each server, and pull rows from it.
+
+        Return the rows, and the clock that all workers have reached.
         """
         pulling = [node.recv(rank, like, PULL) for rank in hosts]
         pushing = [

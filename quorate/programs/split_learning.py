@@ -156,8 +156,9 @@ async def _serve(
 async def _train_with_others(
     split: SplitBatch, parameters: Tensor, clients: Sequence[int], step: int
 ) -> tuple[float, dict[int, Tensor]]:
-    """As rank 0, send the clients' parameters to those that train in a step; return its own loss, and all their
-    gradients.
+    """As rank 0, send the clients' parameters to those that train in a step.
+
+    Return rank 0's own loss, and the gradients of all that train.
     """
     node, loss, gradients = split.node, nan, dict[int, Tensor]()
     others = [client for client in clients if client]

@@ -255,9 +255,7 @@ class _GradientCollector:
         return [reply for reply, _ in found]
 
     def _available_clients(self) -> list[int]:
-        """Return the connected clients that are neither excluded nor paused, after resetting the records of
-        newcomers.
-        """
+        """Reset newcomers' records, and return the connected clients that are neither excluded nor paused."""
         now, present = self._server.now(), self._server.present()
         for client in self._participants.newcomers(present):
             self._forget(client)

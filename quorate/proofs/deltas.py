@@ -57,8 +57,9 @@ def decode(delta: Mapping[str, Tensor], base: State) -> dict[str, Tensor]:
 
 
 def _decompress_plane(stored: Tensor | None, length: int) -> np.ndarray[tuple[int], np.dtype[np.uint8]]:
-    """Return a stored byte plane of exactly `length` bytes, decompressing it if needed; raise `DataError` if
-    invalid.
+    """Return a stored byte plane of exactly `length` bytes, decompressing it if needed.
+
+    `DataError` is raised if the plane is invalid.
     """
     if stored is None or stored.dtype != torch.uint8 or stored.dim() != 1 or len(stored) > length:
         raise DataError("a tensor of the difference is missing or of another type")

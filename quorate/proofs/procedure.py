@@ -84,8 +84,9 @@ class MayCompareBits(Protocol):
 
     @property
     def compares_bits(self) -> bool:
-        """Whether workers compare results bit by bit, so that a checkpoint with different rounding can stop
-        training.
+        """Whether workers compare results bit by bit.
+
+        If they do, a checkpoint with different rounding can stop training.
         """
 
 

@@ -153,7 +153,7 @@ class ReceivedResponse:
         """
         siblings = self._index.openings.get(str(number))
         if siblings is None:
-            raise DataError(f"`{self._folder / FILE}` has no opening of checkpoint {number}")
+            raise DataError(f"`{self._folder / FILE}` has no Merkle path for checkpoint {number}")
         return [bytes.fromhex(each) for each in siblings]
 
     def state(self, number: int, initial: State) -> State:

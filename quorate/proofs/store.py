@@ -74,8 +74,9 @@ class CheckpointStore:
             self._thin_out(number, self._disk_limit)
 
     def _thin_out(self, last: int, disk_limit: int) -> None:
-        """Delete every second checkpoint repeatedly until the disk limit is met, keeping the last and any delta
-        bases.
+        """Delete every second checkpoint repeatedly until the disk limit is met.
+
+        The last checkpoint and any delta bases are kept.
         """
         spacing = 1
         while self.bytes > disk_limit and spacing <= last:

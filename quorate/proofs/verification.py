@@ -347,8 +347,9 @@ class _Verifier:
         return SegmentResult(number, error, inf, doubt=doubt)
 
     def check_end(self, model: Path | None) -> _Failure | None:
-        """Check that the last checkpoint is the committed one and matches the delivered model; return the failure or
-        None.
+        """Check that the last checkpoint is the committed one and matches the delivered model.
+
+        Return the failure, or None if there is none.
         """
         last = self._job.checkpoints - 1
         try:

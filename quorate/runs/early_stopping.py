@@ -131,8 +131,9 @@ def make_best_model(recipe: Recipe, training: PreparedTask) -> BestModel | None:
 
 
 def _continue_old_direction(settings: EarlyStoppingSettings, declared: Mapping[str, bool]) -> EarlyStoppingSettings:
-    """Fix the metric's direction for a run of version 0.3 or earlier, which guessed it; warn if the guess is
-    doubtful.
+    """Fix the metric's direction for a run of version 0.3 or earlier, which guessed it.
+
+    A warning is given if the guess is doubtful.
     """
     name = str(settings.metric)
     assumed, known = "loss" not in name and "error" not in name, higher_is_better(name, None, declared)
@@ -167,8 +168,9 @@ class BestModel:
     _saved: int | None = field(default=None, init=False, repr=False)
 
     def save(self, folder: Path) -> dict[str, Any]:
-        """Write the best parameters to the checkpoint folder, unless already saved; return the state that `load`
-        needs.
+        """Write the best parameters to the checkpoint folder, unless they are already saved.
+
+        Return the state that `load` needs.
         """
         assert self.parameters is not None
         if self._saved != self.step:
@@ -180,8 +182,9 @@ class BestModel:
         return {"step": self.step, "value": self.value, "since": self.since}
 
     def load(self, folder: Path, saved: Mapping[str, Any]) -> None:
-        """Restore the best model from the state that `save` returned; if its file is unreadable, warn and start
-        afresh.
+        """Restore the best model from the state that `save` returned.
+
+        If its file is unreadable, warn and start afresh.
         """
         path = _best_model_path(folder, int(saved["step"]))
         try:
@@ -203,8 +206,9 @@ class BestModel:
         return f"validation_{str(self.settings.metric).removeprefix('test_')}"
 
     def evaluated(self, step: int, parameters: Tensor, measures: Mapping[str, float], *, last: bool = False) -> None:
-        """Update the best model and patience after an evaluation. NaN is never best; patience starts at the first
-        value.
+        """Update the best model and patience after an evaluation.
+
+        NaN is never best, and patience starts at the first value.
 
         Args:
             measures: the test metrics, and the validation metric that `measure` returned.

@@ -165,9 +165,7 @@ class ElasticMember:
 
     @contextmanager
     def _hold_member_lock(self) -> Iterator[None]:
-        """Hold a shared lock in the run folder, so that the coordinator of a resumed run waits for this worker to
-        end.
-        """
+        """Hold a shared lock in the run folder, so a resumed run's coordinator waits for this worker to end."""
         with locks.lock_file(self.where / "members", shared=True) if self.writes else nullcontext():
             yield
 

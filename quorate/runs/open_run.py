@@ -219,8 +219,9 @@ class OpenRun:
         measures: Mapping[str, float] = MappingProxyType({}),
         trace: Mapping[str, Any] | None = None,
     ) -> Mapping[str, Any]:
-        """Diagnose the model, store the diagnosis in `run.json` and return it; a failed diagnosis does not fail the
-        run.
+        """Diagnose the model, store the diagnosis in `run.json` and return it.
+
+        A failed diagnosis does not fail the run.
 
         Args:
             parameters: the trained parameters; None if the run diverged, in which case it has neither metrics nor a

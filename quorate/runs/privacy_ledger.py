@@ -144,8 +144,9 @@ def charge_before(recipe: Recipe, path: Path, clients: Sequence[str], charges: S
 
 
 def epsilons(exchange: Exchange) -> Mapping[str, float]:
-    """Return the metrics `epsilon` and `example_epsilon`, each the maximum over all clients so far, if noise is
-    used.
+    """Return the metrics `epsilon` and `example_epsilon`, if noise is used.
+
+    Each is the maximum over all clients so far.
     """
     privacy = find_privacy(exchange)
     if privacy is None or privacy.budget is None:

@@ -172,9 +172,7 @@ class RunRecorder:
         return self._wall_before + (self._ended or time.perf_counter()) - self._began
 
     def facts(self) -> dict[str, Any]:
-        """Return the metadata that a checkpoint stores in addition to the state: trace, wall time, losses and
-        energy.
-        """
+        """Return the metadata that a checkpoint stores besides the state: trace, wall time, losses and energy."""
         facts = {"trace": self._trace.state(), "wall_seconds": self.wall_seconds, "interval": self._interval}
         joules = None if self._counters is None else self._counters.joules()
         more = {"joint": self._joint, "measured_joules": joules}
@@ -243,8 +241,9 @@ class RunRecorder:
                 self._complete_step(step, self._steps.pop(step))
 
     def _complete_step(self, step: int, each: _Step) -> None:
-        """Handle a step that all ranks have committed: evaluate, write metrics and a checkpoint if due, report
-        progress.
+        """Handle a step that all ranks have committed.
+
+        This evaluates, writes metrics and a checkpoint if they are due, and reports progress.
         """
         self.steps, self._writable = step, None
         self._suspects.done(step)
@@ -360,8 +359,9 @@ class RunRecorder:
             self._trace.measured_joules[self._ranks[0]] = self._counters.joules()
 
     def measure_again(self, parameters: Any, measures: dict[str, float]) -> None:
-        """Evaluate the joined result of all ranks and replace rank 0's final metrics with it; call after `close`,
-        `merge`.
+        """Evaluate the joined result of all ranks, and replace rank 0's final metrics with it.
+
+        Call this after `close` and `merge`.
         """
         joint = self._evaluate_parameters(parameters)
         if joint != measures:

@@ -111,6 +111,7 @@ class Run:
         return writers[Path(path).suffix](final_model.load_for_inputs(self.folder), Path(path))
 
     def __repr__(self) -> str:
+        """Return the summary of the result, or the folder and status of a run that has none."""
         facts = self.facts
         if not facts["result"]:
             return f"run {self.folder}: {facts['status']}"

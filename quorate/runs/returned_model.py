@@ -31,8 +31,9 @@ def model_at_step(program: Any, training: PreparedTask, exchange: Exchange) -> M
     from quorate.engines.simulator.simulator import Simulator  # which real processes don't need
 
     def model(step: int, shared: Tree, own: Mapping[int, Tree]) -> Any:
-        """Return the parameters that the run would return if it ended at this step, by simulating the program's
-        ending.
+        """Return the parameters that the run would return if it ended at this step.
+
+        They are found by simulating the program's ending.
         """
         states = [own[rank] for rank in sorted(own)]
         replicas = [each for state in states if isinstance(each := state.get("parameters"), Tensor)]
@@ -61,8 +62,9 @@ def collective_model_at_step(
         return None
 
     def model(step: int, shared: Tree, own: Mapping[int, Tree]) -> Any:
-        """Return the parameters that the run would return if it ended at this step; all ranks must call this
-        together.
+        """Return the parameters that the run would return if it ended at this step.
+
+        All ranks must call this together.
         """
         assert isinstance(training, Training)
         beside, (state,) = node(), own.values()

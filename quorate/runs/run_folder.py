@@ -196,8 +196,9 @@ def training_data_facts(training: Any) -> dict[str, Any]:
 
 
 def identify_test_data(training: Any) -> dict[str, str]:
-    """Return the `run.json` entry with a digest of the test targets; inputs are ignored, as preprocessing may
-    differ.
+    """Return the `run.json` entry with a digest of the test targets.
+
+    The inputs are ignored, as their preprocessing may differ.
     """
     test = getattr(training.task, "test", None)
     if not isinstance(test, Data) or not test.in_memory or not len(test):

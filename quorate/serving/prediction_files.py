@@ -109,8 +109,9 @@ def require_room(path: Path, rows: int, columns: int = 1) -> None:
 
 
 def _to_workbook(path: Path, table: Table) -> bytes:
-    """Return a table as .xlsx bytes; strings are never turned into formulas, and `nan` and `inf` are written as
-    text.
+    """Return a table as .xlsx bytes.
+
+    Strings are never turned into formulas, and `nan` and `inf` are written as text.
     """
     import xlsxwriter
 

@@ -95,8 +95,9 @@ class CellRule:
         return sites, cells, self.withhold(pooled, cells)
 
     def flag_mean(self, people: Floats) -> float:
-        """Return the number of distinct values, capped at `MANY_VALUES`; NaN if the mean and deviation must be
-        withheld.
+        """Return the number of distinct values, capped at `MANY_VALUES`.
+
+        The result is NaN if the mean and deviation must be withheld.
 
         They would reveal few people if few have a value at all, if few differ from the most frequent value, or if there
         are so few distinct values that their counts can be computed, and one of these is small.

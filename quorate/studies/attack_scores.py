@@ -80,8 +80,9 @@ class Criterion:
         return float(found)
 
     def score(self, run: Mapping[str, Any]) -> float | None:
-        """Return a run's finite score for comparisons; None if the run could not start. A metric in [0, 1] is capped at
-        1 - backdoor success rate; any other is never worse than the untrained model's.
+        """Return a run's finite score for comparisons; None if the run could not start.
+
+        A metric in [0, 1] is capped at 1 - backdoor success rate; any other is never worse than the untrained model's.
         """
         value = self.value(run)
         if value is None:

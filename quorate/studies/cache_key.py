@@ -167,8 +167,9 @@ def _list_components(value: Any) -> Iterator[str]:
 
 
 def _renumber_given_objects(value: Any, components: tuple[str, ...]) -> Any:
-    """Replace the names of Python objects passed to the recipe by their index in `components`. Their generated names
-    use a process-wide counter, which would make the cache key unstable.
+    """Replace the names of Python objects passed to the recipe by their index in `components`.
+
+    Their generated names use a process-wide counter, which would make the cache key unstable.
     """
     if isinstance(value, Mapping):
         return {key: _renumber_given_objects(value[key], components) for key in value}

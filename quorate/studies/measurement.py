@@ -108,8 +108,9 @@ def _nan_to_none(value: float) -> float | None:
 
 @contextmanager
 def announce_failure(node: ProcessNode) -> Iterator[None]:
-    """If the block raises, report the failure in this rank's heartbeat, so that other ranks can name the failed
-    rank.
+    """If the block raises, report the failure in this rank's heartbeat.
+
+    This lets the other ranks name the failed rank.
     """
     try:
         yield

@@ -96,8 +96,9 @@ class _Recording:
         self._seen, self._in_folder = set[str](), Counter[str]()
 
     def add(self, path: str, is_written: bool = False) -> None:
-        """Record the digest of a file or environment variable that was read; skip written, library and ignored
-        files.
+        """Record the digest of a file or environment variable that was read.
+
+        Written files, library files and ignored files are skipped.
         """
         if path in self._seen or path.startswith(self.ignored):
             return

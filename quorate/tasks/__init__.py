@@ -176,9 +176,7 @@ class Task:
 
 
 def _require_same_order(train: Sequence[str] | None, test: Sequence[str] | None, kind: str = "test") -> None:
-    """Raise `DataError` if a column has a different position in the training data than in the test or validation
-    data.
-    """
+    """Raise `DataError` if a column's position in the test or validation data differs from the training data."""
     for place, name in enumerate(train or ()):
         if test is not None and name in test and test[place : place + 1] != [name]:
             raise DataError(

@@ -190,8 +190,9 @@ def unigram_baseline(train: Data, tokens: int, x: Tensor) -> Tensor:
 
 
 def loss(output: Tensor, y: Tensor) -> Tensor:
-    """Return the mean of the per-token losses (n, length) over all unmasked tokens of a batch, as `transformers`
-    does.
+    """Return the mean of the per-token losses (n, length) over all unmasked tokens of a batch.
+
+    `transformers` computes the mean in the same way.
     """
     full_sequences = ((y > 0).sum(dim=-1) / y.shape[-1]).sum()
     return _sum_per_position(output, y) / torch.where(full_sequences > 0, full_sequences, 1.0)

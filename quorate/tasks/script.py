@@ -123,8 +123,9 @@ def script(
 
 
 def training_on_import(path: Path) -> int | None:
-    """Return the line of the first top-level statement that calls `.backward()`, and so would train on import; or
-    None.
+    """Return the line of the first top-level statement that calls `.backward()`, or None.
+
+    Such a statement would train on import.
     """
     try:
         body = ast.parse(path.read_bytes()).body

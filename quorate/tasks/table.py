@@ -189,8 +189,9 @@ def shares(
     site: str,
     **others: Any,
 ) -> tuple[ByName[Column], str]:
-    """Return this site's predictor and target columns, on whose encoding a federation must agree, and the target's
-    name.
+    """Return this site's predictor and target columns, and the target's name.
+
+    A federation must agree on the encoding of these columns.
 
     They hold the rows that meet the recipe's conditions and have a target, including those that become test rows.
     """

@@ -115,8 +115,9 @@ class Attention(nn.Module):
 
 
 class FeedForward(nn.Module):
-    """A pre-norm residual MLP block with a hidden layer four times as wide, (n, length, width) -> (n, length,
-    width).
+    """A pre-norm residual MLP block with a hidden layer four times as wide.
+
+    It maps (n, length, width) to (n, length, width).
     """
 
     def __init__(self, width: int, dropout: float, scale: float) -> None:

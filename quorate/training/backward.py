@@ -127,9 +127,7 @@ class Backward:
 
     @property
     def sequential(self) -> str | None:
-        """The reason why a vectorised or hand-written backward pass would give another result; None if none is
-        known.
-        """
+        """Why a vectorised or hand-written backward pass would give another result; None if no reason is known."""
         if self._has_unused:
             return "some parameters get no gradient"
         if any(each._backward_hooks or each._post_accumulate_grad_hooks for each in self._parameters.values()):

@@ -84,8 +84,9 @@ class GatheredPart:
         of_later: Mapping[str, Tensor],
         batch: Batch,
     ) -> tuple[Activations | None, Tensor, dict[str, Tensor]]:
-        """Run the backward pass; return the input's gradient, the flat gradient (k,), and the tied parameters'
-        gradients.
+        """Run the backward pass.
+
+        Return the input's gradient, the flat gradient (k,), and the tied parameters' gradients.
 
         Args:
             derivative: the gradient of the loss with respect to the part's output; None for the last part.

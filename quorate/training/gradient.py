@@ -492,8 +492,9 @@ class Gradient:
     def _forward_backward(
         self, x: Any, y: Any, share: float, scale: float, weighting: Weighting | None
     ) -> tuple[float, list[Tensor]]:
-        """Run one forward and backward pass with a loss scale; return the loss and the unscaled gradients times
-        `share`.
+        """Run one forward and backward pass with a loss scale.
+
+        Return the loss, and the unscaled gradients times `share`.
         """
         with report_failure(), self.checkpoints.apply(weighting is not None) if self.checkpoints else nullcontext():
             loss = self._loss(x, y, weighting)
@@ -525,8 +526,9 @@ class Gradient:
         return self.buffer_factors(batch) if callable(self.buffer_factors) else self.buffer_factors
 
     def _buffer_changes(self, parameters: Tensor, batch: Batch) -> list[Tensor]:
-        """Return each buffer's old value minus its new value, flattened; an optimizer subtracts this change
-        unscaled.
+        """Return each buffer's old value minus its new value, flattened.
+
+        An optimizer subtracts this change unscaled.
         """
         if not self._buffers:
             return []

@@ -160,8 +160,9 @@ class LossWeights:
         self._warnings = set[str]()
 
     def fork(self) -> LossWeights:
-        """Return a copy with its own record of warnings, so that a trial doesn't suppress the run's one-time
-        warnings.
+        """Return a copy with its own record of warnings.
+
+        This keeps a trial from suppressing the run's one-time warnings.
         """
         forked = copy(self)
         forked.terms, forked.assumed, forked._warnings = self.terms, self.assumed, set()
@@ -185,8 +186,9 @@ class LossWeights:
 
     @cached_property
     def assumed(self) -> Normalizers | None:
-        """For data that is not in memory, the normalisers assumed for every batch if all sampled examples agree; else
-        None.
+        """The normalisers assumed for every batch of data that is not in memory.
+
+        The value is None for data in memory, or if the sampled examples don't all agree.
         """
         terms = self.terms
         if self._data.in_memory or not terms or not self._read or any(e.varies or e.count is None for e in terms):
@@ -245,8 +247,9 @@ class LossWeights:
             warnings.warn(QuorateWarning(text), stacklevel=2)
 
     def _observe(self) -> list[Term]:
-        """Find the loss's terms from two trial batches; return [] if they fail, as the first gradient reports the
-        error.
+        """Find the loss's terms from two trial batches.
+
+        If the trials fail, the result is [], since the first gradient reports the error.
         """
         for saves_memory in (True, False):  # a model may compute gradients in its forward pass
             try:

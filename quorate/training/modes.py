@@ -12,8 +12,9 @@ from quorate.tasks import Task
 
 
 def note_evaluation_mode(task: Task, model: nn.Module) -> Task:
-    """Return the task, with a note added if part of its model trains in evaluation mode, without dropout or batch
-    stats.
+    """Return the task, with a note added if part of its model trains in evaluation mode.
+
+    Such a part trains without dropout or batch statistics.
 
     Modules keep the mode in which they were created, since the user may want a frozen part in evaluation mode. But
     `from_pretrained` of transformers returns a whole model in that mode.

@@ -118,8 +118,9 @@ class Optimizer:
             raise RecipeError(f"optimizer `{self.name}` refuses its settings: {error}") from error
 
     def _known_valid(self) -> bool:
-        """Return whether the settings are known to be valid without a trial step, which loads torch's compiler (80
-        MB).
+        """Return whether the settings are known to be valid without a trial step.
+
+        A trial step loads torch's compiler (80 MB).
         """
         numbers = all(isinstance(value, int | float) and value >= 0 for value in self.settings.values())
         return numbers and self.plain is not None

@@ -58,8 +58,9 @@ class NoOptimizer(Optimizer):
 
 
 def refuse_steps(subject: str = "this") -> NoReturn:
-    """Raise a `RecipeError`: the feature needs local steps computed by Quorate, but the user's code trains the
-    model.
+    """Raise a `RecipeError` for a feature that needs local steps computed by Quorate.
+
+    Such a feature is unavailable because the user's code trains the model.
     """
     raise RecipeError(
         f"{subject} needs local steps that Quorate computes, but the task's own code trains the model",
@@ -182,8 +183,9 @@ class OwnCodeRunner:
         return loss
 
     def _read_parameters(self, model: nn.Module) -> Tensor:
-        """Validate a trained model copy, and flatten its parameters (d,) by name, as user code may have replaced
-        them.
+        """Validate a trained model copy, and flatten its parameters (d,).
+
+        They are looked up by name, as user code may have replaced them.
         """
         layout, original = self._gradient.layout, self._gradient.objective.model
         before, after = _name_tensors(original), _name_tensors(model)

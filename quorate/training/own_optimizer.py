@@ -75,8 +75,9 @@ class OwnOptimizer(Optimizer):
 
     @property
     def lr(self) -> float:
-        """The first group's learning rate; before the first `update`, it is read from an optimizer for a dummy linear
-        layer.
+        """The first group's learning rate.
+
+        Before the first `update`, it is read from an optimizer for a dummy linear layer.
         """
         if self._updates:
             return self._updates[0].first_lr
@@ -100,8 +101,9 @@ class OwnOptimizer(Optimizer):
 
     @cached_property
     def _updates(self) -> list[OwnUpdate]:
-        """A cache of the last `OwnUpdate`, if any: clients request it in each round, and it holds the schedule so
-        far.
+        """A cache of the last `OwnUpdate`, if any.
+
+        Clients request it in each round, and it holds the schedule so far.
         """
         return []
 
@@ -143,8 +145,9 @@ class OwnOptimizer(Optimizer):
         return optimizer, scheduler
 
     def _call(self, model: nn.Module, *, takes_parameters: bool) -> Any:
-        """Call the user's function with the model, or with its parameters if it expects those, like `lambda p:
-        SGD(p)`.
+        """Call the user's function with the model, or with its parameters if it expects those.
+
+        For example, `lambda p: SGD(p)` expects the parameters.
         """
         if takes_parameters:
             return self.make(list(model.parameters()), **self.settings)
@@ -210,8 +213,9 @@ class OwnUpdate(Update):
         return [_copy_all_group_settings(self._made[1])]
 
     def settings_at(self, steps: int) -> list[dict[str, Any]]:
-        """Return the settings of all parameter groups after `steps` optimizer steps, advancing the scheduler if
-        needed.
+        """Return the settings of all parameter groups after `steps` optimizer steps.
+
+        The scheduler is advanced if needed.
         """
         _, optimizer, scheduler = self._made
         number = steps // self.optimizer.scheduler_interval if scheduler is not None else 0

@@ -24,9 +24,7 @@ class PartyParts(dict[str, ModelPart]):
     """
 
     def concatenate_parameters(self, known: Mapping[str, Tensor]) -> Tensor:
-        """Concatenate the parts' parameters into those of the whole model (d,), with NaN for parts that are not
-        given.
-        """
+        """Concatenate the parts' parameters into those of the whole model (d,), with NaN for parts not given."""
         return torch.cat([known.get(name, torch.full_like(part.initial, nan)) for name, part in self.items()])
 
 

@@ -178,8 +178,9 @@ def _trace_fake(task: Task, model: nn.Module, data: Data, samples: int, run: _Ru
     read = min(samples, _READ_SAMPLES)
 
     def repeat(tensor: Tensor) -> Tensor:
-        """Expand a tensor of the sample batch to the full batch size, as a fake tensor if it is floating-point or
-        large.
+        """Expand a tensor of the sample batch to the full batch size.
+
+        The result is a fake tensor if it is floating-point or large.
         """
         if not tensor.dim() or len(tensor) != read:
             return tensor

@@ -29,8 +29,9 @@ class PreparedTask(Protocol):
 
     @property
     def ranks_overlap(self) -> bool:
-        """Whether some workers begin a step before others have finished the previous one, so that each counts its own
-        bytes.
+        """Whether some workers begin a step before others have finished the previous one.
+
+        In that case, each worker counts its own bytes.
         """
 
     def move_to(self, device: torch.device | str, *, model_only: bool = False) -> None:

@@ -144,9 +144,7 @@ class ModelPart:
             raise TaskError(f"the model failed on the test data: {describe_exception(error)}") from error
 
     def differentiable_outputs(self, parameters: Tensor, x: Any) -> Tensor:
-        """Return the output in evaluation mode, differentiable with respect to the parameters (k,) and input (n,
-        ...).
-        """
+        """Return the output in evaluation mode, differentiable in the parameters (k,) and the input (n, ...)."""
         self.gradient.objective.eval()
         views = {
             name: view.clone() for name, view in self._parameter_views(parameters).items()
@@ -189,8 +187,9 @@ class ModelPart:
         return gradient, None if done.x is None else found[-1]
 
     def loss_and_gradient(self, parameters: Tensor, x: Tensor, y: Tensor, batch: Batch) -> tuple[float, Tensor, Tensor]:
-        """Run the model's last part with the loss; return the loss, the parameters' gradient (k,) and the gradient of
-        x.
+        """Run the model's last part with the loss.
+
+        Return the loss, the parameters' gradient (k,) and the gradient of x.
 
         Raises:
             TaskError: if the loss is not finite, or a layer or the loss raises an exception.

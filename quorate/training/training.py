@@ -182,8 +182,9 @@ class Training:
         return found | list_averaged(objective.model, task)
 
     def _buffer_factor(self, batch: Batch) -> float:
-        """Return the factor for a batch's buffer changes that makes their weighted mean follow the [buffers]
-        setting.
+        """Return the factor for a batch's buffer changes.
+
+        The factor makes their weighted mean follow the [buffers] setting.
         """
         rule = self.task.buffers.name
         if rule != "first":
@@ -193,8 +194,9 @@ class Training:
 
     @property
     def replica_weights(self) -> Sequence[float] | None:
-        """The workers' weights for programs with diverging replicas; None if shard sizes differ by at most one
-        sample.
+        """The workers' weights for programs with diverging replicas.
+
+        The value is None if shard sizes differ by at most one sample.
         """
         return self.weights if max(self._sizes) - min(self._sizes) > 1 and not self.old_rules else None
 
@@ -215,9 +217,7 @@ class Training:
 
     @cached_property
     def smallest_batch(self) -> int:
-        """The smallest batch size with which the model can train: 2 for some models with batch normalisation, else
-        1.
-        """
+        """The smallest batch size the model can train with: 2 for some models with batch normalisation, else 1."""
         return smallest_batch(self.gradient.objective, self.train, self.rand.fold("buffers"))
 
     def initial(self) -> Tensor:

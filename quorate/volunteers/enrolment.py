@@ -172,8 +172,9 @@ class Enroller:
     def _other_volunteers_without(
         self, numbers: Collection[int], known: Volunteer | None, registry: Registry, contributed: Mapping[int, float]
     ) -> list[Volunteer]:
-        """Return the other volunteers without the reassigned `numbers`; drop any with no number, samples or
-        exclusion.
+        """Return the other volunteers without the reassigned `numbers`.
+
+        A volunteer with no number, samples or exclusion is dropped.
         """
         found, revoked, exclusions = list[Volunteer](), _revoked_numbers(registry), self._places.exclusions()
         for each in self.register.volunteers:

@@ -29,9 +29,7 @@ class VolunteerPlaces:
     fixed: bool = False
 
     def vacant(self) -> Sequence[int]:
-        """Return the numbers of clients that have been away for `hold` seconds, in the order in which to reassign
-        them.
-        """
+        """Return the numbers of clients that have been away for `hold` seconds, in reassignment order."""
         return () if self.fixed else self.on_loop(lambda: self.server.places.vacant(self.hold))
 
     def hand_over(self, registrations: Collection[int]) -> None:

@@ -38,7 +38,7 @@ def test_common_points_are_those_in_all_lists():
 
 
 def test_anything_else_than_points_of_the_curve_is_refused():
-    with pytest.raises(RunError, match="another party has sent data that are not encrypted keys"):
+    with pytest.raises(RunError, match="another party has sent data that are not encrypted row identifiers"):
         KeyEncryption().encrypt_again(torch.full((1, 32), 255, dtype=torch.uint8))
 
 

@@ -67,7 +67,7 @@ def test_missing_and_exchanged_checkpoints_are_named(proof, tmp_path):
     index = json.loads((tmp_path / "answer.json").read_text())
     del index["openings"]["2"]
     (tmp_path / "answer.json").write_text(json.dumps(index))
-    assert "has no opening of checkpoint 2" in str(
+    assert "has no Merkle path for checkpoint 2" in str(
         verify(proof.claim, ReceivedResponse(tmp_path, challenge), [2], loop(), nonce=NONCE)
     )
 

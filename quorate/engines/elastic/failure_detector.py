@@ -163,8 +163,9 @@ class FailureDetector:
         self._thread.join(timeout=3.0)
 
     def _run(self) -> None:
-        """Poll the store until closed, aborting communication calls that can't succeed; runs in the background
-        thread.
+        """Poll the store until closed, aborting communication calls that can't succeed.
+
+        This runs in the background thread.
         """
         stopping = False
         while not stopping:

@@ -193,9 +193,7 @@ class ElasticWorker:
             self._membership.close()
 
     def _run_epoch(self, program: Callable[[ElasticNode], Coroutine[Any, Any, Tensor]]) -> None:
-        """Join the next membership epoch, synchronise the state, and run the program until the epoch or the run
-        ends.
-        """
+        """Join the next membership epoch, synchronise state, and run the program until the epoch or run ends."""
         self._return_to_members()
         previous = self._view.epoch if self._view is not None else None
         epoch = self._membership.rendezvous(

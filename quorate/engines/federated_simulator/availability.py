@@ -90,9 +90,7 @@ class ClientAvailability:
         return list(compress(range(self._size), self._is_available))
 
     def next_arrival(self, now: float, busy: set[int]) -> float:
-        """Return the next time at which a client that is neither available nor busy now becomes available; inf for
-        never.
-        """
+        """Return when a client that is now neither available nor busy next becomes available; inf if never."""
         if self._presences is None and not self._absences:
             return inf
         self._update(now)

@@ -325,9 +325,7 @@ class FederationSimulator:
             self._clients.simulated_secrets.load(keys["clients"])
 
     def _discard_requests(self) -> None:
-        """Warn and discard the in-flight requests restored from a checkpoint that lacks their secure aggregation
-        keys.
-        """
+        """Warn and discard in-flight requests restored from a checkpoint without their secure aggregation keys."""
         requests = self._requests
         text = (
             "the checkpoint is from an earlier version, which did not save the keys of secure aggregation:"

@@ -84,9 +84,7 @@ class FlowerClient:
             return to_record(reply, store.content.read_bytes())
 
     def _get_or_compute_reply(self, header: TaskHeader, tensors: bytes, store: ClientStore) -> ReplyHeader:
-        """Return the stored reply if the request is a repeat; otherwise validate the request and compute a new
-        reply.
-        """
+        """Return the stored reply to a repeated request; otherwise validate the request and compute a reply."""
         stored = store.reply()
         if stored is not None and stored.id == header.id:
             return stored

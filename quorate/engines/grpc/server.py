@@ -406,8 +406,9 @@ class FederationServer(StoredRounds):
     # On the event loop.
 
     async def _wait(self, condition: Callable[[], bool], until: float) -> bool:
-        """Wait for a condition on the sessions; return False if `until` passes first, and raise if the run is
-        stopped.
+        """Wait for a condition on the sessions; return False if `until` passes first.
+
+        An error is raised if the run is stopped.
         """
         met = await wait_until(self.sessions, lambda: self._stop is not None or condition(), until - self.now())
         if self._stop is not None:

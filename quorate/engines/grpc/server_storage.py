@@ -520,8 +520,9 @@ class ServerStore:
         return self._key_by_client_number(self._flush_and_get_db().execute("SELECT client, id FROM last"))
 
     def mark_last(self, reply: StoredReply) -> None:
-        """Record a reply as its client's latest without storing it, so that the client is notified when the run
-        ends.
+        """Record a reply as its client's latest, without storing it.
+
+        This ensures that the client is notified when the run ends.
         """
         self._flush_and_get_db().execute("REPLACE INTO last VALUES (?, ?)", (reply.registration, reply.id))
 

@@ -180,8 +180,9 @@ class Servicer:
         return recipe_problem(hello, self._rules.configuration, self._rules.fingerprints)
 
     def _warn_about_code_differences(self, session: ClientSession, stream: ClientStream, hello: Hello) -> None:
-        """Warn if a client's base model is unchecked, or its task code differs from the server's; it may be
-        deliberate.
+        """Warn if a client's base model is unchecked, or its task code differs from the server's.
+
+        This is only a warning, since it may be deliberate.
         """
         if is_base_unchecked(hello.facts, self._rules.fingerprints):
             self._sessions.report_problem(session, "may have another base model", UNCHECKED_BASE)
@@ -194,8 +195,9 @@ class Servicer:
             stream.send(RequestState(id=NO_REQUEST, state="dropped", why=why[:500]))
 
     def _resume(self, session: ClientSession, stream: ClientStream, ready: Ready) -> None:
-        """Reconcile a reconnected client: settle or reopen its earlier request, and resend a pending one that it
-        lacks.
+        """Reconcile a reconnected client.
+
+        Its earlier request is settled or reopened, and a pending request that it lacks is sent again.
         """
         session.working_on, stream.cached, request = None, set(ready.held), session.request
         if ready.busy is not None and ready.busy == session.last_accepted:

@@ -191,9 +191,7 @@ class ClientSessions:
         return any(client.request is not None and not client.request.replied for client in self.clients)
 
     def available(self, clients: Sequence[int], broadcast: Broadcast) -> list[int]:
-        """Return the clients that have no pending request, or still owe a reply to this same one after a server
-        restart.
-        """
+        """Return the clients with no pending request, or that still owe this one a reply after a server restart."""
         requests, id = {client: self.clients[client].request for client in clients}, broadcast.header.id
         for request in requests.values():
             if request is not None and request.id == id:

@@ -89,8 +89,9 @@ class ClientStream:
         return sum(received.values())
 
     def _missing_chunk_sizes(self, id: str, numbers: Sequence[int]) -> dict[str, int]:
-        """Return the sizes, by SHA-256, of the indexed chunks that the client lacks; {} if `id` is not the current
-        request.
+        """Return the sizes, by SHA-256, of the indexed chunks that the client lacks.
+
+        The result is {} if `id` is not the current request.
         """
         if self._broadcast is None or self._broadcast.header.id != id:
             return {}

@@ -177,8 +177,9 @@ class Host:
         return RunError(f"`{self.name}` can't be used: {said[:300]}", self._hint)
 
     def request(self, reply: Sequence[str], timeout: float | None, **request: Any) -> dict[str, Any]:
-        """Send a request, and return the next message that has one of the keys in `reply`; raises like
-        `read_message`.
+        """Send a request, and return the next message that has one of the keys in `reply`.
+
+        It raises the same errors as `read_message`.
         """
         self.send_request(**request)
         while not (found := self.read_message(timeout)).keys() & reply:

@@ -38,8 +38,9 @@ class KeptRun:
         """The run's folder, as `quorate.runs.run_folder` describes it."""
 
     def describe(self) -> dict[str, Any]:
-        """Return the run's folder and state, and the names of all kept runs; see `open` in
-        `quorate.engines.hosts.remote`.
+        """Describe the run; see `open` in `quorate.engines.hosts.remote`.
+
+        The result holds the run's folder and state, and the names of all kept runs.
 
         Raises:
             OSError: if this machine can't store runs.

@@ -53,8 +53,9 @@ class Relay:
         threading.Thread(target=_accept, args=(listening, answer), daemon=True).start()
 
     def _handle_connection(self, connection: socket.socket) -> None:
-        """Check the token in a connection's first line, then forward the connection or open a local port, as
-        requested.
+        """Check the token in a connection's first line, then serve its request.
+
+        The request is either to forward the connection or to open a local port.
         """
         connection.settimeout(_TIMEOUT)
         asked = json.loads(_receive_line(connection))

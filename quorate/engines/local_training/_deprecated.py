@@ -40,8 +40,9 @@ class ConvNet:
     def train(
         self, work: LocalWork, rule: UpdateRule, data: Data, batched_loss: BatchedLoss
     ) -> tuple[Tensor, list[float]]:
-        """Run a client's local steps; return its parameters (d,) and the losses, stopping at the first non-finite
-        loss.
+        """Run a client's local steps, and return its parameters (d,) and the losses.
+
+        Training stops at the first non-finite loss.
         """
         flat, history = work.start.clone(), list[float]()
         for batch in work.batches:

@@ -61,9 +61,7 @@ class CompiledModel:
         return max(1, min(_MOST_CLIENTS, _CACHED // max(entries, 1)))
 
     def can_split(self, sizes: Sequence[int]) -> bool:
-        """Return whether splitting a chunk gives bit-identical results, which holds unless the low-rank form is
-        used.
-        """
+        """Return whether splitting a chunk gives bit-identical results: true unless the low-rank form is used."""
         return not is_low_rank(self.model, len(sizes) * max(sizes))
 
     @torch.no_grad()

@@ -103,8 +103,9 @@ class FusedMlp:
         return rows, gram
 
     def _step(self, z: Tensor, step: int, losses: StepLosses) -> Tensor:
-        """Finish a step from the first layer's outputs: update the other layers, and return the gradient of these
-        outputs.
+        """Finish a step from the first layer's outputs, and return the gradient of these outputs.
+
+        The step updates the other layers.
         """
         layers, m = self._mlp.layers, z.shape[0]
         activations = [Activation(layers[0].activations, z)]

@@ -154,8 +154,9 @@ class LoopCheckpoints:
         }
 
     def _capture(self, loop: OptimizerLoop, with_optimizer: bool) -> State:
-        """Return a snapshot of this process's state for one loop, including the model tensors that may differ by
-        worker.
+        """Return a snapshot of this process's state for one loop.
+
+        It includes the model tensors that may differ between workers.
         """
         reshard(self._model.module)
         are_equal = self._has_ended or (loop.name == "synchronous_sgd" and not self._model.is_sharded)

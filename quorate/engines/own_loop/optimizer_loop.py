@@ -236,8 +236,9 @@ class OptimizerLoop:
         return parameter.grad is not None and self._placeholders.get(id(parameter)) is parameter.grad
 
     def _remove_placeholders(self) -> None:
-        """Remove the zero placeholder gradients of parameters that no worker has used, unless the loop modified
-        them.
+        """Remove the zero placeholder gradients of parameters that no worker has used.
+
+        Placeholders that the loop has modified are kept.
         """
         if self._placeholders:
             for parameter in filter(self._has_placeholder, self._parameters):

@@ -156,8 +156,9 @@ class Overlap:
             handle.remove()
 
     def _make_gradient_hook(self, bucket: Bucket, position: int) -> Callable[[Tensor], None]:
-        """Return the hook that copies a parameter's gradient into its bucket, and starts the exchange once it is
-        full.
+        """Return the hook that copies a parameter's gradient into its bucket.
+
+        The hook starts the exchange once the bucket is full.
         """
         view = bucket.views[position]
 
@@ -370,8 +371,9 @@ def join_state(state: State, layout: Layout, pieces: Mapping[str, Tensor], *, co
 
 
 def _unsplit_key(path: str, layout: Layout) -> str:
-    """Return the key for a codec state tensor that is saved whole, named after the bucket's first and last
-    parameter.
+    """Return the key for a codec state tensor that is saved whole.
+
+    The key is named after the bucket's first and last parameter.
     """
     return f"{path}/{layout.places[0][0]}..{layout.places[-1][0]}"
 

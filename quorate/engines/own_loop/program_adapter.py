@@ -106,8 +106,9 @@ class LoopNode:
         initial, saved = self._training.initial(), self.state
 
         def copy_unless_donated(tensor: Tensor) -> Tensor:
-            """Copy a tensor to the parameters' device; the initial parameters are passed on uncopied once, if
-            donated.
+            """Copy a tensor to the parameters' device.
+
+            If the initial parameters are donated, they are passed on once without a copy.
             """
             if tensor is initial and self._donates:
                 self._donates = False

@@ -109,8 +109,9 @@ class _SplitLoader:
             yield each
 
     def _draw_batches(self, node: ProcessNode) -> tuple[int, list[list[Any]]]:
-        """Return the seed for the loader's workers and each batch's sample indices for the next epoch, equal on all
-        ranks.
+        """Return the seed for the loader's workers and each batch's sample indices for the next epoch.
+
+        The result is the same on all ranks.
         """
         loader = self._loader
         assert loader.batch_sampler is not None

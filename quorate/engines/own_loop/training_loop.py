@@ -225,9 +225,7 @@ class DistributedLoop:
             self._cleanup.enter_context(silence_ddp(wrapper))
 
     def _prepare_exchange(self, loop: OptimizerLoop) -> None:
-        """Run the checks before a gradient exchange, and restart the program if new parameters have become
-        trainable.
-        """
+        """Run the checks before a gradient exchange; restart the program if new parameters became trainable."""
         if self._model.shows_average:
             raise QuorateError(
                 "the loop has made a step within `loop.averaged()` or `loop.checkpoint()`, which would be undone",

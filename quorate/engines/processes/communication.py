@@ -409,17 +409,16 @@ class Communication:
         return GpuCollective(work, partial(self._worker.require_running, self._members))
 
     def _as_sent_to_peers(self, message: Message, like: Message | None) -> Ragged | None:
-        """Convert a message for an all-gather over point-to-point connections; None if the process group must carry
-        it.
-        """
+        """Convert a message for a point-to-point all-gather; None if the process group must carry it."""
         if isinstance(message, Ragged):
             return message
         connected = like is not None and self.supports_point_to_point and self.size <= MAX_FULL_MESH
         return as_ragged(message) if connected else None
 
     def _gather_from_peers(self, message: Ragged, like: Message | None) -> Work[list[Message]]:
-        """All-gather by sending to every other rank directly; gathers complete in the order in which they were
-        started.
+        """All-gather by sending to every other rank directly.
+
+        Gathers complete in the order in which they were started.
         """
         device, others = message[0].device, [rank for rank in range(self.size) if rank != self.rank]
         expected = like if like is not None else Ragged(tensor[:0] for tensor in message)

@@ -177,8 +177,9 @@ class CoroutineThreads:
             lock.acquire()
 
     def defer(self, run: Callable[[], T]) -> Work[T]:
-        """Queue a computation, to run in order when its result is awaited, or before this coroutine waits for
-        anything.
+        """Queue a computation to run later, in order.
+
+        It runs when its result is awaited, or before this coroutine waits for anything.
         """
         queue = self._deferred.queue
 

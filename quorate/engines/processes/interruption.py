@@ -57,8 +57,9 @@ def _watch(reading: socket.socket, signals: Collection[int], ended: threading.Ev
 
 
 def _is_deferred(number: int) -> bool:
-    """Return whether a signal is deferred until the next checkpoint; a further signal follows if that takes too
-    long.
+    """Return whether a signal is deferred until the next checkpoint.
+
+    A further signal follows if that takes too long.
     """
     signals = stop_signals.current(any_thread=True)
     if signals is None or not signals.deferred or signals.interrupted:

@@ -135,8 +135,9 @@ class Mailbox:
             return {(tag, signature): like for (peer, tag, signature), like in known if peer in (None, src)}
 
     def template(self, src: int, tag: int, signature: int, rows: Sequence[int] = ()) -> Message | None:
-        """Mark a message as arriving, and return its template if the program expects one with this signature and
-        `rows`.
+        """Mark a message as arriving, and return its template if it is expected.
+
+        The program must expect a message with this signature and `rows`.
 
         Returns None if the message is unexpected, or is queued behind an unexpected message with the same tag.
         """

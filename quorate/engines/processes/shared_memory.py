@@ -137,8 +137,9 @@ class SharedMemory:
             self._send(rank, _MESSAGE.pack(kind, number, buffer, size))
 
     def _send(self, rank: int, message: bytes, file: int | None = None) -> None:
-        """Send a rank a control message, and optionally a file descriptor; failing to reach a live rank aborts all
-        sums.
+        """Send a rank a control message, and optionally a file descriptor.
+
+        A failure to reach a live rank aborts all sums.
         """
         try:
             if file is None:

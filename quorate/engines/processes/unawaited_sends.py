@@ -80,8 +80,9 @@ class UnawaitedSends:
         self._sends.put((works, content, check))
 
     def release(self) -> None:
-        """Start the thread that waits for queued sends and frees their memory, if there are any and it is not
-        running.
+        """Start the thread that waits for queued sends and frees their memory.
+
+        It is started only if there are queued sends and it is not already running.
         """
         if self.thread is None and not self._sends.empty():
             self.thread = threading.Thread(target=self._run, name="quorate-unawaited-sends", daemon=True)

@@ -98,8 +98,9 @@ class AliasingChecker:
                 )
 
     def _poison(self, rank: int, tensor: Tensor) -> None:
-        """Overwrite a donated tensor with NaN (0 if not floating-point), so that any later use shows, and stop watching
-        it.
+        """Overwrite a donated tensor with NaN, so that any later use shows, and stop watching it.
+
+        A tensor that is not floating-point is overwritten with 0.
         """
         tensor.fill_(float("nan") if tensor.is_floating_point() else 0)
         received = self._received.get(rank)

@@ -66,8 +66,9 @@ class Batching:
         return results
 
     def _batch_key(self, request: Request) -> tuple[Any, ...] | None:
-        """Return a key, starting with the kind, that is equal for requests that can be batched; None if it runs
-        alone.
+        """Return a key that is equal for requests that can be batched; None if the request runs alone.
+
+        The key starts with the request's kind.
         """
         function, args = request.function, request.args
         if isinstance(function, Update) and request.donate:
@@ -132,8 +133,9 @@ def _run_once(request: Request, known: dict[tuple[Any, ...], Any]) -> Any:
 
 
 def _run(request: Request) -> Any:
-    """Run one request, on copies of its arguments if they are donated; return a `QuorateError` instead of raising
-    it.
+    """Run one request, on copies of its arguments if they are donated.
+
+    A `QuorateError` is returned instead of raised.
     """
     args = [_copy(arg) for arg in request.args] if request.donate else request.args
     try:

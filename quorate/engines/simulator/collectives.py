@@ -70,8 +70,9 @@ class CollectiveScheduler:
         self._under_way, self._under_way_since = 0, 0.0
 
     def missing(self, future: Future[Any]) -> list[int]:
-        """Return the ranks that have yet to call the collective that `future` waits for; [] if it is another
-        group's.
+        """Return the ranks that have yet to call the collective that `future` waits for.
+
+        The result is [] if the collective belongs to another group.
         """
         futures = next((each.futures for each in self._pending.values() if future in each.futures), [])
         return [rank for rank, each in zip(self._ranks, futures, strict=False) if each is None]

@@ -74,8 +74,9 @@ class EventLoop:
         self._events: dict[float, list[tuple[Callable[[Any], None], Any]]] = {}
 
     def at(self, time: float, callback: Callable[[Any], None], argument: Any = None) -> None:
-        """Schedule a callback at a virtual time; events at the same time run in the order in which they were
-        scheduled.
+        """Schedule a callback at a virtual time.
+
+        Events at the same time run in the order in which they were scheduled.
         """
         events = self._events.get(time)
         if events is None:

@@ -366,8 +366,9 @@ class Network:
         places = {port: place for place, port in enumerate(unfixed)}
 
         def fair_share(port: Port) -> float:
-            """Return the rate of each unfixed flow if they and the collectives split a port's remaining capacity
-            equally.
+            """Return each unfixed flow's rate under an equal split of a port's remaining capacity.
+
+            The capacity is split among the unfixed flows and the collectives.
             """
             numbers = unfixed[port]
             if not numbers or left[port] == inf:

@@ -90,9 +90,7 @@ class MessageRouter:
         self.count_sends(src, 1)
 
         def on_transferred() -> None:
-            """Complete the send, schedule the message's arrival after the latency, and start the next queued
-            transfer.
-            """
+            """Complete the send, schedule the arrival after the latency, and start the next queued transfer."""
             queue = self._queues[channel]
             queue.popleft()
             self.count_sends(src, -1)

@@ -165,8 +165,9 @@ def _describe_wait(simulator: Simulator, task: Task) -> str:
 
 
 def _missing_ranks(simulator: Simulator, future: Future[Any]) -> tuple[list[int], tuple[int, ...] | None]:
-    """Return the ranks that have yet to call the collective that `future` waits for, and its group (None: all
-    ranks).
+    """Return the ranks that have yet to call the collective that `future` waits for, and its group.
+
+    A group of None means all ranks.
     """
     for ranks, group in simulator.environment.groups.items():
         if missing := group.collectives.missing(future):

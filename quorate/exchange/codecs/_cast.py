@@ -59,8 +59,9 @@ class Cast(Plain):
             total[place].add_(head[place], alpha=share)
 
     def max_summable(self, workers: int) -> float:
-        """Return the largest value that `workers` workers can sum in this dtype without overflow, allowing for
-        rounding.
+        """Return the largest value that `workers` workers can sum in this dtype without overflow.
+
+        The value allows for rounding.
         """
         numbers = torch.finfo(self.dtype)
         return float(numbers.max / (workers * (1 + numbers.eps / 2) ** workers))

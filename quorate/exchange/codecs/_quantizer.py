@@ -132,8 +132,9 @@ class Quantizer(Plain, ABC):
         return (*self._encode(x, at, take=False), state)
 
     def take(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        """Quantise all blocks, and leave the residual in x by subtracting each decoded chunk while it is in the
-        cache.
+        """Quantise all blocks, and leave the residual in x.
+
+        Each decoded chunk is subtracted while it is in the cache.
         """
         return (*self._encode(x, at, take=True), state)
 
@@ -180,8 +181,9 @@ class Quantizer(Plain, ABC):
                 piece.add_(decoded, alpha=share)
 
     def _fold_weight_into_scales(self, numbers: Tensor, share: float) -> Tensor | None:
-        """Return block parameters that make a message decode to exactly `share` times its values; None if
-        impossible.
+        """Return block parameters that make a message decode to exactly `share` times its values.
+
+        The result is None if that is impossible.
         """
         return None
 
@@ -269,8 +271,9 @@ class UniformQuantizer(Quantizer):
         return self.most.bit_length() + 1
 
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:
-        """Round each entry to a multiple of its block's step: the nearest one, or stochastically to a neighbouring
-        one.
+        """Round each entry to a multiple of its block's step.
+
+        Rounding is either to the nearest multiple, or stochastically to a neighbouring one.
         """
         kind = anatomy(rows.dtype)
         edge = self.most * (1 - 4 * torch.finfo(rows.dtype).eps)  # no random number rounds it above `most`
@@ -293,9 +296,7 @@ class UniformQuantizer(Quantizer):
         out.copy_(codes.view(torch.int8)).mul_(numbers)  # a product of two dtypes would allocate a converted copy
 
     def _fold_weight_into_scales(self, numbers: Tensor, share: float) -> Tensor | None:
-        """Multiply the blocks' steps by `share` if it is a power of two and no step is rounded; otherwise return
-        None.
-        """
+        """Multiply the blocks' steps by `share` if it is a power of two and no step is rounded; else None."""
         if frexp(share)[0] != 0.5 or share > 1:
             return None
         weighted = numbers * share

@@ -131,8 +131,9 @@ class ErrorFeedback:
         return self.codec.alone
 
     def bound(self, d: int) -> float:
-        """Return the wrapped codec's first-step bound b; if its messages are scaled, b / (1 + b), or 1 if it is
-        biased.
+        """Return the wrapped codec's first-step bound b, adjusted if its messages are scaled.
+
+        With scaled messages, the result is b / (1 + b), or 1 if the codec is biased.
         """
         codec = self._codec_at_step(0)
         bound, scale = codec.bound(d), _contraction_scale(codec, d)

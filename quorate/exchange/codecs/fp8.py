@@ -33,9 +33,7 @@ class Fp8(Quantizer):
         return 8
 
     def bound(self, d: int) -> float:
-        """Return the error bound: (1/17)^2 for values with four significant bits, plus the error of subnormal
-        values.
-        """
+        """Return the error bound: (1/17)^2 for values with four significant bits, plus the subnormals' error."""
         return (1 / 17) ** 2 + max(0, min(self.block, d) - 1) * (_SUBNORMAL / _LARGEST) ** 2 if d else 0.0
 
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:

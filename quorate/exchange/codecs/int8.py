@@ -67,8 +67,9 @@ class Int8(UniformQuantizer):
     def take_sum(
         self, residual: Tensor, update: Tensor, at: StepContext, require_finite: Callable[[Tensor], None]
     ) -> tuple[Tensor, Side, bool] | None:
-        """Add the update to the residual, quantise, and subtract the result, one cached chunk at a time; see
-        `SumTaker`.
+        """Add the update to the residual, quantise, and subtract the result; see `SumTaker`.
+
+        The work is done one cached chunk at a time.
         """
         if self.stochastic:
             return None

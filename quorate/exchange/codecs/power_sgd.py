@@ -212,8 +212,9 @@ class _LaidOut(PowerSgd):
         return repr(PowerSgd(*self._settings))
 
     def plan(self, d: int) -> _Plan:
-        """Plan to factorise each parameter as a matrix (first dimension, all others), if the update covers the
-        layout.
+        """Plan to factorise each parameter as a matrix, if the update covers the layout.
+
+        The matrix has the shape (first dimension, all other dimensions).
         """
         return self._of_layout if d == self.layout.numel else super().plan(d)
 

@@ -55,8 +55,9 @@ class Qsgd(UniformQuantizer):
         return min(length / (4 * self.levels**2), sqrt(length) / self.levels)
 
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
-        """Return each bucket's Euclidean norm; entries are first divided by the largest, so that squares don't
-        overflow.
+        """Return each bucket's Euclidean norm.
+
+        Entries are first divided by the largest, so that their squares don't overflow.
         """
         most = largest(rows, spare).clamp_min_(torch.finfo(rows.dtype).tiny)
         torch.mul(rows, most.reciprocal(), out=spare)

@@ -58,8 +58,9 @@ class SampledK(Sparsifier):
     def take_sum(
         self, residual: Tensor, update: Tensor, at: StepContext, require_finite: Callable[[Tensor], None]
     ) -> tuple[Tensor, Side, bool] | None:
-        """Add the update to the residual, select entries and clear the update, one cached chunk at a time; see
-        `SumTaker`.
+        """Add the update to the residual, select entries and clear the update; see `SumTaker`.
+
+        The work is done one cached chunk at a time.
         """
         sample = self._sample(residual, at)
         rank = self._threshold_rank(len(sample), len(residual))

@@ -70,8 +70,9 @@ def locate_errors(
     known: dict[tuple[int, ...], tuple[Tensor, Tensor, Tensor]] = {}
 
     def measure_subset(kept: list[int]) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the kept results' syndrome power and squared norms, and the other results' error norms, in one
-        pass.
+        """Return the kept results' syndrome power and squared norms, and the other results' error norms.
+
+        All are computed in one pass.
         """
         if tuple(kept) not in known:
             others = [place for place in finite if place not in kept]

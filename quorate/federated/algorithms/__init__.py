@@ -86,8 +86,9 @@ class Algorithm(Protocol):
         """Return template tensors that have the shapes and dtypes of the clients' updates, by name."""
 
     def tells(self) -> Sequence[str]:
-        """Return the names of extra scalars that each reply must contain; their values must be finite and
-        non-negative.
+        """Return the names of extra scalars that each reply must contain.
+
+        Their values must be finite and non-negative.
         """
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:

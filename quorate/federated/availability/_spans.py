@@ -61,8 +61,9 @@ class Spans:
         return self._boundary_time(self._ends, place, -inf)
 
     def _boundary_time(self, times: list[float], place: int, beyond: float) -> float:
-        """Return entry `place` of the periodically repeated `times`; without a period, `beyond` if it is out of
-        range.
+        """Return entry `place` of the periodically repeated `times`.
+
+        Without a period, the result is `beyond` if `place` is out of range.
         """
         turn, index = divmod(place, len(times))
         if self._period == inf:

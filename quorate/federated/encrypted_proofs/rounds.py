@@ -141,9 +141,7 @@ class ProvenRounds(SecureRounds):
         return super().request(request, clients)
 
     def admit(self, reply: Reply) -> str | None:
-        """Return why a well-formed reply can't be accepted; otherwise store the client's first rows, and return
-        None.
-        """
+        """Return why a well-formed reply can't be accepted, or store the client's first rows and return None."""
         if self._keys_message is None or reply.round != self._round_request.round:
             return "it answers no request of the current round"
         signed, update, witness, rows = reply.message(NAME)

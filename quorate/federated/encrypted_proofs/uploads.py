@@ -81,9 +81,7 @@ class ProvenUpdates(ProtectedUpdates):
         return count_blocks(self.network.size + 1)  # the loss follows the parameters
 
     def make_statement(self, local: Local, parameters: Tensor, weight: float) -> Statement:
-        """Build the statement that a client must prove, given its starting parameters (d,) and its weight in the
-        sum.
-        """
+        """Build the statement a client must prove, given its starting parameters (d,) and weight in the sum."""
         return make_statement(self.network, self.algorithm, local, parameters, weight, self.settings.value_range)
 
     @cached_property
@@ -215,8 +213,9 @@ def digest_upload(update: Tensor, witness: Tensor, rows: Tensor) -> tuple[bytes,
 
 
 def _commit_to_rows(table: Tensor, own: Participant) -> None:
-    """Store the digest of a client's rows on first use; raise `Refused` if they change, which would look like
-    forgery.
+    """Store the digest of a client's rows on first use, and raise `Refused` if they change.
+
+    A change would look like forgery.
     """
     digest, known = compute_digest(table), own.vault.read(_TABLE)
     if known is None:

@@ -135,9 +135,7 @@ class Format:
 
     @property
     def words(self) -> Words:
-        """An integer template of a site's part of the sum: the digits of all elements, and a 1 that counts the
-        sites.
-        """
+        """An integer template of a site's part of the sum: all elements' digits, and a 1 to count the sites."""
         return (torch.empty(self._encoding.words * self.summed_count + 1, dtype=torch.int32),)
 
     def describe_request(self) -> Mapping[str, Message]:

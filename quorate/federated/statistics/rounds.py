@@ -229,8 +229,9 @@ class StatisticsRounds:
             await self._server.arrivals(until)
 
     def _freeze_sites(self) -> None:
-        """Freeze the set of sites before the first sum is revealed, since sums over different sets would expose a
-        site.
+        """Freeze the set of sites before the first sum is revealed.
+
+        Sums over different sets would expose a site.
         """
         if self._is_fixed:
             return

@@ -80,9 +80,7 @@ class Budget:
         self.ledger.charge(self.run, round, draw, charges, check)
 
     def _check(self, round: int, unit: Unit, before: Mapping[str, Mapping[Release, float]]) -> None:
-        """Raise `BudgetSpent` if a new charge takes a client above `max_epsilon`; otherwise cache how much more
-        fits.
-        """
+        """Raise `BudgetSpent` if a new charge takes a client above `max_epsilon`; else cache how much more fits."""
         assert self.max_epsilon is not None
         possible = self._possible.get(unit, {})
         after = {client: self.ledger.spent_releases(client, unit) for client in before}

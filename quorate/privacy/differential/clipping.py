@@ -33,8 +33,7 @@ def clip_factor(norm: float, clip_norm: float) -> float:
 
 @dataclass(frozen=True)
 class AdaptiveClipping:
-    """Moves the clipping norm towards a quantile of the norms, using a noisy count of the updates that were not
-    clipped.
+    """Moves the clipping norm towards a quantile of the norms, using a noisy count of the unclipped updates.
 
     The count is private too, and uses a part of the privacy budget: the sum of the updates gets `sum_multiplier`, a
     little more than `noise_multiplier`, and both together cost as much as the sum alone with `noise_multiplier`.

@@ -50,8 +50,9 @@ class ExampleLoss(CallMode):
         return function(*args, **named)
 
     def _compute_cross_entropy(self, function: Callable[..., Tensor], options: dict[str, Any]) -> Tensor:
-        """Compute one example's cross-entropy with a data-independent normaliser; record its weight and clip
-        fraction.
+        """Compute one example's cross-entropy with a data-independent normaliser.
+
+        The example's weight and clip fraction are recorded.
         """
         target, weight = options["target"], options.get("weight")
         total = function(**options | {"size_average": None, "reduce": None, "reduction": "sum"})
@@ -72,8 +73,9 @@ class ExampleLoss(CallMode):
         return loss
 
     def summarize(self, loss: Tensor) -> Tensor:
-        """Return (3,): the loss, its weight in the recorded mean, and the example's fraction of `clip_norm`, in [0,
-        1].
+        """Return (3,): the loss, its weight in the recorded mean, and the example's fraction of `clip_norm`.
+
+        The fraction is in [0, 1].
         """
         if not self._weights:
             return torch.stack([loss.detach(), loss.new_ones(()), loss.new_ones(())])

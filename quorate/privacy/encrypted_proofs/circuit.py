@@ -134,8 +134,9 @@ class Circuit:
         return quotient
 
     def require_nonnegative(self, expression: Tensor) -> None:
-        """Require each entry to be non-negative, by writing it as a square. The verifier checks that variables are
-        real.
+        """Require each entry to be non-negative, by writing it as a square.
+
+        The verifier checks that variables are real.
         """
         root = expression.detach().clamp_min(0).sqrt()
         left, right, square = self._allocate(root, root)

@@ -148,8 +148,9 @@ def _collect_factors(circuit: Circuit) -> tuple[Tensor, Tensor]:
 
 
 def _estimate_noise(circuit: Circuit) -> float:
-    """Estimate the standard deviation of an honest check's result, without the tests of unused slots and imaginary
-    parts.
+    """Estimate the standard deviation of an honest check's result.
+
+    The estimate leaves out the tests of unused slots and imaginary parts.
 
     It comes from each value's encryption noise times the check's derivative with respect to it, and from the rounding
     of each product's coefficient times that product.

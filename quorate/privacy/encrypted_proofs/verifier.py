@@ -154,9 +154,7 @@ def _draw_coefficients(statement: Statement) -> _Coefficients:
 
 
 def _cover_slots(coefficients: Tensor) -> Tensor:
-    """Pad coefficients to complex blocks with random values, so that unused slots and imaginary parts are tested
-    too.
-    """
+    """Pad coefficients to complex blocks with random values, to test unused slots and imaginary parts too."""
     real = torch.cat([coefficients, draw_secret_normal((-len(coefficients) % SLOTS,))]).view(-1, SLOTS)
     return torch.complex(real, draw_secret_normal(tuple(real.shape)))
 

@@ -120,8 +120,9 @@ class Calls:
         return self._context.Compress(self._context.Encrypt(key, self._context.MakePackedPlaintext(integers)), TOWERS)
 
     def keys(self, previous: bytes) -> tuple[bytes, ...]:
-        """Generate a secret key; return the extended joint public key and that key. `previous` is empty for the
-        first.
+        """Generate a secret key, and return the extended joint public key and the secret key.
+
+        `previous` is empty for the first key.
         """
         if previous:
             new = self._context.MultipartyKeyGen(self._public.restore(previous), False, False)

@@ -78,8 +78,9 @@ class Scheme:
         return result
 
     def total(self, count: int, shape: tuple[int, ...] = CIPHERTEXT) -> Total:
-        """Return an empty running sum of `count` ciphertexts, or, with the shape `PART`, of their second
-        polynomials.
+        """Return an empty running sum of `count` ciphertexts.
+
+        With the shape `PART`, it is a sum of their second polynomials.
         """
         return Total(self._call, count, shape)
 

@@ -196,8 +196,9 @@ def _attack_inputs(target: _Target, x: Tensor, y: Tensor) -> Iterator[Finding]:
 
 
 def _first_linear(target: _Target, x: Tensor) -> tuple[str, str, bool] | None:
-    """Find the first visible linear layer with a bias and one input row per sample. Return the names of its weight and
-    bias and whether its input is the raw sample, or None.
+    """Find the first visible linear layer with a bias and one input row per sample.
+
+    Return the names of its weight and bias and whether its input is the raw sample, or None if there is no such layer.
     """
     for call in target.model.calls(nn.Linear, x):
         if call.bias is not None and call.given.dim() == 2 and len(call.given) == 1 and target.sees(call.weight):
@@ -208,8 +209,9 @@ def _first_linear(target: _Target, x: Tensor) -> tuple[str, str, bool] | None:
 def _recover_in_closed_form(
     target: _Target, prior: Prior, count: int, weight: str, bias: str, direct: bool
 ) -> tuple[str, Tensor]:
-    """Recover samples from a linear layer's gradient, inverting earlier layers if needed; also return the attack's
-    name.
+    """Recover samples from a linear layer's gradient, inverting earlier layers if needed.
+
+    The attack's name is also returned.
     """
     gradients = target.gradient(weight), target.gradient(bias)
     if direct:

@@ -245,8 +245,9 @@ def _convert_module(module: nn.Module, name: str, owner: bool) -> list[Plain]:
 
 
 def _is_plain(module: nn.Conv2d | nn.MaxPool2d | nn.AvgPool2d) -> bool:
-    """Return whether a convolution or pool has no dilation, groups or ceil mode, and no padding but a convolution's
-    zeros.
+    """Return whether a convolution or pool has no dilation, groups, ceil mode or padding.
+
+    As an exception, a convolution may pad with zeros.
     """
     if isinstance(module, nn.Conv2d):
         numeric = not isinstance(module.padding, str) and module.padding_mode == "zeros"

@@ -135,8 +135,9 @@ def open_sum(request: Mapping[str, Message], threshold: int, scheme: Scheme, own
 
 
 def required_checkers(holders: int, threshold: int) -> int:
-    """Return how many holders must verify each ciphertext: 2 t - n, as that many could get two sums decrypted
-    anyway.
+    """Return how many holders must verify each ciphertext: 2 t - n.
+
+    That many holders could get two sums decrypted anyway.
     """
     return 2 * threshold - holders
 

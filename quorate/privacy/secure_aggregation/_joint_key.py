@@ -125,8 +125,9 @@ def _require_links(holders: Holders, links: Sequence[bytes], count: int, key: Te
 
 
 def make_card(own: Participant) -> Mapping[str, Message]:
-    """Create and store a key pair for a new set-up, and return the holder's card: its identity and signed public
-    key.
+    """Create and store a key pair for a new set-up, and return the holder's card.
+
+    The card contains the holder's identity and signed public key.
     """
     unsealer = Unsealer(own.random(KEY_BYTES))
     own.vault.write("homomorphic unsealer", unsealer.private)

@@ -38,8 +38,9 @@ class Keys:
         return LABEL + b"keys" + struct.pack("<IQ", number, round) + self.share + self.mask
 
     def survivors_payload(self, stages: bytes) -> bytes:
-        """Return the bytes that a client signs to confirm the survivors; they include its keys, new for each
-        attempt.
+        """Return the bytes that a client signs to confirm the survivors.
+
+        They include the client's keys, which are new for each attempt.
         """
         return LABEL + b"survivors" + self.share + self.mask + stages
 
@@ -69,7 +70,8 @@ def derive_mask_key(private: bytes, own: bytes, other: bytes) -> bytes:
 
 
 def cipher(private: bytes, public: bytes, direction: bytes) -> ChaCha20Poly1305:
-    """Return the cipher for one message of shares between two clients; its key is single-use, so the nonce may be
-    constant.
+    """Return the cipher for one message of shares between two clients.
+
+    Its key is used only once, so the nonce may be constant.
     """
     return ChaCha20Poly1305(_derive_shared_key(private, public, b"shares" + direction))

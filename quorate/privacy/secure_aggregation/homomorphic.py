@@ -83,14 +83,16 @@ class Homomorphic:
 
     @property
     def follows_server(self) -> bool:
-        """Whether a client switches to OpenFHE if its server uses it, as servers of earlier releases do with this
-        recipe.
+        """Whether a client switches to OpenFHE if its server uses it.
+
+        Servers of earlier releases use OpenFHE with this recipe.
         """
         return self.library is None and self.python is None
 
     def check(self, clients: int, cohort: int, minimum: int) -> None:
-        """Validate the library, holders, threshold and sum size; raise if nothing is protected or no sum is
-        possible.
+        """Validate the library, holders, threshold and sum size.
+
+        An error is raised if nothing is protected or no sum is possible.
         """
         n, t = self._holders_and_threshold(clients)
         if self.library == "seal" and self.python is not None:
@@ -197,8 +199,9 @@ class Homomorphic:
     def renew(
         self, announcement: Mapping[str, Message], lost: Collection[int], present: Sequence[int], size: int
     ) -> Steps[Mapping[str, Message]]:
-        """Set up new keys if fewer than t holders of the current keys remain; else return the announcement
-        unchanged.
+        """Set up new keys if fewer than t holders of the current keys remain.
+
+        Otherwise the announcement is returned unchanged.
         """
         left = [each for each in self.identities(announcement) if each not in lost]
         if len(left) >= self._holders_and_threshold(size)[1]:

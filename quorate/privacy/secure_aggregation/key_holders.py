@@ -299,8 +299,9 @@ class KeyHolders:
     def renew(
         self, announcement: Mapping[str, Message], lost: Collection[int], present: Sequence[int], size: int
     ) -> Steps[Mapping[str, Message]]:
-        """Ask lost holders for new keys; if fewer than t holders remain, replace some, waiting for clients if
-        needed.
+        """Ask lost holders for new keys.
+
+        If fewer than t holders remain, this replaces some, waiting for clients if needed.
         """
         (rows,), nothing, (n, t) = announcement["holders"], dict[str, Message](), self._holders_and_threshold(size)
         places = {number: place for place, number in enumerate(self.identities(announcement))}

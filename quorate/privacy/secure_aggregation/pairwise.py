@@ -156,9 +156,7 @@ class Pairwise:
         return {} if kind == "keys" else {"signatures": self._rows_schema(SIGNATURE_BYTES, clients)}
 
     def reply_like(self, kind: str, words: Words, clients: int) -> Mapping[str, Message]:
-        """Return the schema of a reply: the client's keys, encrypted shares, survivors' signature, or revealed
-        shares.
-        """
+        """Return a reply's schema: the client's keys, encrypted shares, survivors' signature or revealed shares."""
         if kind == "keys":
             return {"keys": (torch.empty(KEYS.size, dtype=torch.uint8),)}
         if kind == "shares":
@@ -174,8 +172,9 @@ class Pairwise:
     # The clients' half.
 
     def protect(self, words: Words, announcement: Mapping[str, Message], own: Participant) -> Message:
-        """Mask words in place. With the same keys, a client will only mask identical words again, e.g. after a
-        crash.
+        """Mask words in place.
+
+        With the same keys, a client masks again only if the words are identical, e.g. after a crash.
         """
         memory, digest = Memory.read(own), hashlib.sha256()
         for part in words:
@@ -194,8 +193,9 @@ class Pairwise:
         return (*words, _to_tensor(memory.stages + public))
 
     def reply(self, kind: str, request: Mapping[str, Message], words: Words, own: Participant) -> Mapping[str, Message]:
-        """Compute a client's reply in a phase: new keys, encrypted shares, a survivors' signature, or revealed
-        shares.
+        """Compute a client's reply in a phase.
+
+        The reply holds new keys, encrypted shares, a survivors' signature, or revealed shares.
         """
         if kind == "keys":
             return {"keys": (_to_tensor(new_keys(own)),)}
@@ -211,8 +211,9 @@ class Pairwise:
         return {"sealed": _to_rows([], _SEALED_BYTES)}
 
     def _share_secrets(self, stages: bytes, rows: list[bytes], memory: Memory, own: Participant) -> Ragged:
-        """Verify the holders' keys, split the client's seed and mask key into shares, and encrypt one for each
-        holder.
+        """Verify the holders' keys, and split the client's seed and mask key into shares.
+
+        One share is encrypted for each holder.
         """
         if (
             memory.sealed

@@ -28,8 +28,9 @@ _POINT_BYTES = 33
 
 
 def send_keys(channel: Channel, random: Stream, count: int) -> Steps[list[tuple[bytes, bytes]]]:
-    """Run `count` oblivious transfers as the sender, and return the pairs of 32-byte keys; the receiver learns one of
-    each.
+    """Run `count` oblivious transfers as the sender, and return the pairs of 32-byte keys.
+
+    The receiver learns one key of each pair.
     """
     secret = _draw_private_key(random)
     own = _encode_point(secret.public_key())
@@ -46,8 +47,9 @@ def send_keys(channel: Channel, random: Stream, count: int) -> Steps[list[tuple[
 
 
 def receive_keys(channel: Channel, random: Stream, choices: Array) -> Steps[list[bytes]]:
-    """Run oblivious transfers as the receiver; return the key that each bit of `choices` (count,) selects from its
-    pair.
+    """Run oblivious transfers as the receiver, and return the selected keys.
+
+    Each bit of `choices` (count,) selects one key from its pair.
     """
     yield
     encoded = bytes(channel.read((_POINT_BYTES,), np.uint8))

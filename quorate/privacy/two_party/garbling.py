@@ -65,8 +65,9 @@ class Garbler:
         self.channel.write(_colour(wires).astype(np.uint8))
 
     def share(self, word: Array) -> Array:
-        """Convert garbled numbers x to additive shares: return the masks r (...), uint32; the evaluator gets (x + r)
-        mod 2^32.
+        """Convert garbled numbers x to additive shares, and return the masks r (...), uint32.
+
+        The evaluator gets (x + r) mod 2^32.
 
         Args:
             word: The bits (bits, ..., 2) of unsigned numbers x, lowest first.

@@ -111,8 +111,9 @@ def multiply_as_client(receiver: Receiver, product: Product, numbers: Array) -> 
 
 
 def _build_trees(sender: Sender, labels: Array) -> Array:
-    """Build n seed trees and return their leaves (2^bits, n, 2); the client is sent the XOR of one side of each
-    level.
+    """Build n seed trees and return their leaves (2^bits, n, 2).
+
+    The client is sent the XOR of one side of each level.
     """
     pads = np.stack(sender.hasher.hash(labels, labels ^ sender.delta), axis=1)
     nodes: Array = pads[0]
@@ -124,8 +125,9 @@ def _build_trees(sender: Sender, labels: Array) -> Array:
 
 
 def _rebuild_trees(receiver: Receiver, labels: Array, path: Array) -> Array:
-    """Reconstruct the owner's leaves (2^bits, n, 2) as the client; the leaf at the end of each path (bits, n) is
-    invalid.
+    """Reconstruct the owner's leaves (2^bits, n, 2) as the client.
+
+    The leaf at the end of each path (bits, n) is invalid.
     """
     (pads,) = receiver.hasher.hash(labels)
     nodes = np.stack((pads[0], pads[0]))

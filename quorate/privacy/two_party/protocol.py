@@ -120,8 +120,9 @@ def _apply_selections_in_clear(selections: Sequence[Selection], x: Tensor) -> Te
 
 
 def _run_selections(gates: Gates, stage: Stage, of_client: Array, of_owner: Array) -> Array:
-    """Add both parties' shares (ring_bits, n, ..., 2) in the circuit, truncate, and apply the stage's ReLU and
-    pooling.
+    """Add both parties' shares in the circuit, truncate, and apply the stage's ReLU and pooling.
+
+    The shares have the shape (ring_bits, n, ..., 2).
     """
     word = circuits.add(gates, of_client, of_owner)[stage.fraction :]
     is_rectified = False

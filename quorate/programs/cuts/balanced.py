@@ -52,8 +52,9 @@ balanced.given = frozenset({"machines"})  # type: ignore[attr-defined]  # no set
 
 @lru_cache(maxsize=16)  # all ranks of a simulation ask for the same
 def _best_ends(units: tuple[UnitCosts, ...], holders: tuple[int, ...], pipeline: Pipeline) -> tuple[int, ...] | None:
-    """Return the parts' end indices with the least step time, preferring even compute; None if the model doesn't
-    fit.
+    """Return the parts' end indices with the least step time, preferring even compute.
+
+    The result is None if the model doesn't fit.
     """
     computing, sending = part_times(units, holders, pipeline)
     times, passing = torch.maximum(computing, sending), computing + sending

@@ -166,8 +166,9 @@ async def _run_owner(node: Node, offer: Offer) -> Outcome:
 
 
 async def _run_server(node: Node, parts: Sequence[layers.Plain], shapes: Sequence[tuple[int, ...]]) -> Outcome:
-    """Run a server's role: evaluate the model on each masked batch with the other server, and send the client its
-    share.
+    """Run a server's role: evaluate the model on each masked batch with the other server.
+
+    The server sends its share of each result to the client.
     """
     _, (key,) = await node.recv(OWNER, (torch.empty(KEY_BYTES, dtype=torch.uint8),), KEY)
     holder = Holder(node.rank - FIRST, _key_to_bytes(key))

@@ -106,8 +106,9 @@ async def _run_owner(node: Node, offer: Offer) -> Outcome:
 
 
 async def _receive_plan(node: Node) -> tuple[Plan, Tensor]:
-    """Receive and validate the owner's model description; return the plan, and the tensor that may announce a
-    schema.
+    """Receive and validate the owner's model description.
+
+    Return the plan, and the tensor that may announce a schema.
     """
     _, (rows, sides, bits) = await node.recv(OWNER, _DESCRIPTION, MODEL)
     plan = plan_layers(from_description(rows), tuple(sides.tolist()), int(bits[:1].sum()))
@@ -136,8 +137,9 @@ async def _run_steps(node: Node, channel: Channel, steps: Steps[T]) -> tuple[T, 
 
 
 def _advance(channel: Channel, steps: Steps[T]) -> tuple[Tensor, list[T]]:
-    """Run the steps until they need a message; return the outgoing bytes, and the result in a list if they have
-    ended.
+    """Run the steps until they need a message.
+
+    Return the outgoing bytes and, if the steps have ended, their result in a list.
     """
     results = []
     try:

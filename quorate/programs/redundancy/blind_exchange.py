@@ -101,8 +101,9 @@ async def blind_sum(
 
 
 async def _collect_and_sum(node: Node, ballot: Ballot, like: Tensor, step: int) -> tuple[Tensor, Tensor]:
-    """As the server, fetch one message per group that matches its digest; return the sum, and flags of failed
-    senders.
+    """As the server, fetch one message per group that matches its digest.
+
+    Return the sum, and flags that mark the senders that failed.
     """
     total, unsent = torch.zeros_like(like), set[int]()
     request, missing = Ragged((like[:0], ballot.faulty[:0])), dict(enumerate(ballot.majorities))
@@ -127,8 +128,9 @@ async def _collect_and_sum(node: Node, ballot: Ballot, like: Tensor, step: int) 
 
 
 async def agreed_values(node: Node, roles: Roles, groups: Sequence[int], own: Tensor | None, like: Tensor) -> Tensor:
-    """Send a value directly to all ranks, and return each group's majority value (groups, k); the server relays
-    nothing.
+    """Send a value directly to all ranks, and return each group's majority value (groups, k).
+
+    The server relays nothing.
 
     Args:
         own: (k,), this worker's value; None if it sends none.

@@ -182,8 +182,9 @@ def _verify_pieces(
     groups: int,
     last: bool,
 ) -> tuple[dict[Piece, Tensor], Tensor | None]:
-    """Add the uploaded pieces that match their votes to the received ones; also return the mean once complete or
-    last.
+    """Add the uploaded pieces that match their votes to the received ones.
+
+    The mean is also returned once the pieces are complete, or on the last attempt.
     """
     valid = dict(received)
     for rank, requested in requests.items():

@@ -40,8 +40,9 @@ class GroupUpdates:
     async def compute(
         self, node: Node, parameters: Tensor, at: StepContext, group: int | None = None
     ) -> tuple[float, Tensor]:
-        """Return the mean loss and the weighted gradient sum (d,) of a group's shards; by default this worker's
-        group.
+        """Return the mean loss and the weighted gradient sum (d,) of a group's shards.
+
+        The default is this worker's group.
         """
         training, group = self.training, self.roles.group_index(at.rank) if group is None else group
         coming = []

@@ -266,8 +266,9 @@ async def _gather_rows_by_batch(
     like: Tensor,
     make: Callable[[Received, frozenset[int]], T],
 ) -> T:
-    """All-gather each worker's rows, group them by batch, and return `make` of the result, computed once per
-    simulation.
+    """All-gather each worker's rows, group them by batch, and return `make` of the result.
+
+    In a simulation, it is computed only once.
 
     Args:
         rows: this worker's rows, each shaped like `like`, for the batches in which it has one of these positions.
@@ -321,8 +322,9 @@ async def _select_batches_to_check(
 
 
 def _votes(own: Sequence[Tensor], primaries: Sequence[Tensor | None]) -> list[Tensor]:
-    """Return a vote (32,) for each recomputed gradient: zeros if it equals the primary's bit for bit, else its
-    digest.
+    """Return a vote (32,) for each recomputed gradient.
+
+    The vote is zeros if the gradient equals the primary's bit for bit, and otherwise its digest.
     """
     same = [each is not None and same_bits(mine, each) for mine, each in zip(own, primaries, strict=True)]
     return [_VOTE.new_zeros(DIGEST_BYTES) if equal else digest(mine) for mine, equal in zip(own, same, strict=True)]

@@ -53,8 +53,9 @@ class StepModel:
     clips: bool
 
     async def simulate(self, node: Node, steps: int) -> list[float]:
-        """Simulate a stage's steps, and return the time at which each ends; the node must take one second per
-        sample.
+        """Simulate a stage's steps, and return the time at which each ends.
+
+        The node must take one second per sample.
         """
         ends = list[float]()
         for _ in range(steps):

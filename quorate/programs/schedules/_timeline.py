@@ -15,8 +15,9 @@ _Result = tuple[Kind, int, int]
 
 
 def step_time_function(schedule: Any) -> Seconds:
-    """Return a schedule's step time function: the formula `seconds` in its module, or else a simulation of its
-    actions.
+    """Return a schedule's step time function.
+
+    It is the formula `seconds` in the schedule's module, or else a simulation of its actions.
     """
     function: Any = schedule
     settings = dict[str, Any]()

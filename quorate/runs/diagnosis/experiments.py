@@ -66,9 +66,7 @@ class Outcome:
         return fmean(self.skills)
 
     def beats(self, other: Outcome, margin: float) -> bool:
-        """Return whether the skill exceeds that of `other` by more than `margin` and by more than the sampling
-        noise.
-        """
+        """Return whether the skill exceeds that of `other` by more than both `margin` and the sampling noise."""
         differences = [mine - theirs for mine, theirs in zip(self.skills, other.skills, strict=False)]
         return fmean(differences) > max(margin, _ERRORS * stdev(differences) / sqrt(len(differences)))
 

@@ -126,8 +126,9 @@ class Tested:
             yield labels.reshape(-1, y.shape[1] if has_columns else 1)
 
     def _constant_outputs(self, outputs: Tensor, y: Tensor) -> Tensor:
-        """Return the constant baseline's outputs for targets y (n, ...), shaped like the example `outputs` of a
-        model.
+        """Return the constant baseline's outputs for targets y (n, ...).
+
+        They are shaped like the example `outputs` of a model.
         """
         shape, train = (len(y), *outputs.shape[1:]), self.training.task.train
         targets = (

@@ -51,8 +51,9 @@ class Processes(Engine):
         return recipe.training(size, data, divided=True) if under_torchrun() else super().load(recipe, size, data)
 
     def facts(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
-        """Check that an `adaptive` codec is usable, and return no entries: the ranks choose after measuring their
-        links.
+        """Check that an `adaptive` codec is usable, and return no entries.
+
+        There are none because the ranks choose after measuring their links.
         """
         if recipe.chooses_codec:
             from quorate.runs import codec_selection

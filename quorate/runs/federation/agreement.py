@@ -180,8 +180,9 @@ def make_data_comparison(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict
 
 
 def buffer_protection_facts(clients: Client) -> dict[str, float]:
-    """Return the handshake fact on how running statistics are protected; {} if there are none or they are
-    unprotected.
+    """Return the handshake fact on how running statistics are protected.
+
+    The result is {} if there are no running statistics or they are unprotected.
     """
     protects = clients.protected is not None and clients.protected.has_buffers
     return {PROTECTED_BUFFERS: float(MultiplePrecision.words)} if protects else {}

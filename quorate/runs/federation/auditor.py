@@ -123,8 +123,9 @@ async def run_auditor(
 
     @lru_cache(maxsize=1)
     def load_with(settled: str) -> AuditorRuntime:
-        """Load the runtime with the task settings that the server sent as JSON; reject settings that it may not
-        change.
+        """Load the runtime with the task settings that the server sent as JSON.
+
+        Settings that the server may not change are rejected.
         """
         whole = recipe.with_task(json.loads(settled))
         if others := sorted(

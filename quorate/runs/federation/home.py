@@ -16,7 +16,8 @@ _ENTRY = (  # a folder for each run, and files
 
 
 def private_home(home: Path) -> AbstractContextManager[None]:
-    """Create a client's folder with access for this user only; make an existing one private unless it has other
-    files.
+    """Create a client's folder with access for this user only.
+
+    An existing folder is made private unless it has other files.
     """
     return private_folder(home, lambda name: re.fullmatch(_ENTRY, name) is not None)

@@ -35,8 +35,9 @@ def with_last_round(algorithm: Algorithm, log: Callable[[str], None]) -> Callabl
     """
 
     def handle_with_round_tracking(handle: Handle, memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
-        """Handle a request, rewinding the client's state if the round is repeated, and store the round in the new
-        state.
+        """Handle a request, and store the round in the client's new state.
+
+        If the round is repeated, the client's state is rewound first.
         """
         known, last = _split_off_round(memory)
         if request.kind != "train":

@@ -95,9 +95,7 @@ def _train_folds(run: OpenRun, clients: Client, train: Train) -> None:
 
 
 def build_simulated_exchange(recipe: Recipe, size: int, training: Training) -> Exchange:
-    """Build the exchange of a simulated federation, with the recipe's attack and noise that is derived from the
-    seed.
-    """
+    """Build a simulated federation's exchange, with the recipe's attack and noise derived from the seed."""
     return with_simulated_noise(recipe.attacked(recipe.exchange, size), training.rand)
 
 

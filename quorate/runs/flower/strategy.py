@@ -289,8 +289,9 @@ def flatten_floats(arrays: Any) -> Tensor:
 
 
 def unflatten_floats(arrays: Any, vector: Tensor) -> Any:
-    """Return the ArrayRecord with its float arrays filled from a vector (d,), in their own dtypes; see
-    `flatten_floats`.
+    """Return the ArrayRecord with its float arrays filled from a vector (d,); see `flatten_floats`.
+
+    The arrays keep their own dtypes.
     """
     offset, new = 0, dict[str, Any]()
     for name, held in sorted(_float_arrays(arrays).items()):

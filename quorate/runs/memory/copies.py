@@ -144,8 +144,9 @@ class _StandIn(nn.Module):
 
 
 def _counted_bytes(tensor: Tensor, size: int) -> int:
-    """Return an allocation's size, or 0 for a multiple of 4096: a fixed-size buffer that doesn't grow with the
-    model.
+    """Return an allocation's size, or 0 for a multiple of 4096.
+
+    Such a multiple indicates a fixed-size buffer that doesn't grow with the model.
     """
     return size if size % 4096 else 0
 
@@ -274,8 +275,9 @@ class _RealRoles:
             self.client = self.client._replace(in_pass=max(self.client.in_pass, self._given + self._own.held))
 
     def watch(self, clients: Client) -> Client:
-        """Return instrumented clients that run one at a time like real ones, with replies that are read as if from
-        files.
+        """Return instrumented clients that run one at a time like real ones.
+
+        Their replies are read as if from files.
         """
         from quorate.federated import InMemoryReply
 

@@ -106,8 +106,9 @@ def forecast_energy(recipe: Recipe, size: int, found: Forecast, steps: int) -> E
 def forecast_evaluation(
     recipe: Recipe, size: int, training: DividedTraining, found: Forecast, times: Mapping[str, UnitTimes] | None = None
 ) -> tuple[float, float]:
-    """Forecast the seconds and bytes of an evaluation, in which the test data pass through the first replica's
-    stages.
+    """Forecast the seconds and bytes of an evaluation.
+
+    In an evaluation, the test data pass through the first replica's stages.
     """
     samples, division = len(training.task.test), found.division
     lasts, outputs = (

@@ -60,8 +60,9 @@ def resolve_pipeline(recipe: Recipe, size: int, training: object, *, simulated: 
 
 
 def recorded_times(facts: Mapping[str, Any]) -> dict[str, UnitTimes] | None:
-    """Return the measured times of the model's units from the run.json entries of `resolve_pipeline`; None if
-    absent.
+    """Return the measured times of the model's units from the run.json entries of `resolve_pipeline`.
+
+    The result is None if they are absent.
     """
     times = facts.get(KEY, {}).get("unit_seconds")
     return (

@@ -14,8 +14,9 @@ from quorate.training.prepared import PreparedTask
 
 
 def forecast_pipeline_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast | None:
-    """Forecast a whole pipeline run from its step time; None for other programs, or if layers are split across
-    workers.
+    """Forecast a whole pipeline run from its step time.
+
+    The result is None for other programs, or if layers are split across workers.
     """
     if not is_pipeline(recipe) or not isinstance(training, DividedTraining):
         return None

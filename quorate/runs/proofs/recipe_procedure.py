@@ -187,8 +187,9 @@ class RecipeProcedure:
         return {key: value for key, value in table.items() if (table.get("name"), key, value) not in self._omitted}
 
     def choose_splits(self, job: Job) -> RecipeProcedure:
-        """Return this procedure, or a variant with the old unstratified table split if only that matches the job's
-        data.
+        """Return this procedure, or a variant with the old unstratified table split.
+
+        The variant is chosen if it alone matches the job's data.
         """
         if self._recipe.tables["task"]["name"] != "table" or data_root(self.data).hex() == job.data:
             return self
@@ -197,8 +198,9 @@ class RecipeProcedure:
         return old if data_root(old.data).hex() == job.data else self
 
     def choose_reading(self, job: Job) -> RecipeProcedure:
-        """Return this procedure, or a variant that reads files as versions up to 0.3 did, if only that matches the
-        job.
+        """Return this procedure, or a variant that reads files as versions up to 0.3 did.
+
+        The variant is chosen if it alone matches the job.
         """
         if data_root(self.data).hex() == job.data:
             return self
@@ -207,8 +209,9 @@ class RecipeProcedure:
         return old if data_root(old.data).hex() == job.data else self
 
     def candidates(self, job: Job) -> list[RecipeProcedure]:
-        """Return this procedure under the rules of each version that may have created the job, the current rules
-        first.
+        """Return this procedure under the rules of each version that may have created the job.
+
+        The current rules come first.
         """
         of_0_3 = self
         if self._recipe.tables["aggregator"]["name"] == "fltrust":
@@ -279,8 +282,9 @@ class RecipeProcedure:
         return views | training.untrained_state(parameters)
 
     def untrained(self, rand: Rand) -> Set[str]:
-        """Return the names of the tensors in `model_at` that training does not change; version 0.1 did not store
-        them.
+        """Return the names of the tensors in `model_at` that training does not change.
+
+        Version 0.1 did not store these tensors.
         """
         if self._recipe.plan(self._size).divided:
             return frozenset()

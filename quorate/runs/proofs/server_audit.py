@@ -352,8 +352,9 @@ class ServerReplay:
         replies: Sequence[InMemoryReply],
         discounts: Sequence[float],
     ) -> tuple[int | None, str]:
-        """Return (client, problem) for a wrong server step; the client is None unless one reply alone explains the
-        error.
+        """Return (client, problem) for a wrong server step.
+
+        The client is None unless one reply alone explains the error.
 
         Args:
             error: (d,), the server's parameters minus the correct ones.

@@ -78,8 +78,9 @@ class Source(NamedTuple):
 
 
 def build_recipe(what: Described, tables: Mapping[str, Any], log: Callable[[str], None] | None = None) -> Recipe:
-    """Build a validated recipe from a name, path, mapping, task or model, overriding some tables; see
-    `build_recipe_source`.
+    """Build a validated recipe, overriding some tables; see `build_recipe_source`.
+
+    The recipe is built from a name, path, mapping, task or model.
     """
     return resolve(*build_recipe_source(what, tables, log))
 

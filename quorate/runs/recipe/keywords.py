@@ -102,8 +102,9 @@ def list_program_settings(program: Any, folder: Path) -> Mapping[str, Parameter]
 
 
 def _inherit_length_and_batch(old: Any, new: Mapping[str, Any], folder: Path) -> Mapping[str, Any]:
-    """Return a new program table with the old one's steps or epochs and batch size, if it needs a length and has
-    none.
+    """Return a new program table with the old one's steps or epochs and batch size.
+
+    They are inherited only if the new table needs a length and has none.
     """
     accepted = list_program_settings(new, folder)
     needs_length = "steps" in accepted and accepted["steps"].default is Parameter.empty and not new.keys() & _LENGTHS

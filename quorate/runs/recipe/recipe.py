@@ -259,8 +259,9 @@ class Recipe:
         return task
 
     def _with_validation_data(self, task: Any) -> tuple[Any, EarlyStoppingSettings]:
-        """Hold out validation data for tuning and early stopping; the returned settings keep what clients must hold
-        out.
+        """Hold out validation data for tuning and early stopping.
+
+        The returned settings keep what clients must hold out.
         """
         stopping, tuning = self.early_stopping, self.tables["task"].get(builders.VALIDATION_SHARE)
         if tuning is None and stopping.validation is None:

@@ -33,8 +33,9 @@ READING = (
 
 
 def cells(records: Sequence[RunRecord]) -> list[list[Cell]]:
-    """Return the cells of the energy table: a row per run, an entry per title in `TITLES`; [] if no run has energy
-    data.
+    """Return the cells of the energy table: a row per run, an entry per title in `TITLES`.
+
+    The result is [] if no run has energy data.
 
     Measured energy is not ranked against modelled energy, nor money against that of another currency.
     """

@@ -160,8 +160,9 @@ def _chart_traces(
 
 
 def _baseline_line(records: Sequence[RunRecord], row: str, end: float) -> list[go.Scatter]:
-    """Return a line for the constant baseline, if it is the same for all runs; [] unless `row` is the diagnosed
-    metric.
+    """Return a line for the constant baseline, if it is the same for all runs.
+
+    The result is [] unless `row` is the diagnosed metric.
     """
     found = [record.facts.get("diagnosis") for record in records]
     known = [each for each in found if isinstance(each, dict) and isinstance(each.get("values"), dict)]

@@ -97,8 +97,9 @@ def _choose_keys(settings: Sequence[_Settings]) -> list[str]:
 
 
 def _format_setting(key: str, value: str, among: Sequence[str]) -> str:
-    """Format a setting for a method's name: a component by its name, others as `key=value` with a short key if
-    unique.
+    """Format a setting for a method's name: a component by its name, others as `key=value`.
+
+    The key is shortened if its short form is unique.
     """
     last = key.rpartition(".")[2]
     if last == "name":

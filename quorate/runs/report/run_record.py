@@ -174,8 +174,9 @@ def load(folder: Path) -> RunRecord:
 
 
 def unique_run_names(records: Sequence[RunRecord]) -> list[str]:
-    """Return a short, unique name for each run: its folder's name, or its settings if folders differ only by a
-    suffix.
+    """Return a short, unique name for each run.
+
+    It is the name of the run's folder, or the run's settings if the folders differ only by a suffix.
     """
     chosen = _name_by_settings(records) or [_STARTED.sub("", record.name) for record in records]
     if len(records) == 1 or len(set(chosen)) < len(chosen):

@@ -95,8 +95,9 @@ class Target:
         return next((point.get(key) for point in record.metrics if self.is_reached_by(point.get(self.measure))), None)
 
     def least_cost(self, record: RunRecord, key: str) -> float | None:
-        """Return a lower bound of `cost`: the run's `clock_seconds` or `bytes` at the evaluation before it reached the
-        target.
+        """Return a lower bound of `cost`.
+
+        The bound is the run's `clock_seconds` or `bytes` at the evaluation before it reached the target.
 
         The run may have reached the target at any step after that evaluation. It equals `cost` if there is no step in
         between.

@@ -235,9 +235,7 @@ class _Comparison:
         return None if step is None else self.plain.compare(step)
 
     def _record_results(self, results: Sequence[tuple[Path, Difference | str | None]], recipe: Recipe) -> str | None:
-        """Record each path's result as a finding, and return the first path that must fall back to plain; None if
-        none.
-        """
+        """Record each path's result as a finding; return the first path that must fall back to plain, or None."""
         self.findings.equal.clear()
         for path, found in results:
             if found is None:
@@ -270,8 +268,9 @@ class _Comparison:
         return None
 
     def _accept_or_refuse(self, path: Path, found: Difference) -> None:
-        """Warn if a path's difference is due to a loss that couples samples and is tolerated; else raise
-        SelfCheckError.
+        """Warn if a path's difference is due to a loss that couples samples and is tolerated.
+
+        Otherwise `SelfCheckError` is raised.
         """
         is_coupled = path.is_split and (path.always_coupled or self._is_coupled(path))
         if is_coupled and path.coupled:
@@ -295,8 +294,9 @@ class _Comparison:
         return self.plain.compare(self.trial.take_plain_step(perturbed=True).as_step())
 
     def _is_coupled(self, path: Path) -> bool:
-        """Return whether the loss couples samples: computing it per sample, or in the path's parts, changes the
-        step.
+        """Return whether the loss couples samples.
+
+        It does if computing it per sample, or in the path's parts, changes the step.
         """
         if not isinstance(found := self._one_by_one, Difference) or found.problem:
             return True

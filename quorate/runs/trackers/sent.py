@@ -36,8 +36,9 @@ class Sent(BaseModel):
 
 
 def record_path(folder: Path, tracker: str, destination: str) -> Path:
-    """Return the path of the record of what was sent to a destination; named by a digest, as a URL may hold a
-    password.
+    """Return the path of the record of what was sent to a destination.
+
+    The record is named by a digest, as a URL may hold a password.
     """
     digest = hashlib.sha256(destination.encode(errors="replace")).hexdigest()[:12]
     stem = re.sub(r"\W+", "_", tracker.rpartition(":")[2])

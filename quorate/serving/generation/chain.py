@@ -226,8 +226,9 @@ class Chain:
                 self._log_waiting(stage)
 
     def _find_answer(self, stage: Stage, number: int, late: bool) -> Tensor | None:
-        """Return a stage's output for a step from its primary machine, or from any if `late`; None if it is not
-        there.
+        """Return a stage's output for a step from its primary machine, or from any machine if `late`.
+
+        The result is None if the output is not there.
         """
         there = [name for name in stage.machines if name == self.name or name in self._machines]
         ready = [name for name in there if stage.last_answered_step(name) >= number - 1] or there

@@ -54,8 +54,9 @@ def encode_and_decode(exchange: Exchange, activations: Activations) -> Activatio
     context = StepContext(0, 0, 2, Rand(0).fold("activations"))
 
     def round_trip(tensor: Tensor) -> Tensor:
-        """Encode and decode each sample of one tensor; tensors that the codec does not apply to are returned
-        unchanged.
+        """Encode and decode each sample of one tensor.
+
+        A tensor that the codec does not apply to is returned unchanged.
         """
         if not _is_encoded(exchange, tensor):
             return tensor

@@ -42,8 +42,9 @@ class Answers:
     right_at: Mapping[str, Tensor]
 
     def apply_exits(self, exits: Sequence[str], threshold: float) -> tuple[Tensor, list[float]]:
-        """Return which answers are right (n,) if samples exit early at `threshold`, and the fraction leaving at each
-        exit.
+        """Return which answers are right (n,) if samples exit early at `threshold`.
+
+        The fraction of samples that leave at each exit is also returned.
         """
         right, inside, shares = self.right.clone(), torch.ones(len(self.right), dtype=torch.bool), list[float]()
         for each in exits:

@@ -163,8 +163,9 @@ class _Planner:
     # Costs
 
     def _build_costs(self, codec: str | None, after: Sequence[str] = (), shares: Sequence[float] = ()) -> Costs:
-        """Return the `Costs` for a codec, with early exits `after` some units at which `shares` of the samples
-        leave.
+        """Return the `Costs` for a codec, with early exits `after` some units.
+
+        `shares` are the fractions of the samples that leave at these exits.
         """
         leaving, inside, reaching = dict(zip(after, shares, strict=True)), 1.0, list[float]()
         for name in self._units.names:
@@ -177,9 +178,7 @@ class _Planner:
         return Costs(self._tiers, computing, self._sent[codec], self._coding[codec], reaching)
 
     def _candidate_options(self) -> Iterator[Option]:
-        """Yield the best placement for each codec and set of exits, using exit rates that were measured without a
-        codec.
-        """
+        """Yield the best placement for each codec and set of exits, using exit rates measured without a codec."""
         before = self._evaluate(None, ()) if self._heads else None
         for count in range(len(self._heads) + 1):
             for after in combinations(self._heads, count):
@@ -199,8 +198,9 @@ class _Planner:
     # Accuracy
 
     def _evaluate(self, codec: str | None, sent: tuple[int, ...], others: bool = False) -> Answers:
-        """Return the cached results of the model with a codec and cuts: on validation data, or held-out data if
-        `others`.
+        """Return the cached results of the model with a codec and cuts.
+
+        They are computed on validation data, or on held-out data if `others` is set.
         """
         key = (codec if sent else None, sent if codec else (), others)
         if key not in self._known:
@@ -229,8 +229,9 @@ class _Planner:
         return best
 
     def _validate_option(self, option: Option) -> Option | None:
-        """Evaluate an option and return it with the exit threshold that it needs; None if it loses too much
-        accuracy.
+        """Evaluate an option, and return it with the exit threshold that it needs.
+
+        The result is None if the option loses too much accuracy.
         """
         if not option.exits and (option.codec is None or not option.sent):
             return option

@@ -1,5 +1,6 @@
-"""Simulates private prediction with a run's model: the predicted classes, and their cost on given machines and
-links.
+"""Simulates private prediction with a run's model.
+
+The simulation gives the predicted classes, and their cost on given machines and links.
 """
 
 from __future__ import annotations

@@ -54,8 +54,9 @@ class ActivationCodec:
         self._context = StepContext(0, 0, 2, Rand(seed).fold("activations"))
 
     def _is_encodable(self, tensor: Tensor, samples: int) -> bool:
-        """Return whether the codec applies to a tensor: it is floating-point, and divides evenly into `samples`
-        rows.
+        """Return whether the codec applies to a tensor.
+
+        The tensor must be floating-point, and divide evenly into `samples` rows.
         """
         divisible = tensor.numel() > 0 and tensor.numel() % samples == 0
         return self.name is not None and tensor.is_floating_point() and divisible
@@ -77,8 +78,9 @@ class ActivationCodec:
         return tuple(map(torch.stack, zip(*encoded, strict=True)))
 
     def emits(self, like: Sequence[Tensor], samples: int) -> dict[str, Message]:
-        """Return meta tensors with the shapes and dtypes of the messages that `encode` makes of activations like
-        these.
+        """Return meta tensors for the messages that `encode` makes of activations like these.
+
+        They have the shapes and dtypes of those messages.
         """
         return {_message_name(i): self._emits(tensor, samples) for i, tensor in enumerate(like)}
 

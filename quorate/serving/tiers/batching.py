@@ -124,8 +124,9 @@ class Batcher(Generic[T, R]):
         return sum(each.size for each in self._queue)
 
     def _compute_batch(self, batch: Sequence[_Waiting[T, R]]) -> None:
-        """Compute a batch and set its futures; if it fails, retry each request alone, so that only the faulty one
-        fails.
+        """Compute a batch and set its futures.
+
+        If the batch fails, each request is retried alone, so that only the faulty one fails.
         """
         try:
             results = self._compute([each.item for each in batch])

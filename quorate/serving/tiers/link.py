@@ -171,8 +171,9 @@ class Link:
         return bytes(call(request, timeout=max(0.001, until - time.monotonic())))
 
     def _handle_failure(self, error: Any) -> Unavailable:
-        """Convert a failed call into `Unavailable`; mark the link as down if the tier is unreachable, late or
-        refuses.
+        """Convert a failed call into `Unavailable`.
+
+        The link is marked as down if the tier is unreachable, is late or refuses.
         """
         reason = _describe_rpc_error(error)
         if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED and self._state.up:

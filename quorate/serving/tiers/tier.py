@@ -136,8 +136,9 @@ class Tier:
         return Answer(logits, tuple(places))
 
     def _compute_remaining(self, activations: Activations, start: int, samples: int) -> Answer:
-        """Compute the units from `start`, handing over to the next tier at the cut, or locally if that fails or is
-        slower.
+        """Compute the units from `start`, handing over to the next tier at the cut.
+
+        If handing over fails or is slower, the units are computed locally.
         """
         following = self.following
         if following is not None:
@@ -159,8 +160,9 @@ class Tier:
         return Answer(output, (self.name,) * samples)
 
     def _log_fallback(self, samples: int, following: NextTier, error: QuorateError) -> None:
-        """Log why samples are computed locally, at most once a minute, and not if the link is down, which it logs
-        itself.
+        """Log why samples are computed locally, at most once a minute.
+
+        Nothing is logged if the link is down, since the link logs that itself.
         """
         now = time.monotonic()
         if following.link.state.up and now - self._told > _QUIET:

@@ -138,9 +138,7 @@ class Subject:
         return page.table(("", "Epsilon, at most", "Limit"), rows) + page.paragraph(" ".join(notes))
 
     def compute_epsilon(self, training: str) -> float | None:
-        """Return the epsilon of a single training run, by the site's account; None if the account has no entry for
-        it.
-        """
+        """Return the epsilon of a single training run, by the site's account; None if it has no entry there."""
         try:
             entries = [each for each in self._entries if each.training == training]
         except QuorateError:

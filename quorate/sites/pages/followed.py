@@ -53,8 +53,9 @@ class Events(Followed):
         self._problems: dict[tuple[str, str], dict[str, Any]] = {}
 
     def _remember_problem(self, line: dict[str, Any]) -> None:
-        """Keep an event that needs attention, replacing an earlier equal one and dropping the oldest beyond the
-        limit.
+        """Keep an event that needs attention.
+
+        It replaces an earlier equal event, and the oldest events beyond the limit are dropped.
         """
         if line.get("problem"):
             what = line["training"], line["text"]

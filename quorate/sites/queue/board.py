@@ -107,8 +107,9 @@ class Board:
                 self._log(Problem(text) if takes_part else text, running if takes_part else "")
 
     def offer(self, offers: Mapping[str, Offer]) -> None:
-        """Replace the offers of waiting and running training runs, keyed by id, and wake polling clients if they
-        changed.
+        """Replace the offers of waiting and running training runs, keyed by id.
+
+        Polling clients are woken if the offers have changed.
         """
         if offers != self._offers:
             self._offers, self._revision = dict(offers), self._revision + 1

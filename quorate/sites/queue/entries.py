@@ -157,8 +157,9 @@ class Queue:
         return digests
 
     def _apply_file_change(self, entry: Entry, digest: str) -> None:
-        """Update an entry that has not started after its recipe file changed; an empty `digest` means it was
-        deleted.
+        """Update an entry that has not started, after its recipe file changed.
+
+        An empty `digest` means that the file was deleted.
         """
         if digest == entry.digest:
             return

@@ -115,8 +115,9 @@ class QueueServer:
                     self.board.end()
 
     def _recover(self) -> None:
-        """Recover after a restart: expect the previous clients back, and requeue "running" entries that had no run
-        yet.
+        """Recover after a restart.
+
+        The previous clients are expected back, and "running" entries that had no run yet are requeued.
         """
         self._expected = {each["name"] for each in self.queue.sites() if each["state"] == "connected"}
         for entry in self.queue.entries():
@@ -222,8 +223,9 @@ class QueueServer:
         return False
 
     def _can_begin(self, training: OpenTraining, tally: Tally) -> bool:
-        """Return whether a training run can start now; if not, store why, or fail it if too many clients have ended
-        it.
+        """Return whether a training run can start now.
+
+        If it can't, this stores the reason, or fails the run if too many clients have ended it.
         """
         entry, moment = training.entry, time.monotonic()
         if entry.state in OVER or moment < training.not_before:

@@ -135,8 +135,9 @@ def compute_spent(entries: Iterable[Entry], delta: float) -> Spent:
 
 
 def locate_copy(authority: bytes, client: str) -> Path:
-    """Return the path of the account's copy outside the home folder, given the federation's CA and the client's
-    name.
+    """Return the path of the account's copy outside the home folder.
+
+    The path depends on the federation's CA and the client's name.
     """
     state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
     name = hashlib.sha256(authority + client.encode()).hexdigest()[:32]

@@ -297,8 +297,9 @@ class Attendant:
         return training
 
     def _close_withdrawn_offer(self, training: Training, before: bool) -> None:
-        """Mark a training run that is no longer offered as refused, cancelled or ended; `_train` handles a running
-        one.
+        """Mark a training run that is no longer offered as refused, cancelled or ended.
+
+        A running one is handled by `_train`.
         """
         if training.state == "offered" and training.decided_by == "rules" and training.why and not training.started:
             training.state = "refused"  # and waited to be checked again
@@ -337,9 +338,7 @@ class Attendant:
             await asyncio.sleep(_POLL)
 
     def _next_training(self, rules: Rules) -> Training | None:
-        """Return a running training run that waits for this site, or else one that needs a decision; None if
-        neither.
-        """
+        """Return a running training run that waits for this site, else one that needs a decision, else None."""
         known = [training for id in self._open if (training := self.site.load(id)) is not None]
         for each in known:
             if self._open[each.id] and each.state in ("accepted", "training"):
@@ -354,9 +353,7 @@ class Attendant:
         return training.state == "offered" or self._should_recheck(training)
 
     def _should_recheck(self, training: Training) -> bool:
-        """Return whether to check again a training run that was refused for a passing obstacle, such as a missing
-        file.
-        """
+        """Return whether to recheck a training run refused for a temporary obstacle, such as a missing file."""
         since = asyncio.get_running_loop().time() - self._checked.get(training.id, 0.0)
         return training.state == "refused" and training.why.startswith(violations.UNABLE) and since > _AGAIN
 

@@ -311,8 +311,9 @@ class SiteGate(ExitGate):
         return clients.protected is not None and clients.protected.has_proofs and len(reply.messages[PROTECTED][-1]) > 0
 
     def _count_planned(self, clients: Client, task: ClientTask) -> Iterator[int]:
-        """Yield the number of people in each piece of local work that a request causes; a server may ask for one
-        step.
+        """Yield the number of people in each piece of local work that a request causes.
+
+        A server may ask for a single step.
         """
         for work in clients.plan_work(task):
             if batches := [each.indices for each in work.batches]:

@@ -83,8 +83,9 @@ class Forecast:
                 yield costs.cost_of_charge(charge, self._per_person)
 
     def _count_updates(self, fits: Callable[[Sequence[Entry]], bool]) -> int:
-        """Return the largest number of updates, at most one per round, after which the account still satisfies
-        `fits`.
+        """Return the largest number of updates after which the account still satisfies `fits`.
+
+        There is at most one update per round.
         """
         low, high = 0, 1
         while fits(self.extend(high)):  # upwards, since an epsilon far beyond the limit is slow to compute

@@ -80,8 +80,9 @@ class Training(BaseModel):
 
     @property
     def can_be_checked_again(self) -> bool:
-        """Whether a cancelled, failed or refused run may be checked again; a person's refusal holds until a person
-        approves.
+        """Whether a cancelled, failed or refused run may be checked again.
+
+        A person's refusal holds until a person approves.
         """
         return self.state in ("cancelled", "failed") or (self.state == "refused" and self.decided_by in ("", "rules"))
 

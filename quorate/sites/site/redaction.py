@@ -24,8 +24,9 @@ _KINDS = (
 
 
 def redact(error: QuorateError, recipe: Recipe | None) -> str:
-    """Return an error text without site data: its kind, and the recipe's settings, files and columns that it
-    mentions.
+    """Return an error text without site data.
+
+    The text gives the error's kind, and the recipe's settings, files and columns that the error mentions.
     """
     if isinstance(error, _WITHOUT_DATA):
         return error.problem

@@ -41,8 +41,9 @@ COLUMNS = "columns"
 
 
 def decide(place: Place, id: str, rules: Rules) -> None:
-    """Check a training run against the site's rules and data, and save it as accepted, refused, or awaiting
-    approval.
+    """Check a training run against the site's rules and data.
+
+    The run is saved as accepted, refused, or awaiting approval.
     """
     training = place.site.load(id)
     assert training is not None

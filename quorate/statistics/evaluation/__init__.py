@@ -86,8 +86,9 @@ def evaluate(
 
 
 def _allow_missing_sums(procedure: Procedure[Findings]) -> Procedure[Findings]:
-    """Run a procedure even if its totals are NaN (too few sites for a secure sum), keeping only the per-site
-    metrics.
+    """Run a procedure even if its totals are NaN, keeping only the per-site metrics.
+
+    The totals are NaN if there are too few sites for a secure sum.
     """
     has_sums, query = True, next(procedure)
     try:

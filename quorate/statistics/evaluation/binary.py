@@ -155,8 +155,9 @@ def _estimate_exactly(rows: Rows, moments: Moments) -> dict[str, Estimate | None
 def _refine_histogram(
     name: str, arguments: Arrays, threshold: float
 ) -> Procedure[tuple[Histogram, Line | None, Answers]]:
-    """Query `Ranks` repeatedly; return the pooled histogram, a nearly converged calibration line, and the last
-    answers.
+    """Refine the histogram by querying `Ranks` repeatedly.
+
+    Return the pooled histogram, a nearly converged calibration line, and the last answers.
     """
     edges, histogram, line = Histogram.make_first_edges(threshold), None, None
     for _ in range(Ranks.queries):

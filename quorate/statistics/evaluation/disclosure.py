@@ -63,8 +63,9 @@ class Report(NamedTuple):
         return Report(counts, {name: each for name, each in self.measures.items() if name not in names})
 
     def cover(self, tier: Tier) -> Report:
-        """Withhold a tier's entries. If that hides the number of events, round the AUC, whose exact value would reveal
-        it.
+        """Withhold a tier's entries.
+
+        If that hides the number of events, the AUC is rounded, since its exact value would reveal that number.
         """
         report, auc = self.without(tier.revealing), self.measures.get("auc")
         if tier is not EVENTS or auc is None:

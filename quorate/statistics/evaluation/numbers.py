@@ -43,8 +43,9 @@ class Spread(EvaluationStatistic):
     own: ClassVar[Shapes] = disclosure.SCREENING_OWN
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Return a site's counts, sums and sums of squares of standardized targets and predictions, and its
-        screening.
+        """Return a site's counts, sums and sums of squares of standardized targets and predictions.
+
+        The site's screening is also returned.
         """
         rows = self.source.read(site, arguments)
         values = np.stack(_standardize(rows, self.read_settings(arguments)["unit"]))
@@ -96,8 +97,9 @@ def _estimate_metrics(moments: Moments, unit: Floats, outcome: Outcome) -> dict[
         return moments.combine([0], *([each] for each in features))
 
     def has_variance(first: int, second: int) -> bool:
-        """Return whether a variable varies beyond rounding error, given the feature indices of its sum and its
-        squares.
+        """Return whether a variable varies beyond rounding error.
+
+        The variable is given by the feature indices of its sum and its squares.
         """
         n, total, squares = select(first, second).totals
         return bool(n * squares - total**2 > _CONSTANT * n * max(squares, 1e-6 * n))

@@ -18,8 +18,10 @@ _MARK = "# Written by `quorate advise`"
 
 
 def choose_output_path(path: Path, out: Path | None) -> Path:
-    """Return the path at which the advised recipe will be written. By default it is next to the user's recipe, so that
-    relative paths stay valid, or in the current folder for a bundled recipe.
+    """Return the path at which the advised recipe will be written.
+
+    By default it is next to the user's recipe, so that relative paths stay valid, or in the current folder for a
+    bundled recipe.
 
     Args:
         path: path of the user's recipe, or the name of a bundled recipe.

@@ -122,8 +122,9 @@ def make_names_unique(names: Sequence[str]) -> list[str]:
 
 
 def _format_setting_label(key: str, value: Any, among: Collection[str]) -> str:
-    """Format a setting for a variant's name: a component as its bare name, anything else as `key=value`. The key is
-    shortened to its last segment if that is unambiguous among the keys `among`.
+    """Format a setting for a variant's name: a component as its bare name, anything else as `key=value`.
+
+    The key is shortened to its last segment if that is unambiguous among the keys `among`.
     """
     if (key in PARTS or key.endswith(".name")) and not isinstance(value, Mapping | list):
         return format_value(value)

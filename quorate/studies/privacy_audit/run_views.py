@@ -269,8 +269,9 @@ def _server_views(seen: _Rounds, exchange: Exchange) -> list[View]:
 
 
 def _mean_view(seen: _Rounds, round: int, replies: Sequence[Reply]) -> Iterator[View]:
-    """Yield the server's view of a round's securely aggregated mean; nothing if the round was lost. The mean is decoded
-    as if it were the first client's update.
+    """Yield the server's view of a round's securely aggregated mean; nothing if the round was lost.
+
+    The mean is decoded as if it were the first client's update.
     """
     for reply in replies:
         if (reply.round, reply.client) in seen.decoded:

@@ -70,8 +70,9 @@ def attack_activations(played: RunViews, progress: Callable[[float], None]) -> l
 
 
 def attack_by_hijacking(played: RunViews, progress: Callable[[float], None]) -> list[Finding]:
-    """Run feature-space hijacking: a malicious server steers the clients' layers to its encoder, then decodes
-    inputs.
+    """Run a feature-space hijacking attack.
+
+    A malicious server steers the clients' layers to its encoder, and then decodes the inputs.
     """
     run = played.split
     if run is None:

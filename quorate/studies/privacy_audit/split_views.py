@@ -215,9 +215,7 @@ class SplitRun:
         return JoinedParts([self.parts[0], *self.parts[2:]])
 
     def _merge_client_and_server(self, clients: Tensor, server: Tensor) -> Tensor:
-        """Merge the flat tensors of the clients' layers and of the server's layers into one for the whole model
-        (d,).
-        """
+        """Merge the flat tensors of the clients' and the server's layers into one for the whole model (d,)."""
         first, *last = self._of_clients.divide(clients)
         return JoinedParts(self.parts).join([first, server, *last])
 

@@ -20,8 +20,9 @@ _UNIT = re.compile(
 
 
 def has_codes(text: pl.Series, few: int) -> bool:
-    """Return whether the texts are codes: any has a leading zero, or all are IDs such as 1001X. IDs must be unique, of
-    equal length, and more than `few` in number.
+    """Return whether the texts are codes: any has a leading zero, or all are IDs such as 1001X.
+
+    IDs must be unique, of equal length, and more than `few` in number.
     """
     known = text.drop_nulls().cast(pl.String)
     if known.str.contains(r"^0\d").any():

@@ -223,8 +223,9 @@ class _Reader:
         return text.replace(meant)
 
     def _parse_numbers(self, cells: Cells, asked: bool) -> Column | None:
-        """Parse the cells as numbers; None if they aren't numeric. `asked` means that the settings declare this
-        kind.
+        """Parse the cells as numbers; None if they aren't numeric.
+
+        `asked` means that the settings declare this kind.
         """
         text, stored = cells.text, cells.numbers
         if text.null_count() == len(text):
@@ -321,8 +322,9 @@ class _Reader:
         return self._parse_categories(cells, exact=False)
 
     def _parse_categories(self, cells: Cells, exact: bool) -> Column:
-        """Parse the cells as categories, merging equivalent spellings and keeping markers like `None` that are
-        categories.
+        """Parse the cells as categories, merging equivalent spellings.
+
+        Markers like `None` are kept if they are categories.
         """
         notes = list[str]()
         if cells.markers is not None and not self.settings.values and not is_old_reading():

@@ -111,8 +111,9 @@ def _make_names_unique(given: Sequence[str]) -> list[str]:
 
 
 def _is_table_start(rows: Sequence[Sequence[str]], filled: int, width: int) -> bool:
-    """Return whether the table starts at `rows[0]`: that row has the usual width, or is a partial header above
-    numbers.
+    """Return whether the table starts at `rows[0]`.
+
+    It does if that row has the usual width, or is a partial header above numbers.
     """
     following = next(filter(any, rows[1:]), ())
     return filled >= width or (

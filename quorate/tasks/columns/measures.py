@@ -59,8 +59,9 @@ def _binary_auc(score: Tensor, positive: Tensor) -> float:
 
 
 def f1(output: Tensor, y: Tensor, place: int | None = None) -> float:
-    """Return the F1 of class `place`; by default of class 1 if binary, else the macro average over the classes that
-    occur.
+    """Return the F1 of class `place`.
+
+    The default is the F1 of class 1 if the task is binary, and otherwise the macro average over the classes that occur.
     """
     guess, found = output.argmax(dim=1), []
     present = [1] if output.shape[1] == 2 else torch.cat([guess, y]).unique().tolist()

@@ -90,8 +90,9 @@ def list_omissions(agreed: Sequence[SharedColumn], total: np.ndarray, deviation:
 
 
 def list_merged_categories(columns: ByName[Column], inputs: Sequence[Feature]) -> Iterator[str]:
-    """Yield a site's notes on its rare categories that share one input. The notes name them, so they stay at the
-    site.
+    """Yield a site's notes on its rare categories that share one input.
+
+    The notes name these categories, so they stay at the site.
     """
     for each in inputs:
         if 0 < len(each.categories) < MOST_CATEGORIES:

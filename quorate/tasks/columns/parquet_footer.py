@@ -102,8 +102,9 @@ class _Footer:
         return DeclaredSizes(rows, decompressed)
 
     def _iter_fields(self, wanted: dict[int, int]) -> Iterator[int]:
-        """Yield the IDs of a struct's `wanted` fields (ID -> type), and skip the others; the caller reads each
-        value.
+        """Yield the IDs of a struct's `wanted` fields (ID -> type), and skip the others.
+
+        The caller reads each value.
         """
         field = 0
         while head := self._read_byte():

@@ -17,8 +17,9 @@ _restriction: DataGate | None = None  # of all threads
 
 @contextmanager
 def restrict_columns(columns: Collection[str], never: Collection[str]) -> Iterator[Callable[[], list[str]]]:
-    """Within the context, allow only certain table columns, in all threads. Under `guard_data`, its rules apply
-    instead.
+    """Within the context, allow only certain table columns, in all threads.
+
+    Under `guard_data`, its rules apply instead.
 
     Args:
         columns: the allowed columns; (): all except those in `never`.

@@ -298,8 +298,9 @@ def _prefer_headings(settings: Mapping[str, ColumnSettings], table: Table) -> di
 
 
 def _require_common_names(own: Mapping[str, ColumnSettings], settings: Mapping[str, ColumnSettings]) -> None:
-    """Raise if a column is requested by its file heading, which would bypass the site's settings under its shared
-    name.
+    """Raise if a column is requested by its file heading.
+
+    That would bypass the site's settings under the column's shared name.
     """
     renamed = {normalize_name(each.source) for each in settings.values() if each.source} - set(
         map(normalize_name, settings)

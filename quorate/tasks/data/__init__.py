@@ -26,8 +26,9 @@ _readable: ContextVar[bool] = ContextVar("readable", default=False)
 
 @contextmanager
 def readable() -> Iterator[None]:
-    """Within the context, loading a task also checks that its samples can be read. A run enters it once, so that its
-    processes don't each repeat the check.
+    """Within the context, loading a task also checks that its samples can be read.
+
+    A run enters it once, so that its processes don't each repeat the check.
     """
     token = _readable.set(True)
     try:
@@ -159,8 +160,9 @@ class Data:
         return zip(self.x.split(size), self.y.split(size), strict=True)
 
     def take_for_evaluation(self, indices: Tensor) -> list[tuple[Any, Any]]:
-        """Return the samples at `indices` as a list of batches: one batch, or one per sample if they can't be
-        stacked.
+        """Return the samples at `indices` as a list of batches.
+
+        There is one batch, or one per sample if the samples can't be stacked.
         """
         return [self.take(indices, Rand(0), ("evaluation",))]
 

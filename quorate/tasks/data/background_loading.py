@@ -67,9 +67,7 @@ class BackgroundLoader:
                 self._pending[key] = self._pool.submit(_read_in_worker, indices.clone(), seed, stream)
 
     def take(self, indices: Tensor, seed: int, stream: tuple[str | int, ...]) -> tuple[bool, Any]:
-        """Return (True, batch) for a batch that was prefetched with `expect`, waiting if necessary; else (False,
-        None).
-        """
+        """Return (True, batch) for a batch prefetched with `expect`, waiting if needed; else (False, None)."""
         pending = self._pending.pop((seed, stream, tuple(indices.tolist())), None)
         with _report_broken_pool():
             return (False, None) if pending is None else (True, pending.result())

@@ -122,8 +122,9 @@ def describe(data: Data, rows: Tensor | None = None, *, shared: bool = True) -> 
 
 
 def _summarize_column(name: str, numbers: Tensor, least: int) -> Column:
-    """Summarize a column by its quantiles and, if it has few values with at least `least` rows each, their
-    frequencies.
+    """Summarize a column by its quantiles.
+
+    If it has few values, with at least `least` rows each, their frequencies are included.
     """
     numbers = numbers[numbers.isfinite()].double()
     values, counts = numbers.unique(return_counts=True)

@@ -9,8 +9,9 @@ from torch import Tensor
 
 
 def first_not_finite(values: Any) -> tuple[int, str] | None:
-    """Return the index of the first sample with NaN or infinity and a description, e.g. (3, "nan in column 2"); or
-    None.
+    """Return the index of the first sample with NaN or infinity, and a description; None if there is none.
+
+    An example result is (3, "nan in column 2").
 
     Args:
         values: inputs or targets: a tensor (n, ...), or several in a tuple or mapping.

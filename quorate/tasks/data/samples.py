@@ -214,8 +214,9 @@ class Samples(Data):
             yield from found
 
     def take_for_evaluation(self, indices: Tensor) -> list[tuple[Any, Any]]:
-        """Return the samples at `indices` as a list of batches: one batch, or one per sample if they can't be
-        stacked.
+        """Return the samples at `indices` as a list of batches.
+
+        There is one batch, or one per sample if the samples can't be stacked.
         """
         try:
             return [self.take(indices, Rand(0), ("evaluation",))]
@@ -230,8 +231,9 @@ class Samples(Data):
         return found
 
     def _detect_padding_value(self) -> float | None:
-        """Detect the targets' padding value by collating a short sample alone and with a long one; None if there is
-        none.
+        """Detect the targets' padding value; None if there is none.
+
+        It is found by collating a short sample alone and with a long one.
         """
         places = torch.linspace(0, len(self) - 1, min(len(self), _COMPARED), dtype=torch.float64).long()
         alone = [self.take(each, Rand(0), ("evaluation",))[1] for each in places.split(1)]
@@ -490,8 +492,9 @@ def _unbatch_items(items: Iterable[Any], what: str) -> list[Any]:
 
 
 def _resolve_sampler(loader: DataLoader[Any], what: str) -> tuple[Any, Tensor | None]:
-    """Return the part of a loader's data set that its sampler draws from, and the sampling weights (None if
-    uniform).
+    """Return the part of a loader's data set that its sampler draws from, and the sampling weights.
+
+    The weights are None if sampling is uniform.
     """
     data, sampler = loader.dataset, loader.sampler
     batches = sampler if isinstance(sampler, BatchSampler) else loader.batch_sampler

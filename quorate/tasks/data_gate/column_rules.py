@@ -69,8 +69,9 @@ class ColumnRules:
         return fold_name(self.rules.person) in fold_names(self.list_names(headings))
 
     def read_person(self, cell: str | None) -> str:
-        """Return the person id in a cell, after applying the site's `missing` and `values` settings; "" if it is
-        blank.
+        """Return the person id in a cell; "" if it is blank.
+
+        The site's `missing` and `values` settings are applied first.
         """
         text = (cell or "").strip()
         return self._person_spellings.get(text, text)

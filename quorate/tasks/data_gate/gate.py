@@ -108,8 +108,7 @@ class DataGate:
         return count_most_frequent(self._get_origins(samples, positions))
 
     def count_people_in_rows(self, columns: Mapping[str, Rows]) -> int:
-        """Return a lower bound of the distinct people in the rows that are counted for column statistics before
-        training.
+        """Return a lower bound of the distinct people in the rows counted for column statistics before training.
 
         Args:
             columns: The first result of `quorate.tasks.columns.counting.own_columns`, called under this gate.
@@ -124,8 +123,9 @@ class DataGate:
         return max((count_most_frequent(self._require_origins(each.origins)) for each in columns.values()), default=0)
 
     def _get_origins(self, samples: Samples, positions: Tensor | None) -> Tensor:
-        """Return the origins (n, k) of the selected samples; without a `person` rule, unknown origins count as one row
-        each.
+        """Return the origins (n, k) of the selected samples.
+
+        Without a `person` rule, unknown origins count as one row each.
         """
         if samples.absent or not len(samples):
             return torch.empty(0, 1, dtype=torch.int64)
@@ -181,8 +181,9 @@ class DataGate:
             raise refuse_file(path, named)
 
     def require_listing(self, folder: Path, paths: Sequence[Path], named: str) -> None:
-        """Raise if any of the files found in a folder is forbidden or, if there are none, the folder; see
-        `require_file`.
+        """Raise if any of the files found in a folder is forbidden; see `require_file`.
+
+        If no files were found, the folder itself is checked.
 
         Folder names reveal information, too. So a link in a forbidden folder is refused, even if it leads to an allowed
         file.
@@ -261,8 +262,9 @@ class DataGate:
         return self._column_rules[folders]
 
     def require_column(self, name: str) -> None:
-        """Raise `DataRefused` if a rule forbids the named column; called when a table lacks a column that a recipe
-        names.
+        """Raise `DataRefused` if a rule forbids the named column.
+
+        This is called when a table lacks a column that a recipe names.
 
         Raises:
             DataRefused: Naming the rule.

@@ -56,8 +56,9 @@ class DataRules:
 
     @cached_property
     def _patterns(self) -> list[tuple[Path, Sequence[str]]]:
-        """Each entry of `files` as (base path before the first wildcard, remaining parts), both as written and
-        resolved.
+        """Each entry of `files` as (base path before the first wildcard, remaining parts).
+
+        Each is included both as written and resolved.
         """
         split = [_split_pattern(self.root, each) for each in self.files or (".",)]
         return [(resolve(base), rest) for base, rest in split for resolve in (_make_absolute, resolve_path)]

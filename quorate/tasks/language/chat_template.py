@@ -119,8 +119,9 @@ class ChatTemplate:
             remarks.append(f"in {{}} chats, the template gets the date {DATE:%Y-%m-%d}, so that a run can be repeated")
 
         def locate_prefix_end(count: int, asks: bool) -> tuple[int, str]:
-            """Render the first `count` messages; return their last marker's position in the full text, and the text
-            after it.
+            """Render the first `count` messages, and locate their last marker.
+
+            Return the marker's position in the full text, and the text after it.
             """
             part = self._render(chat, marked[:count], asks) if asks or count < len(marked) else written
             last = next((each for each in reversed([*pattern.finditer(part)]) if int(each[1]) in places), None)
@@ -164,8 +165,9 @@ class ChatTemplate:
         return (found.end(), True) if found else (end, False)
 
     def _render(self, chat: Chat, messages: Sequence[Mapping[str, Any]], asks: bool = False) -> str:
-        """Render messages as text, with the generation prompt if `asks`; raise `UnsupportedChat` if the template
-        fails.
+        """Render messages as text, with the generation prompt if `asks`.
+
+        `UnsupportedChat` is raised if the template fails.
         """
         try:
             return str(self.apply(chat, messages, tokenize=False, add_generation_prompt=asks))
@@ -211,13 +213,15 @@ class ChatTemplate:
     def _render_with_markers(
         self, chat: Chat, messages: Sequence[dict[str, Any]], text: str, marker: str
     ) -> tuple[list[_Field], list[dict[str, Any]], str]:
-        """Add markers to all fields where they don't alter the rendering; return those fields, the messages and the
-        text.
+        """Add markers to all fields where they don't alter the rendering.
+
+        Return those fields, the messages and the text.
         """
 
         def try_marking(fields: Sequence[_Field]) -> tuple[list[dict[str, Any]], str] | None:
-            """Return the marked messages and their text, or None if marking these fields changes anything else in the
-            text.
+            """Return the marked messages and their text.
+
+            The result is None if marking these fields changes anything else in the text.
             """
             marked = _add_markers(messages, fields, marker)
             try:

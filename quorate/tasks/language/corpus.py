@@ -177,8 +177,9 @@ class Encoder:
         return self._truncate(found, "chats", where)
 
     def _encode_completion(self, content: Completion, where: str) -> Tokenized:
-        """Tokenize prompt and completion together, and mask the prefix shared with the prompt's own tokens, as TRL
-        does.
+        """Tokenize prompt and completion together, and mask the prefix shared with the prompt's own tokens.
+
+        TRL does the same.
         """
         prompt = self._tokens.encode(content.prompt)
         tokens = np.concatenate([np.asarray(each, dtype=np.int64) for each in self._encode_text("".join(content))])
@@ -192,8 +193,9 @@ class Encoder:
         return Tokenized(tokens, np.arange(len(tokens)) >= start)
 
     def _select_answers(self, messages: Sequence[Message], where: str) -> list[Message]:
-        """Return the messages with only valid answers marked for the loss: those that follow a question and have
-        content.
+        """Return the messages with only valid answers marked for the loss.
+
+        An answer is valid if it follows a question and has content.
         """
         found, remarks, is_asked = list[Message](), list[str](), False
         for message in messages:

@@ -62,8 +62,9 @@ class Document(NamedTuple):
 def read_documents(
     data: Path | None, names: str | Sequence[str], column: str, owner: str, separator: str = ""
 ) -> tuple[list[Document], list[str]]:
-    """Read all documents of the files, and return them with notes; see `iterate_documents`. A chat without tools or
-    options is returned as its list of messages.
+    """Read all documents of the files, and return them with notes; see `iterate_documents`.
+
+    A chat without tools or options is returned as its list of messages.
     """
     remarks, found = Remarks(), list[Document]()
     for document in iterate_documents(data, names, Selection(column=column), owner, separator, remarks):
@@ -198,8 +199,9 @@ class _RecordFile:
         self._remarks.notes += notes
 
     def _rename_columns(self, records: Iterator[Record]) -> Iterator[Record]:
-        """Yield the records with their columns renamed as `site.toml` says; case and punctuation are ignored in
-        matching.
+        """Yield the records with their columns renamed as `site.toml` says.
+
+        Case and punctuation are ignored in matching.
         """
         selection, names = self._selection, dict[str, str]()
         spelt = {
@@ -225,8 +227,9 @@ class _RecordFile:
         return layouts == [Layout("text", (column,))] and not isinstance(first[column], list | dict)
 
     def _read_text_column(self) -> Iterator[Document]:
-        """Yield a document for each text in a table, read with the usual table reader, so that e.g. "n/a" is
-        missing.
+        """Yield a document for each text in a table.
+
+        The usual table reader is used, so that e.g. "n/a" counts as missing.
         """
         column, owner = self._selection.column, self._owner
         rows = read_rows(self._folder, self._name, texts=[column, *([owner] if owner else [])], literal=True)
@@ -242,8 +245,9 @@ class _RecordFile:
                 yield Document(text, others[0], others[1], f"`{self._name}`, text {number + 1}")
 
     def _read_record(self, record: Record) -> Iterator[Document]:
-        """Detect a record's format, and yield its documents; unsupported or empty records are counted in the
-        remarks.
+        """Detect a record's format, and yield its documents.
+
+        Unsupported or empty records are counted in the remarks.
         """
         where, fields = f"`{self._name}`, {record.place}", record.fields
         if (layout := self._selection.choose_layout(fields, where)) is None:

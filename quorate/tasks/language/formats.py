@@ -86,9 +86,7 @@ class Selection:
     prompt: str = ""
 
     def list_layouts(self, fields: Mapping[str, Any]) -> list[Layout]:
-        """Return the layouts that the settings allow and whose fields all exist in the record, even if they are
-        null.
-        """
+        """Return the layouts that the settings allow and whose fields all exist in the record, even if null."""
         if self.prompt:
             pair = (self.prompt, "completion" if self.column == TEXT and "completion" in fields else self.column)
             return _keep_present([Layout("chat" if self.format == "chat" else "completion", pair)], fields)
@@ -112,8 +110,9 @@ class Selection:
         return [Layout("chat", (name,)) for name, value in fields.items() if is_chat(value)]
 
     def _list_for_column(self, fields: Mapping[str, Any]) -> list[Layout]:
-        """Return the layout, as a list of at most one, for a record that has the field named by the `column`
-        setting.
+        """Return the layout for a record that has the field named by the `column` setting.
+
+        The result is a list of at most one layout.
         """
         value, format = fields[self.column], str(self.format)
         if format == "auto":

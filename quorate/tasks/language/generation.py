@@ -60,8 +60,9 @@ class OneMachine:
     def compute(
         self, x: Tensor, rows: Sequence[Rows], begin: int = 0, end: int | None = None, outputs: int = 1
     ) -> Tensor:
-        """Run the blocks from `begin` to `end` on new tokens or activations; see `LanguageModel.compute` and
-        `Part.outputs`.
+        """Run the blocks from `begin` to `end`; see `LanguageModel.compute` and `Part.outputs`.
+
+        The blocks are run on new tokens or activations.
         """
         for text, start, _ in rows:
             if start == 0 or text not in self._caches:

@@ -16,8 +16,9 @@ _NOT_APPLIED = (
 
 
 def make_processor(config: Any, prompt_length: int, max_tokens: int) -> Callable[[list[int], Tensor], Tensor] | None:
-    """Return a function (tokens so far, next logits (vocabulary,)) -> logits that applies the config; None if it is a
-    no-op.
+    """Return a function that applies the config to logits; None if it would change nothing.
+
+    The function maps (tokens so far, next logits (vocabulary,)) to logits.
 
     The processors and their order are those of `generate` in `transformers`.
     """

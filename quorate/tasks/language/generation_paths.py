@@ -118,8 +118,9 @@ def compute_each(model: Any, path: GenerationPath, x: Tensor, parts: Sequence[Pa
 
 
 def _is_exact(model: Any, prepare: Callable[[], _Compute]) -> bool:
-    """Return whether the function made by `prepare` reproduces the plain call's logits for two texts generated
-    together.
+    """Return whether the function made by `prepare` reproduces the plain call's logits.
+
+    The test uses two texts that are generated together.
     """
     texts = synthetic_tokens(model, 2, sum(first for first, _ in _STEPS))
     caches, starts = (Cache(), Cache()), [0, 0]

@@ -1,5 +1,6 @@
-"""Tokenizes a long text in windows, with the same result as tokenizing it at once, which takes over 100 bytes per
-character.
+"""Tokenizes a long text in windows, with the same result as tokenizing it at once.
+
+Tokenizing it at once takes over 100 bytes per character.
 
 A token depends on the characters near it. So each window begins at a token of the previous window, and overlaps its
 end. If both have the same tokens in the middle of the overlap, they are joined there. Otherwise the first window grows.

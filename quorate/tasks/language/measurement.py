@@ -42,8 +42,9 @@ def sample_logits(logits: Tensor) -> Tensor:
 
 
 def find_error(found: Tensor, expected: Tensor) -> float:
-    """Return the largest per-position error of logits (positions, vocabulary), relative to the expected ones'
-    spread.
+    """Return the largest per-position error of logits (positions, vocabulary).
+
+    The error is relative to the spread of the expected logits.
     """
     if found.shape != expected.shape:
         return math.inf
@@ -76,8 +77,9 @@ def _measure_rounding(model: Any, tokens: Tensor) -> float:
 
 
 def measure(model: Any, function: Callable[[], _T]) -> _T:
-    """Call `function` with the model in evaluation mode and without gradients, then restore the modes and the random
-    state.
+    """Call `function` with the model in evaluation mode and without gradients.
+
+    The modes and the random state are restored afterwards.
 
     It runs in its own thread, which the caller's autocast, inference mode and FLOP counters don't affect.
     """

@@ -133,8 +133,9 @@ class LanguageModel(nn.Module, ABC):
 
     @abstractmethod
     def logits(self, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:
-        """Return the next-token logits (n, length, vocabulary), given ids, positions and attention mask; see
-        `unpack`.
+        """Return the next-token logits (n, length, vocabulary); see `unpack`.
+
+        The inputs are the ids, the positions and the attention mask.
         """
 
     @property

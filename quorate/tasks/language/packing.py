@@ -93,8 +93,9 @@ def _concatenated_ranges(counts: np.ndarray) -> np.ndarray:
 
 
 def _find_best_fit(parts: Spans, width: int) -> tuple[np.ndarray, np.ndarray]:
-    """Place parts by best-fit bin packing, and return each one's sequence index and first column. The parts must be
-    sorted by owner, and then by decreasing length.
+    """Place parts by best-fit bin packing, and return each one's sequence index and first column.
+
+    The parts must be sorted by owner, and then by decreasing length.
     """
     rows, columns, count, last = array("q"), array("q"), 0, None
     spaces, by_space = list[int](), dict[int, list[int]]()
@@ -175,8 +176,9 @@ def _pack_pieces(documents: Sequence[Sequence[Piece]], length: int, end: int, al
 
 
 def unpack(x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the token ids (n, length), the position ids within each document, and the attention mask of packed
-    sequences.
+    """Return the token ids (n, length), the position ids and the attention mask of packed sequences.
+
+    Positions are counted within each document.
 
     Returns:
         The mask is (n, length, length), true where the token of a row attends to that of a column.

@@ -254,9 +254,7 @@ class PretrainedModel(LanguageModel):
 
     @property
     def export_note(self) -> str | None:
-        """A note that `save_pretrained` rounds the weights, or on how to load them; None if there is nothing to
-        note.
-        """
+        """A note that `save_pretrained` rounds the weights, or on how to load them; None if none is needed."""
         if self._is_quantized:
             return _QUANTIZED
         dtypes = () if self._has_adapters or self._checkpoint is None else self._checkpoint.dtypes.values()

@@ -84,8 +84,9 @@ class _Keys:
 
 
 def _attention(module: nn.Module, query: Tensor, keys: Any, values: Tensor, mask: Any, **options: Any) -> Any:
-    """Our attention function for `transformers`, using per-text caches: (1, heads, rows, width) -> (1, rows, heads,
-    width).
+    """Our attention function for `transformers`, using per-text caches.
+
+    It maps (1, heads, rows, width) to (1, rows, heads, width).
     """
     if unknown := [name for name in ("softcap", "s_aux", "position_bias") if options.get(name) is not None]:
         raise RunError(f"the model's attention needs `{unknown[0]}`, which is not supported")

@@ -101,8 +101,9 @@ class PretrainedUnits:
         return _Unit(held, partial(self._run_unit, name, layers))
 
     def part(self, model: nn.Module, names: Collection[str]) -> Chain:
-        """Return the layers of the named units; a trainable parameter tied across units becomes two that share
-        storage.
+        """Return the layers of the named units.
+
+        A trainable parameter that is tied across units becomes two that share storage.
         """
         layers, owners = dict[str, nn.Module](), dict[int, str]()
         for name in names:
@@ -136,8 +137,9 @@ class PretrainedUnits:
             ) from error
 
     def _run_unit(self, name: str, layers: Mapping[str, nn.Module], inputs: Sequence[Tensor]) -> Any:
-        """Run a unit on (sequences,) or (hidden states, sequences); return the next unit's inputs, or the head's
-        losses.
+        """Run a unit on (sequences,) or (hidden states, sequences).
+
+        Return the next unit's inputs, or the head's losses.
         """
         x = inputs[-1]
         if x.is_meta:
@@ -160,16 +162,18 @@ class PretrainedUnits:
         return found if rows == len(found) else found.new_empty(rows, *found.shape[1:])
 
     def _run_in_skeleton(self, name: str, layers: Mapping[str, nn.Module], hidden: Tensor, x: Tensor) -> Tensor:
-        """Run a unit's real layers inside the skeleton; return hidden states or, for the head, token losses (n,
-        length).
+        """Run a unit's real layers inside the skeleton.
+
+        Return the hidden states or, for the head, the token losses (n, length).
         """
         if x.device not in self._skeletons:
             self._skeletons[x.device] = _make_skeleton(next(iter(self._skeletons.values())), x.device)
         skeleton = self._skeletons[x.device]
 
         def call_with_block_replaced(block: str, forward: Callable[..., Any], real: Mapping[str, nn.Module]) -> Tensor:
-            """Call the skeleton with the `real` layers inserted, and the named block's forward replaced by
-            `forward`.
+            """Call the skeleton with the `real` layers inserted.
+
+            The named block's forward is replaced by `forward`.
             """
             gate = copy.copy(skeleton.get_submodule(block))
             vars(gate)["forward"] = forward

@@ -69,8 +69,9 @@ def preview_file(file: Path, selection: Selection, separator: str, tokens: Token
 
 
 def _decode_runs(document: Tokenized, tokens: Tokens) -> Iterator[Run]:
-    """Yield a document's masked and unmasked stretches with their text. Each is decoded together with its predecessors,
-    since a space or a character may span two stretches.
+    """Yield a document's masked and unmasked stretches with their text.
+
+    Each is decoded together with its predecessors, since a space or a character may span two stretches.
     """
     whole, count, done = tokens.spell(document.tokens.tolist()), 0, 0
     for piece in split_pieces(document):

@@ -80,8 +80,9 @@ class NormalFloat4:
         return out
 
     def _decode_by_lookup(self, begin: int, out: Tensor) -> None:
-        """Dequantise whole blocks from element `begin` into `out` with a lookup table, on the CPU and without
-        allocating.
+        """Dequantise whole blocks from element `begin` into `out` with a lookup table.
+
+        This runs on the CPU and allocates no memory.
 
         The library allocates its result even if it is given `out`, and glibc fails to reuse many of these blocks: the
         heap would grow by more than the size of the quantised model.

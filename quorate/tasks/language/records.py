@@ -116,8 +116,9 @@ def _read_nested_table(path: Path) -> Iterator[tuple[str, Any]]:
 
 
 def _drop_nulls(value: Any) -> Any:
-    """Recursively remove null-valued keys from a nested cell; a table adds them to give all its objects the same
-    keys.
+    """Recursively remove null-valued keys from a nested cell.
+
+    A table adds such keys to give all its objects the same keys.
     """
     if isinstance(value, dict):
         return {key: _drop_nulls(each) for key, each in value.items() if each is not None}

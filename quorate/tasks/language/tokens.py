@@ -71,8 +71,9 @@ class Tokens(Protocol):
         """
 
     def chat(self, messages: Sequence[Message]) -> list[Piece]:
-        """Tokenize a chat for training, as stretches of tokens that do or don't count in the loss; see
-        `encode_chat`.
+        """Tokenize a chat for training; see `encode_chat`.
+
+        The result consists of stretches of tokens that do or don't count in the loss.
         """
 
     def question(self, messages: Sequence[Message]) -> list[int]:

@@ -76,8 +76,9 @@ class ToolCallParser:
         )
 
     def parse(self, prompt: str, answer: str, tools: Tools) -> tuple[str, list[ToolCall]]:
-        """Split an answer into its remaining text and its tool calls; ("", []) if a call is malformed or names an
-        unknown tool.
+        """Split an answer into its remaining text and its tool calls.
+
+        The result is ("", []) if a call is malformed or names an unknown tool.
 
         Args:
             prompt: The text before the answer, with special tokens.

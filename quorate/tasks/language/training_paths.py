@@ -43,8 +43,9 @@ class TrainingPath(NamedTuple):
 
 
 class _Selections(TorchFunctionMode):
-    """Records the sizes of the dimensions from which `topk` selects. A size that grows with the text reveals top-k
-    attention, whereas the number of experts is constant.
+    """Records the sizes of the dimensions from which `topk` selects.
+
+    A size that grows with the text reveals top-k attention, whereas the number of experts is constant.
     """
 
     def __init__(self) -> None:

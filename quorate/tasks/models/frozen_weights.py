@@ -88,8 +88,9 @@ class _Memory:
         return _Memory(encoded if device == encoded.tensor.device else encoded.to(device), self.size, self.is_written)
 
     def make_writable(self) -> None:
-        """Permanently decode the weight so that it can be modified; RWKV, for example, rescales weights in evaluation
-        mode.
+        """Permanently decode the weight so that it can be modified.
+
+        RWKV, for example, rescales weights in evaluation mode.
         """
         if not self.is_written:
             self.encoded, self.is_written = Stored(self.encoded.decode(0, self.size).clone()), True
@@ -196,8 +197,9 @@ class FrozenWeight(Tensor):
         return torch.embedding(rows, indices).to(self.dtype)
 
     def _linear_in_chunks(self, x: Tensor, bias: Tensor | None = None) -> Tensor:
-        """Compute `linear(x, self, bias)` for a few input rows, decoding the weight in cache-sized chunks. The last
-        bits may differ from those of `linear`.
+        """Compute `linear(x, self, bias)` for a few input rows, decoding the weight in cache-sized chunks.
+
+        The last bits may differ from those of `linear`.
         """
         (outputs, inputs), encoded = self.shape, self._memory.encoded
         begin, step, rows = int(self.storage_offset()), max(1, _CACHED // inputs), x.reshape(-1, inputs)

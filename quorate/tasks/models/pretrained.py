@@ -23,9 +23,7 @@ _without_weights = ContextVar("without_weights", default=False)
 
 
 class ModelName(str):
-    """The name of a model on a hub with the revision to load, or the path of a model's folder; see
-    `pretrained_options`.
-    """
+    """A model's name on a hub with the revision to load, or its folder's path; see `pretrained_options`."""
 
     revision = ""
     keeps_dtype = False

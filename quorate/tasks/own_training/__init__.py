@@ -122,8 +122,9 @@ def list_arguments(function: Callable[..., Any], offered: Sequence[str]) -> list
 
 
 def _require_arguments(name: str, function: Any, offered: Sequence[str]) -> None:
-    """Raise `RecipeError` unless the user's function can be called with (model, data) and the offered arguments it
-    names.
+    """Raise `RecipeError` unless the user's function can be called with its arguments.
+
+    These are (model, data) and the offered arguments that the function names.
     """
     if not callable(function):
         raise RecipeError(f"`{name}` must be a function, got a `{type(function).__name__}`", f"def {name}(model, data)")

@@ -52,8 +52,9 @@ def by_size(
 
 
 def _apportion_samples(n: int, weights: Tensor) -> Tensor:
-    """Divide n samples in proportion to the weights by largest remainders; an empty shard takes one from the
-    largest.
+    """Divide n samples in proportion to the weights, by largest remainders.
+
+    An empty shard takes one sample from the largest shard.
     """
     weights = weights / weights.max()
     ideal = n * (weights / weights.sum())

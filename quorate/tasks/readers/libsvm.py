@@ -65,8 +65,9 @@ def read_libsvm(path: Path, features: int, dtype: torch.dtype) -> tuple[Tensor, 
 
 
 class _Lines:
-    """A file-like adapter that gives scikit-learn a text file's lines as UTF-8 bytes, whatever its encoding or
-    compression.
+    """A file-like adapter that gives scikit-learn a text file's lines as UTF-8 bytes.
+
+    It works whatever the file's encoding or compression.
 
     Args:
         path: path of the file.

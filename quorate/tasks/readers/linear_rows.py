@@ -149,8 +149,9 @@ def binary_linear_task(
     samples: int,
     dtype: Precision,
 ) -> Task:
-    """Return a binary classification task for a linear model with the given loss and labels -1 and +1; see
-    `load_rows`.
+    """Return a binary classification task for a linear model with the given loss; see `load_rows`.
+
+    The labels are -1 and +1.
     """
     require_l2(l2)
     train, test = load_rows(

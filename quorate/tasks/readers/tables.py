@@ -166,8 +166,9 @@ def _is_title(text: str, separator: str, width: int) -> bool:
 
 
 def _match_header(text: str, columns: Sequence[str], any_last: bool) -> tuple[str, list[int], int] | None:
-    """If a line is a header with all `columns`, return (separator, their indices, total number of columns); else
-    None.
+    """If a line is a header with all `columns`, return (separator, their indices, total number of columns).
+
+    Otherwise the result is None.
     """
     wanted = [normalize_name(name) for name in columns]
     for separator in SEPARATORS:

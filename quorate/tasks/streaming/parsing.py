@@ -96,8 +96,9 @@ class BlockParser:
         return Samples(x, y, None if self._key is None else cells[self._key].str.strip_chars(" "))
 
     def _split_with_polars(self, block: bytes, rows: int) -> list[pl.Series] | None:
-        """Split a block into columns with polars; None if polars rejects it, or a line may have the wrong number of
-        cells.
+        """Split a block into columns with polars.
+
+        The result is None if polars rejects the block, or if a line may have the wrong number of cells.
         """
         separator, width = self.layout.separator, len(self.layout.names)
         text, has_quotes = np.frombuffer(block, np.uint8), b'"' in block

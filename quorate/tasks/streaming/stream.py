@@ -22,9 +22,7 @@ from quorate.tasks.streaming.parsing import BlockParser, Samples
 
 
 class _Block(NamedTuple):
-    """The start of a block: the global index of its first row, its file's index, its byte offset and its line
-    number.
-    """
+    """The start of a block: its first row's global index, its file's index, its byte offset and line number."""
 
     row: int
     file: int

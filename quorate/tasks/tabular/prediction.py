@@ -60,8 +60,9 @@ class TableReader:
         return found._replace(decision=self.decision, notes=notes)
 
     def _note_rows_outside_conditions(self, read: Callable[..., Rows]) -> list[str]:
-        """Return a note if new rows violate the `rows` conditions of the training, as far as they have those
-        columns.
+        """Return a note if new rows violate the `rows` conditions of the training.
+
+        Only the conditions on columns that the new rows have are checked.
         """
         conditions = [
             each for each in self.roles.conditions if normalize_name(each.column) != normalize_name(self.roles.target)

@@ -212,8 +212,9 @@ def _find_selected(columns: ByName[Column], roles: Roles) -> tuple[pl.Series, li
 
 
 def _require_kinds(columns: ByName[Column], roles: Roles) -> None:
-    """Raise `DataError` if a listed predictor has an unusable kind, or `time` is not a column of non-negative
-    numbers.
+    """Raise `DataError` if a listed predictor has an unusable kind, or `time` is invalid.
+
+    `time` must be a column of non-negative numbers.
     """
     for column in (columns[name] for name in roles.predictors):
         if column.kind in ("text", "key", "ignore") and not column.is_empty:

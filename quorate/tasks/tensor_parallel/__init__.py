@@ -81,8 +81,9 @@ class Divisible(Protocol):
     """A unit of a model that several workers can divide."""
 
     def keep_share(self, share: Share) -> None:
-        """Keep only this worker's shard of the module's parameters; the outputs of all shards sum to the whole
-        output.
+        """Keep only this worker's shard of the module's parameters.
+
+        The outputs of all shards sum to the whole output.
         """
 
 

@@ -69,8 +69,9 @@ class HeadsOfAttention(nn.Module):
         return output if self.batch_first else output.transpose(0, 1), None
 
     def _combine_masks(self, padding: Tensor | None, mask: Tensor | None, like: Tensor) -> Tensor | None:
-        """Merge padding and attention masks into an additive mask for this worker's heads, (n or 1, heads or 1, length,
-        length).
+        """Merge padding and attention masks into an additive mask for this worker's heads.
+
+        The result has the shape (n or 1, heads or 1, length, length).
         """
         found = None
         if mask is not None:

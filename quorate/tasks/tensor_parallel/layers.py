@@ -10,8 +10,9 @@ from quorate.tasks.tensor_parallel import Share, keep
 
 
 class OutputsOfLinear(nn.Module):
-    """A linear layer's shard that computes some output features and zeros for the rest, e.g. to divide a head by
-    class.
+    """A linear layer's shard that computes some output features, and zeros for the rest.
+
+    It is used, for example, to divide a head by class.
     """
 
     def __init__(self, layer: nn.Linear, share: Share) -> None:

@@ -122,8 +122,9 @@ class PartyTables:
         return self.inputs(torch.arange(len(self.y))), self.y
 
     def warn_if_few_matches(self, name: str, common: int) -> None:
-        """Warn if the `common` rows are under half of a party's rows, which suggests that keys are spelled
-        differently.
+        """Warn if the `common` rows are under half of a party's rows.
+
+        That suggests that keys are spelled differently.
         """
         keys = self[name].keys or ()
         if common >= _USUAL_SHARE * len(keys):

@@ -1,5 +1,6 @@
-"""LARS: SGD with momentum whose learning rate is scaled, layer by layer, by the ratio of the norms of weights and
-gradient.
+"""LARS: SGD with momentum whose learning rate is scaled layer by layer.
+
+The scale is the ratio of the norms of the layer's weights and gradient.
 
 Source: You, Gitman and Ginsburg, "Large batch training of convolutional networks", arXiv 1708.03888, 2017, algorithm 1.
 A layer here is one parameter tensor, biases included. Where a norm is 0 the rate is not scaled.

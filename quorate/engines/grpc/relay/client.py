@@ -370,8 +370,9 @@ class RelayClient:
         self._result = asyncio.wrap_future(in_thread(lambda: self._run_program(participation)))
 
     def _run_program(self, participation: Participation) -> BaseException | None:
-        """Run the program and report its result; return any error instead of raising it, lest asyncio print it at
-        exit.
+        """Run the program and report its result.
+
+        Any error is returned instead of raised, so that asyncio does not print it at exit.
         """
         try:
             participation.report(self._work(participation))

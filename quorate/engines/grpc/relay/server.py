@@ -391,8 +391,9 @@ class RelayServer:
         await self.abort("the run is finished")
 
     def _is_uninformed(self, member: Member, patience: float) -> bool:
-        """Return whether a client has yet to acknowledge the run's end, and has been away at most `patience`
-        seconds.
+        """Return whether a client has yet to acknowledge the run's end.
+
+        A client that has been away for more than `patience` seconds does not count.
         """
         away = time.monotonic() - member.disconnected_at if member.stream is None else 0.0
         return not member.gone and not member.session.delivered and away <= patience

@@ -40,8 +40,9 @@ def _parse_scores(line: dict[str, Any]) -> dict[str, Any]:
 
 
 def _draw_scores(lines: list[dict[str, Any]], malicious: list[int]) -> Picture:
-    """Draw the outlier scores over the steps: a line each for the most suspicious workers, and the median of the
-    rest.
+    """Draw the outlier scores over the steps.
+
+    The most suspicious workers get a line each, and the rest are shown by their median.
     """
     by_rank: dict[int, dict[int, float]] = {}
     for line in lines:
