@@ -26,8 +26,8 @@ _SUMMARY = """\
 {rows}
 
 Below each table stand its command, machine and commit. Run the command in the repository's root; `make bench` runs a
-quick form of all. All timings come from an otherwise idle machine. Ratios are medians of alternating runs. Slow networks
-are shaped network namespaces on one machine, and need root. Nothing was measured on a GPU.
+quick form of all. All timings come from an otherwise idle machine. Ratios are medians of alternating runs. Slow
+networks are shaped network namespaces on one machine, and need root. Nothing was measured on a GPU.
 
 A full run stores its figures in `benchmarks/results/`, from which `python -m benchmarks.page` writes these pages.
 """

@@ -46,7 +46,7 @@ LABELS = 50  # clients whose labels are written down
 TESTED = {
     "held out": "samples that it holds out",
     "keys": "the test samples of its keys",
-    "labels": "the test data, by the shares of its labels",
+    "labels": "the test data, weighted by its own label distribution",
     "all": "all test data",
 }
 

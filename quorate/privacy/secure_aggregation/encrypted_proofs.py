@@ -65,7 +65,7 @@ class EncryptedProofs:
             " its upload has passed, and whether it stops because its values are out of range",
             holder: "each client's number of rows, and the result of each check; of a forged upload, its error",
             "key holder with the server": "each client's rows and updates: these two must not collude",
-            "a server that lies": "a client's update, as the difference of two sums; one bit for each upload, about"
+            "a dishonest server": "a client's update, as the difference of two sums; one bit for each upload, about"
             " anything that is encrypted",
-            "one client with a server that lies": "every update, but not the key of rows",
+            "one client with a dishonest server": "every update, but not the key of rows",
         }

@@ -136,14 +136,14 @@ class Homomorphic:
         """Return what server, holders and colluding parties can read."""
         n, t = self._holders_and_threshold(clients)
         if self.uses_openfhe:
-            weakness = {"one client with a server that lies": "possibly each client's update (OpenFHE)"}
+            weakness = {"one client with a dishonest server": "possibly each client's update (OpenFHE)"}
         else:
-            weakness = {"a server that lies": "possibly the holders' keys of SEAL; masks still hide each update"}
+            weakness = {"a dishonest server": "possibly the holders' keys of SEAL; masks still hide each update"}
         return {
             "server": "the weighted sum of a round's updates; of each client, its number of samples and steps",
             "other clients": "the global model only",
             **weakness,
-            f"{2 * t - n} of {n} key holders with a server that lies": "possibly each client's update",
+            f"{2 * t - n} of {n} key holders with a dishonest server": "possibly each client's update",
             f"{t} of {n} key holders with the server": "each client's update",
             "audit": "no third party has audited this protocol",
         }

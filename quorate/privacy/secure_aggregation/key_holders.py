@@ -108,7 +108,7 @@ class KeyHolders:
         return {
             "server": "the weighted sum of a round's updates; of each client, its number of samples and steps",
             "other clients": "the global model only",
-            f"{2 * t - n} of {n} key holders with a server that lies": "possibly single updates",
+            f"{2 * t - n} of {n} key holders with a dishonest server": "possibly single updates",
             f"{t} of {n} key holders with the server": "each client's update",
         }
 

@@ -112,7 +112,10 @@ def _approve_experiments(
 ) -> tuple[bool, str]:
     """Decide, by asking the user or by cost, whether to run the experiments; return that and a note for the user."""
     total, once, privacy = experiments.count_total_cost(), experiments.count_cost(), evidence.recipe.privacy
-    cost = f"The experiments take about {total / once:.0f} times the run's computation ({total:.0e} multiplications)."
+    cost = (
+        f"Diagnostic experiments would take about {total / once:.0f} times the run's computation ({total:.0e}"
+        " multiplications)."
+    )
     is_real = evidence.facts["engine"] != "simulator" and evidence.recipe.plan(evidence.size).federated
     has_noise = is_real and (privacy.noise_multiplier > 0 or privacy.example_noise_multiplier > 0)
     caution = "Their results come from the clients' data, and the run's epsilon does not cover them." * has_noise
@@ -152,7 +155,7 @@ def _run_experiments(evidence: Evidence, experiments: Experiments, found: dict[s
             f" {'failed' if each['problem'] else show(each['value'])}"
             for each in experiments.done
         )
-        why = f"The experiments found no single cause. The {label} with {listed}."
+        why = f"The experiments found no single cause of this weak result. The {label} with {listed}."
     found["why"] = f"{why} {caution}".strip()
     return ending
 

@@ -170,6 +170,8 @@ class Evidence:
         training = self.training
         if not isinstance(training, Training) or training.task.train.absent or training.size > _SHOWN:
             return None
+        if training.size == 1 < self.size and self.recipe.plan(self.size).federated:  # the server's own rows
+            return None
         train = training.task.train
         if not train.in_memory and next(iter(train.batches(1)))[1].dim() != 1:  # sequences may differ in length
             return None

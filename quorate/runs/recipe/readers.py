@@ -56,7 +56,7 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
         model = "the global model, with noise: epsilon limits what it says about a client"
     if _has_statistics(recipe):
         server = next(who for who in found if who.startswith("server"))
-        found[server] += f"; as statistics, {_describe_statistics_disclosure(recipe, clients)['server']}"
+        found[server] += f"; for the statistics: {_describe_statistics_disclosure(recipe, clients)['server']}"
     return found | {"other clients": model, "network": _TRAFFIC}
 
 

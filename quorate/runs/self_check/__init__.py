@@ -33,7 +33,7 @@ from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
 AT_CLIENTS = (
-    "the server compares nothing: each client of version 0.4 or later compares a local step with plain PyTorch on its"
+    "the server runs no self-check: each client of version 0.4 or later compares a local step with plain PyTorch on its"
     " own samples before it joins"
 )
 _SAMPLES = 8
@@ -74,7 +74,10 @@ class Findings:
 
     def describe(self) -> list[str]:
         """Return sentences for `quorate check` and the report; a warning is a `Problem`."""
-        equal = f"loss and gradient of {self.samples} samples equal plain PyTorch's with {', '.join(self.equal)}"
+        equal = (
+            f"loss and gradient of {self.samples} samples equal those of plain PyTorch; checked:"
+            f" {', '.join(self.equal)}"
+        )
         return [*map(Problem, self.warnings), *([equal] if self.equal else []), *self.plain_model, *self.notes]
 
     def log(self, log: Callable[[str], None]) -> None:

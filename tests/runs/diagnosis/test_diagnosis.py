@@ -117,7 +117,11 @@ def test_costly_experiments_wait_for_a_confirmation(tmp_path, monkeypatch, capsy
     assert (found["cause"], found["samples"]) == (None, 0)
     assert "quorate diagnose" in found["why"]
     with pytest.raises(
-        RunError, match=r"need confirmation, but there is no terminal to ask in. The experiments take about \d+ times"
+        RunError,
+        match=(
+            r"need confirmation, but there is no terminal to ask in. Diagnostic experiments would take about \d+"
+            r" times"
+        ),
     ):
         diagnose_command(tmp_path / "run")
     diagnose_command(tmp_path / "run", yes=True, as_json=True)

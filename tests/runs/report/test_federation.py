@@ -26,7 +26,7 @@ from tests.runs.report.test_page import HOSTILE, body
 COMPARED = {
     "measure": "accuracy",
     "rises": True,
-    "tested_on": "the test data, by the shares of its labels",
+    "tested_on": "the test data, weighted by its own label distribution",
     "notes": ["alone: client 3 failed: it diverged"],
     "federated": {"clients": 8, "mean": 0.9, "worst_decile": 0.8, "best_decile": 1.0, "deviation": 0.1},
     "alone": {"clients": 8, "mean": 0.7123, "worst_decile": 0.5, "best_decile": 0.9, "deviation": 0.1},
