@@ -86,9 +86,9 @@ from dataclasses import replace
 from pathlib import Path
 from quorate.runs import run
 from quorate.studies.experiments.variants import Variant, parse, variants
-from quorate.runs.recipe.given import source_of
+from quorate.runs.recipe.given import build_recipe_source
 from quorate.runs.run_folder import WITHOUT_REPORT
-source = source_of("federated/fed_avg", {})
+source = build_recipe_source("federated/fed_avg", {})
 recipes = [(each.recipe, seed) for each in variants(Variant("", source), parse(sys.argv[3:])) for seed in range(SEEDS)]
 for number, (recipe, seed) in enumerate(recipes):
     if number % 2 == int(sys.argv[1]):

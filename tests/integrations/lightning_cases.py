@@ -252,7 +252,7 @@ def case_early_stopping_ends_all_workers_with_the_validated_model(folder):
 def case_test_and_predict_work_without_training(folder):
     model, trainer = Regression(), make_trainer(diloco())
     expected = model.training_step(DATA[:], 0).item()
-    assert trainer.wald_test(model, DataLoader(DATA, 4), verbose=False)[0]["loss"] == pytest.approx(expected)
+    assert trainer.test(model, DataLoader(DATA, 4), verbose=False)[0]["loss"] == pytest.approx(expected)
     predictions = torch.cat(trainer.predict(model, DataLoader(DATA, 4)))
     torch.testing.assert_close(predictions, model(DATA[dist.get_rank() :: 2]))
 

@@ -83,9 +83,9 @@ def test_a_recipe_that_was_changed_into_nonsense_is_refused(recipe, tmp_path):
 LOCKS = """
 import sys, time
 from pathlib import Path
-from quorate.runs.run_folder import locked
+from quorate.runs.run_folder import lock_folder
 
-with locked(Path(sys.argv[1])):
+with lock_folder(Path(sys.argv[1])):
     print("held", flush=True)
     time.sleep(60)
 """

@@ -78,9 +78,9 @@ KINDS = [*re.findall(r"@(\w+)", " ".join(FILES.values())), "weights", "native", 
 SWEEP = """
 import json, pathlib
 from quorate.runs.run import load_recipe
-from quorate.studies.experiments.trials import carry_out
+from quorate.studies.experiments.trials import run_trials
 recipe = load_recipe(pathlib.Path("r.toml"), None, None, pathlib.Path("cluster.toml"))
-outcomes = [carry_out([recipe], processes=1, fresh=fresh)[0] for fresh in (False, True)]
+outcomes = [run_trials([recipe], processes=1, fresh=fresh)[0] for fresh in (False, True)]
 print(json.dumps([[each.reused, each.result["parameters_sha256"]] for each in outcomes]))
 """
 NOTEBOOK = """

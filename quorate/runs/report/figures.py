@@ -330,7 +330,7 @@ def pictures(trace: Trace, *, virtual: bool, federated: bool = False) -> list[Pi
 def _relabel_as_clients(picture: Picture, server: int) -> Picture:
     """Return the figure with "worker" and "rank" reworded for clients, and a note on which number is the server."""
     figure, words = picture.figure, {"workers": "clients", "worker": "client", "ranks": "numbers", "rank": "number"}
-    title, reading = picture.title, picture.reading
+    title, reading = picture.title, picture.reading.replace(f" of {count(server + 1)} workers", " of the participants")
     for word, other in words.items():
         title, reading = title.replace(word, other), reading.replace(word, other)
     if figure is not None:

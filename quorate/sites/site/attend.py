@@ -225,7 +225,7 @@ class Attendant:
             except Rejected:
                 raise
             except RunError as error:
-                outages.record_failure(error.problem, heard, None)
+                outages.record_failure(error.problem.replace(" can't be reached", "", 1), heard, None)
                 if self.connected:
                     with suppress(OSError):
                         self.site.note(Problem(error.problem))

@@ -217,7 +217,7 @@ def test_the_largest_connected_group_continues_when_two_members_lose_each_other(
         connects = links.Links._probe_connections
         monkeypatch.setattr(  # no connection between the last two
             links.Links,
-            "_failures",
+            "_probe_connections",
             lambda self, others, *given: (
                 connects(self, others, *given)
                 | {each.name: "timed out" for each in others if self.own in ends and each in ends and self.own != each}

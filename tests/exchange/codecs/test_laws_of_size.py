@@ -33,7 +33,7 @@ MEASURE = f"""
 import re, sys
 from pathlib import Path
 import torch
-from quorate.exchange.codecs.error_feedback import sparsifier_of
+from quorate.exchange.codecs.error_feedback import find_sparsifier
 from quorate.exchange.codecs.random_k import RandomK
 from quorate.core.messages import size_in_bytes
 from tests.exchange.codecs.laws import at, of_name
@@ -52,7 +52,7 @@ for codec in [each for name in sys.argv[1:] for each in of_name(name)]:
         head, side, state = way(x, state, at(0, 0))
         took = resident("VmHWM") - before
         sent = size_in_bytes(tuple(each for each in (head, *side) if each.data_ptr() != x.data_ptr()))
-        sparse = sparsifier_of(codec) is not None or isinstance(codec, RandomK)
+        sparse = find_sparsifier(codec) is not None or isinstance(codec, RandomK)
         print(took - sent * (1 + {PER_BYTE} * sparse), codec, way.__name__)
         del head, side, state, x
 """

@@ -10,7 +10,7 @@ import warnings
 import torch
 from torch.utils.data import DataLoader
 from quorate.core.prng import Rand
-from quorate.tasks.data.samples import data_of
+from quorate.tasks.data.samples import convert_to_data
 
 print("starts", flush=True)
 
@@ -20,7 +20,7 @@ class Own(list):
 
 
 def read(kind):
-    data = data_of(DataLoader(kind([(torch.ones(1), 7)]), num_workers=1), "train")
+    data = convert_to_data(DataLoader(kind([(torch.ones(1), 7)]), num_workers=1), "train")
     with warnings.catch_warnings(record=True) as caught:
         data.expect(torch.arange(1), Rand(0), ())
     y = data.take(torch.arange(1), Rand(0))[1]
