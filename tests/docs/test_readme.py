@@ -1,35 +1,27 @@
-"""The headline figures of the README are those of the stored benchmarks."""
+"""The headline figures of the README stand literally on the benchmark pages."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator
+import re
 from pathlib import Path
-from typing import Any
+
+import pytest
 
 ROOT = Path(__file__).parents[2]
-README = " ".join((ROOT / "README.md").read_text().split())
+SECTION = (ROOT / "README.md").read_text().partition("## Figures\n")[2].partition("\n## ")[0]
+HEADLINES = re.findall(r"^- (.*(?:\n  .*)*)", SECTION, re.MULTILINE)
+ROWS = ("`sampled_k`, 0.1 %", "auto|DDP", "median|largest", "geometric mean of 13 rules")
+"""For each headline, the names of the table rows that hold its figures."""
 
 
-def figures(benchmark: str) -> Iterator[dict[str, Any]]:
-    for run in json.loads((ROOT / f"benchmarks/results/{benchmark}.json").read_text()):
-        yield from run["figures"]
+def test_there_are_four_headlines():
+    assert len(HEADLINES) == len(ROWS) == 4
 
 
-def test_the_speed_on_slow_links_is_the_measured_one():
-    where = "steps/s over DDP fp32, {}: mlp, 10mbit/10ms, 2 ranks"
-    speed = {each["figure"]: each.get("steps_per_s") for each in figures("slow_links")}
-    ours, ddp = (speed[where.format(name)] for name in ("sampled_k 0.001", "ddp fp32"))
-    assert f"{ours:.0f} steps/s with `sampled_k`, {ddp:g} with DDP" in README
-
-
-def test_the_error_of_the_clock_is_the_measured_one():
-    found = list(figures("fidelity"))
-    median = next(each["value"] for each in found if each["figure"] == "median absolute error of seconds per step")
-    worst = max(abs(each["value"]) for each in found if each.get("table") == "error of the predicted step time")
-    assert f"{median:g} % off in the median of 60 cases, {100 * worst:.0f} % in the worst" in README
-
-
-def test_the_speed_of_aggregation_is_the_measured_one():
-    ratio = next(each["value"] for each in figures("aggregators") if "geometric mean" in each["figure"])
-    assert f"{ratio:g} times as fast as ByzFL 0.0.11, geometric mean of 13 rules" in README
+@pytest.mark.parametrize(("headline", "rows"), list(zip(HEADLINES, ROWS, strict=False)), ids=ROWS)
+def test_a_figure_stands_in_its_row_of_the_linked_page(headline, rows):
+    (page,) = re.findall(r"\]\((docs/benchmarks/[\w-]+\.md)\)", headline)
+    cells = " ".join(re.findall(rf"^\| (?:{rows}) (\|.*)", (ROOT / page).read_text(), re.MULTILINE))
+    figures = re.findall(r"\*\*(.+?)\*\*", headline)
+    assert figures
+    assert [each for each in figures if not re.search(rf"\| {re.escape(each)}[ ,]", cells)] == []

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 import torch
 
@@ -9,6 +11,7 @@ from quorate.runs import final_model
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import resolve
 
+ALL_CASES = os.environ.get("QUORATE_ALL_CASES") == "1"
 TASK = """
 import torch
 from torch import nn
@@ -41,8 +44,7 @@ def trained(folder, **tables):
     "tables",
     [
         {},
-        {"algorithm": {"name": "fed_prox"}},
-        {"algorithm": {"name": "fed_dyn"}},
+        *({"algorithm": {"name": name}} for name in ("fed_prox", "fed_dyn") if ALL_CASES),
         {"algorithm": {"name": "scaffold"}},
         {"outer_optimizer": {"name": "momentum", "lr": 1.0, "momentum": 0.5}},
         {"codec": [{"name": "error_feedback"}, {"name": "top_k", "ratio": 0.3}]},

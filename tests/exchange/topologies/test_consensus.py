@@ -7,6 +7,7 @@ workers start from the result of many matrix products, rescaled; from there on t
 from __future__ import annotations
 
 import math
+import os
 from functools import partial
 
 import numpy as np
@@ -32,6 +33,7 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 from tests.tiny import FREE
 
+ALL_CASES = os.environ.get("QUORATE_ALL_CASES") == "1"
 WIDTH = 4
 
 
@@ -85,9 +87,7 @@ def premixed(topology, size, periods):
     ("topology", "before", "steps"),
     [
         (ring, 100_000, 3),
-        (torus, 3_000, 4),
-        (exponential, 100, 3),
-        (random_regular, 500, 4),
+        *([(torus, 3_000, 4), (exponential, 100, 3), (random_regular, 500, 4)] if ALL_CASES else []),
         (one_peer_exponential, 30, 10),
     ],
 )
