@@ -37,7 +37,7 @@ FORMULAS = {
     "1 - 1 / block": 1 - 1 / 1024,
     "1/8": 1 / 8,
     "half a step squared": 1023 * (0.5 / 127) ** 2,
-    "(1/17)^2 for values of four significant bits": 1 / 17**2,
+    "(1/17)^2 for values with four significant bits": 1 / 17**2,
     "min(b / (4 s^2), sqrt(b) / s) for buckets of b entries": min(512 / (4 * 7**2), 512**0.5 / 7),
     "(sqrt(b) - 1) / 2 for blocks of b entries": (512**0.5 - 1) / 2,
     "infinity": float("inf"),

@@ -60,7 +60,7 @@ def test_a_run_finishes_before_max_epsilon_and_can_go_on_with_a_larger_one(tmp_p
     facts = run_folder.read(tmp_path / "a")
     assert re.match(r"client `0` has spent epsilon = .* and round 4 would take it to", facts["ended_early"])
     assert f"quorate resume {tmp_path / 'a'}" in "\n".join(summary(ended, facts))
-    assert "ended early: client `0`" in (tmp_path / "a" / "report.html").read_text()
+    assert "ended early: client <code>0</code>" in (tmp_path / "a" / "report.html").read_text()
     with Ledger(tmp_path / "a" / "privacy.jsonl") as ledger:
         assert ledger.spent_releases("0") == {RELEASE: 3}
     assert resume(tmp_path / "a") == ended

@@ -55,5 +55,5 @@ def test_divergence_is_an_error():
 
 @pytest.mark.parametrize("settings", [{"lr": 0.0}, {"lr": 0.1, "batch": 0}, {"lr": 0.1, "epochs": 0}])
 def test_settings_out_of_range_are_refused(settings):
-    with pytest.raises(RecipeError, match=f"`{list(settings)[-1]}` is"):
+    with pytest.raises(RecipeError, match=rf"`{list(settings)[-1]}` (is|must be)"):
         Sgd(**settings)

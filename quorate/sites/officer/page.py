@@ -45,12 +45,12 @@ TERMS = {
 
 
 def escape_html(text: object) -> str:
-    """Escape a text for HTML, turning its line breaks into `<br>`."""
+    """Escape a text for HTML, keeping its line breaks."""
     return str(_to_markup(text))
 
 
 def _to_markup(text: object) -> Markup:
-    """Return a text as escaped `Markup`, with its line breaks as `<br>`."""
+    """Return a text as escaped `Markup`, with its line breaks kept."""
     return Markup("<br>").join(str(text).split("\n"))
 
 

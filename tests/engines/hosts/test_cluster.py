@@ -164,7 +164,7 @@ class Pretended:
     def send_request(self, peers):
         self.asked = peers
 
-    def answer(self, timeout):
+    def read_message(self, timeout):
         return {"errors": {key: self.errors.get(key) for key in self.asked}}
 
 

@@ -151,7 +151,7 @@ def test_a_training_that_has_begun_keeps_its_recipe_and_says_so(stage):
     before = stage.server._offers.open["one"]
     run_folder.create(stage.queue.run("one"), before.recipe, "federation", 3, None, {})
     (stage.queue.folder / "one.toml").write_text("[task\n")
-    restarted = offers.Offers(stage.queue, stage.server.board, stage.server._note)
+    restarted = offers.Offers(stage.queue, stage.server.board, stage.server._log_event)
     restarted.refresh(3)
     assert (restarted.open["one"].offer, restarted.open["one"].needed) == (before.offer, 2)
     assert "one: `one.toml` has changed too late" in stage.log[-1]

@@ -163,5 +163,5 @@ def test_no_model_may_bring_its_own_code():
     assert calls
     assert pretrained_options("a/model") == {"trust_remote_code": False}  # and the revision, if a run has stored one
     for file, node in calls:
-        needed = "**options_of(" if node.func.attr == "from_pretrained" else "trust_remote_code=False"
+        needed = "**pretrained_options(" if node.func.attr == "from_pretrained" else "trust_remote_code=False"
         assert needed in ast.unparse(node), file
