@@ -50,7 +50,7 @@ def _member(owner: str, old: str, new: str, instance: object) -> Any:
     # `super().old()` in an override by the old name must not lead back to that override.
     for each in reversed((instance if isinstance(instance, type) else type(instance)).__mro__):
         if old in vars(each) and vars(each)[old] is vars(each).get(new):
-            return getattr(super(each, instance), new)  # type: ignore[arg-type]
+            return getattr(super(each, instance), new)
     return getattr(instance, new)
 
 

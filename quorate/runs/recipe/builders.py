@@ -157,8 +157,8 @@ def require_kind(kind: Any, task: Mapping[str, Any], program: Mapping[str, Any],
             f'name = "{kind.program}" in [program]',
         )
     raise RecipeError(
-        f"program `{program['name']}` trains {trained.called}, but task `{task['name']}` is a"
-        " dense"  # type: ignore[union-attr]
+        f"program `{program['name']}` trains {trained.called}, but task `{task['name']}` is a"  # type: ignore[union-attr]
+        " dense"
         " model",
         f'name = "{trained.task_name}" in [task]',  # type: ignore[union-attr]
     )
