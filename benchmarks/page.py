@@ -68,8 +68,7 @@ def _read_docstring(path: Path) -> tuple[str, str]:
     paragraphs = (ast.get_docstring(ast.parse(path.read_text())) or path.stem).split("\n\n")
     reading = next((each for each in paragraphs if each.startswith("Reading:")), "")
     reading = " ".join(reading.removeprefix("Reading:").split())
-    is_symbol = reading.partition(" ")[0] in ("s", "tau")
-    return " ".join(paragraphs[0].split()).rstrip("."), reading if is_symbol else reading[:1].upper() + reading[1:]
+    return " ".join(paragraphs[0].split()).rstrip("."), reading[:1].upper() + reading[1:]
 
 
 def _tables(run: Mapping[str, Any]) -> str:

@@ -8,7 +8,7 @@ that of the initial parameters, or none, counts as diverged. The stability borde
 
 Digits without a data folder and with `--quick`, else MNIST.
 
-Reading: tau is the number of local steps between two averagings. Elastic averaging is stable at periods where Downpour
+Reading: workers take tau local steps between two averagings. Elastic averaging is stable at periods where Downpour
 diverges. Local SGD, which averages all workers at once, reaches a lower loss at long periods.
 """
 

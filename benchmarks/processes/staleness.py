@@ -7,7 +7,7 @@ that time that the workers that are not always slow waited; on the simulator's c
 computing is a pause of the same length so that the cores do not matter. Repeats on real processes go through all s in
 turn. `--quick` compares s = 0 with s = inf.
 
-Reading: s is the number of steps by which workers may drift apart. Each cell gives the time to a test loss of 0.35, and
+Reading: workers may drift apart by at most s steps. Each cell gives the time to a test loss of 0.35, and
 the percentage of that time that the fast workers wait. A finite bound does not help against a worker that is always
 slow: the others get s steps ahead and then wait for it again.
 """

@@ -92,8 +92,7 @@ def server_plan(
     if staleness and exchange is not None and required_visibility(exchange.aggregator) != Visibility.AGGREGATE_ONLY:
         raise RecipeError(
             f"`{aggregator_name(exchange.aggregator)}` compares the updates of a round, but with staleness ="
-            f" {staleness:g} each"
-            " update is applied when it arrives",
+            f" {staleness:g} each update is applied when it arrives",
             "staleness = 0, or the aggregator `mean`",
         )
     mode = {0.0: "bulk-synchronous", inf: "asynchronous"}.get(staleness, f"at most {staleness:g} steps apart")

@@ -272,8 +272,7 @@ def _check_unchanged_segments(results: Sequence[SegmentResult], job: Job) -> tup
     return (
         f"nothing changes in {len(unchanged)} of {len(results)} segments, first in steps"
         f" {job.checkpoint_step(unchanged[0]) + 1} to {job.checkpoint_step(unchanged[0] + 1)}: the training has"
-        " converged there, or one"
-        " forged segment has stopped it; `--all` finds out",
+        " converged there, or one forged segment has stopped it; `--all` finds out",
     )
 
 

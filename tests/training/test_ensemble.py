@@ -53,7 +53,14 @@ def test_divergence_is_an_error():
         train_ensemble(gradient, starts, samples, Sgd(1e30, epochs=5), Rand(2))
 
 
-@pytest.mark.parametrize("settings", [{"lr": 0.0}, {"lr": 0.1, "batch": 0}, {"lr": 0.1, "epochs": 0}])
-def test_settings_out_of_range_are_refused(settings):
-    with pytest.raises(RecipeError, match=rf"`{list(settings)[-1]}` (is|must be)"):
+@pytest.mark.parametrize(
+    ("settings", "says"),
+    [
+        ({"lr": 0.0}, "`lr` must be a positive number"),
+        ({"lr": 0.1, "batch": 0}, "`batch` is the number of samples"),
+        ({"lr": 0.1, "epochs": 0}, "`epochs` is the number of passes"),
+    ],
+)
+def test_settings_out_of_range_are_refused(settings, says):
+    with pytest.raises(RecipeError, match=says):
         Sgd(**settings)

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
@@ -97,7 +98,7 @@ def test_settings_that_torch_would_refuse_later_are_refused(name, settings, says
     with pytest.raises(RecipeError) as error:
         Optimizer(name, settings)
     if says is None:
-        assert str(error.value).startswith((f"optimizer `{name}` refuses its settings: ", "unknown setting `"))
+        assert re.match(rf"optimizer `{name}` refuses its settings: |unknown setting `\w+` of `sgd`", str(error.value))
     else:
         assert str(error.value) == says
 

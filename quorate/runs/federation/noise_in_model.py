@@ -111,8 +111,7 @@ def _describe_noise_ratio(ratio: float, long: float, what: str, numel: int) -> s
     means = "hides" if ratio > long else "blurs" if ratio > _SMALL else "is small compared with"
     return (
         f"noise {means} {what}: over all rounds, its norm is {_format_two_digits(ratio)} times that of the largest"
-        " possible"
-        f" update, with {numel:,} parameters"
+        f" possible update, with {numel:,} parameters"
     )
 
 

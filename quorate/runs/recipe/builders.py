@@ -158,8 +158,7 @@ def require_kind(kind: Any, task: Mapping[str, Any], program: Mapping[str, Any],
         )
     raise RecipeError(
         f"program `{program['name']}` trains {trained.called}, but task `{task['name']}` is a"  # type: ignore[union-attr]
-        " dense"
-        " model",
+        " dense model",
         f'name = "{trained.task_name}" in [task]',  # type: ignore[union-attr]
     )
 

@@ -63,8 +63,7 @@ def _warn_of_selection(found: Experiment) -> Iterator[str]:
     if selected := [row.name for row in found.rows if row.selected_on_test]:
         yield (
             f"Not a fair test: early stopping selected the models of {_join_names(selected)} on the test data, which"
-            " makes"
-            " their results too good."
+            " makes their results too good."
         )
 
 
@@ -120,8 +119,7 @@ def _suggest_seeds(found: Experiment) -> Iterator[str]:
     if coarse:
         yield (
             f"More seeds would not decide{format_for_clause(coarse)}: the difference is within one interval between"
-            " evaluations."
-            " Set a smaller `evaluate` in [record]."
+            " evaluations. Set a smaller `evaluate` in [record]."
         )
 
 
@@ -195,8 +193,7 @@ def notes(found: Experiment) -> Iterator[str]:
     if constant:
         yield (
             f"{_join_names(constant)}: all {found.seeds} seeds gave the same value; a rare different outcome could have"
-            " been"
-            " missed"
+            " been missed"
         )
     if found.seeds > 1 and any(row.variant.source.has_fixed_weights for row in found.rows):
         yield (
