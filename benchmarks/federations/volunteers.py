@@ -46,6 +46,7 @@ HERE = Path(__file__).resolve().parent
 LAB = ["--lab", "volunteers"]
 JOINING = re.compile(r"quorate volunteer join (\S+)")
 CONTRIBUTED = re.compile(r"([\d,]+) samples, computing (\d+)% of the time")
+TABLE = "twelve volunteers"
 MOST = 1.3  # times the steps of the steady cluster
 
 
@@ -286,14 +287,13 @@ def main() -> None:
             run_of_volunteers = train(lab, ours, options.every)
             result = run_folder.read(run_of_volunteers)["result"]
             rate = round(MOST * options.steps) * options.batch / result["clock_seconds"]
-            figure("samples a second", rate, table="way", row="Quorate", column="samples a second")
+            figure("samples per second", rate, table=TABLE, row="samples per second", column="Quorate")
             if options.hivemind:
                 theirs, computing = hivemind(lab, options.hivemind, ours, result["clock_seconds"], options.every)
-                figure(
-                    "hivemind: samples a second", theirs, table="way", row="hivemind 1.1.12", column="samples a second"
-                )
-                waiting = 1 - computing
-                figure("hivemind: time spent waiting", waiting, table="way", row="hivemind 1.1.12", column="waiting")
+                place = {"table": TABLE, "column": "hivemind 1.1.12"}
+                figure("hivemind: samples per second", theirs, row="samples per second", **place)
+                waiting = 100 * (1 - computing)
+                figure("hivemind: time spent waiting", waiting, unit="%", row="time spent waiting", **place)
         finally:
             lab.end()
         if loss < float("inf"):
@@ -307,8 +307,8 @@ def main() -> None:
                 MOST,
                 at_least=False,
                 row="samples needed to reach a stable cluster's loss, relative to that cluster",
-                table="twelve volunteers",
-                column="measured",
+                table=TABLE,
+                column="Quorate",
                 text=text,
                 loss=loss,
             )
@@ -326,7 +326,7 @@ def report(lab: Lab, credits: dict[str, Any], most: float | None) -> None:
     found = sum(states.get(each.name) == "excluded" for each in lab.joined if each.honest is not None)
     wrong = sum(states.get(each.name) == "excluded" for each in lab.joined if each.honest is None)
     forgers = sum(each.honest is not None for each in lab.joined)
-    rows = {"table": "twelve volunteers", "column": "measured"}
+    rows = {"table": TABLE, "column": "Quorate"}
     figure("forgers found", found, forgers, row="forgers found", text=f"{found} of {forgers}", **rows)
     figure("honest volunteers excluded", wrong, 0, at_least=False, row="honest volunteers excluded", **rows)
     shares = [
@@ -337,8 +337,8 @@ def report(lab: Lab, credits: dict[str, Any], most: float | None) -> None:
     ]
     if shares:
         waiting = 1 - sum(shares) / len(shares)
-        place = {"table": "twelve volunteers", "row": "time spent waiting", "column": "measured"}
-        figure("waiting", waiting, most, at_least=False, text=f"{waiting:.0%}", **place)
+        text = f"{100 * waiting:.0f} %"
+        figure("waiting", waiting, most, at_least=False, text=text, row="time spent waiting", **rows)
     useful = [each.useful for each in lab.joined[lab.size :] if each.useful is not None]
     if useful:
         name = "seconds from typing the command to the first accepted update, longest"

@@ -46,6 +46,8 @@ SETTINGS: dict[str, dict[str, Any]] = {
 }
 BY_CHANCE = {"bucketing", "caf"}
 ROWS = {
+    "adaptive_clipping": "adaptive clipping",
+    "bucketing": "bucketing",
     "caf": "CAF",
     "centered_clipping": "centered clipping",
     "geometric_median": "geometric median",
@@ -54,6 +56,7 @@ ROWS = {
     "meamed": "meamed",
     "median": "median",
     "monna": "MoNNA",
+    "multi_krum": "Multi-Krum",
     "nearest_neighbor_mixing": "nearest-neighbour mixing",
     "norm_clipping": "norm clipping",
     "smea": "SMEA",
