@@ -93,6 +93,7 @@ class ElasticNode(ProcessNode):
     """
 
     pads_ragged = True  # there are no connections of two workers
+    liveness_delay = 0.0  # `require_running` sends nothing
 
     def __init__(
         self,

@@ -7,6 +7,7 @@ third (`PeerConnections`); so do all-gathers of up to 32 workers, which are fast
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -67,6 +68,8 @@ class Worker(Node, WaitingWorker, Protocol):
     """Whether ragged messages are gathered over the process group, padded."""
     message_timeout: timedelta | None
     """The timeout for point-to-point messages over the process group; None for the group's default."""
+    liveness_delay: float
+    """Seconds from the start of a send or receive until `require_running` is first called for it."""
 
     @property
     def store(self) -> Store:
@@ -224,9 +227,19 @@ class Communication:
         )
 
     def _make_liveness_check(self, peer: int | None) -> Callable[[], None]:
-        """Return a function that raises an error if `peer` has failed, or if any peer has when `peer` is None."""
+        """Return a function that raises an error if `peer` has failed, or if any peer has when `peer` is None.
+
+        The function does nothing until the worker's `liveness_delay` has passed.
+        """
         peers = [rank for rank in range(self.size) if rank != self.rank] if peer is None else [peer]
-        return partial(self._worker.require_running, [self._members[each] for each in peers])
+        worker, ranks = self._worker, [self._members[each] for each in peers]
+        due = time.monotonic() + worker.liveness_delay
+
+        def check() -> None:
+            if time.monotonic() >= due:
+                worker.require_running(ranks)
+
+        return check
 
     def _describe_source(self, src: int | None) -> str:
         """Return "rank N" with the sender's global rank, or "any rank", for error messages."""

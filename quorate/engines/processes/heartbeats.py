@@ -2,6 +2,9 @@
 
 Each rank writes a heartbeat about once a second, from a thread of its own, to the key-value store of the process group.
 When a collective fails or times out, the others read them.
+
+On a saturated link, heartbeats queue behind the run's messages, and some are lost and sent again. So each heartbeat
+says how long its rank has lately needed to read the store, and the others wait longer for a rank with a slow link.
 """
 
 from __future__ import annotations
@@ -9,7 +12,9 @@ from __future__ import annotations
 import json
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -18,6 +23,8 @@ from torch.distributed.distributed_c10d import Store
 
 _INTERVAL = 1.0  # seconds between two heartbeats
 _TIMEOUT = 3.5  # seconds without a heartbeat after which a rank counts as failed
+_EXTRA_READS, _MAX_EXTRA = 5, 30.0  # the timeout grows by the time of so many reads, but by at most so many seconds
+_RECENT_READS = 16
 
 
 @dataclass(frozen=True)
@@ -32,6 +39,7 @@ class Heartbeat:
         failed: why its program has failed; None if it has not.
         ended: whether its program has returned.
         beat: a counter that grows with every heartbeat.
+        read_seconds: the longest time that one of its recent reads of the heartbeats took.
     """
 
     host: str
@@ -41,6 +49,12 @@ class Heartbeat:
     failed: str | None
     ended: bool
     beat: int
+    read_seconds: float = 0.0
+
+    @property
+    def timeout(self) -> float:
+        """Seconds without a further heartbeat after which the rank counts as failed."""
+        return _TIMEOUT + min(_MAX_EXTRA, max(0.0, _EXTRA_READS * self.read_seconds))
 
 
 class HeartbeatMonitor:
@@ -68,6 +82,11 @@ class HeartbeatMonitor:
         self._failed: str | None = None
         self._ended = False
         self._beat = 0
+        self._have_all_joined = False
+        self._read_seconds = deque([0.0], maxlen=_RECENT_READS)
+        self._writer = store
+        with suppress(RuntimeError):  # a custom store may not implement `clone`
+            self._writer = store.clone()  # type: ignore[attr-defined]  # a slow read blocks its own connection
         self._last: dict[int, tuple[int | None, float]] = {}  # by rank: last counter, and when it was first seen
         self._lock = threading.Lock()
         self._stop = threading.Event()
@@ -80,8 +99,9 @@ class HeartbeatMonitor:
         with self._lock:
             self._failed, self._ended, self._beat = failed or self._failed, ended or self._ended, self._beat + 1
             step, calls, doing = self._state()
-            heartbeat = Heartbeat(self._host, step, calls, doing, self._failed, self._ended, self._beat)
-            self._store.set(f"board/{self._rank}", json.dumps(asdict(heartbeat)))
+            slowest = max(self._read_seconds.copy())
+            heartbeat = Heartbeat(self._host, step, calls, doing, self._failed, self._ended, self._beat, slowest)
+            self._writer.set(f"board/{self._rank}", json.dumps(asdict(heartbeat)))
 
     def _post_periodically(self) -> None:
         """Write heartbeats and report lost ranks at a fixed interval, until stopped or the store has ended."""
@@ -108,13 +128,18 @@ class HeartbeatMonitor:
         self._thread.join(timeout=2 * _INTERVAL)
 
     def _read_heartbeats(self) -> dict[int, Heartbeat]:
-        """Return the latest heartbeat in the store for each rank that has written one."""
-        heartbeats = {}
-        for rank in range(self._size):
-            key = f"board/{rank}"
-            if self._store.check([key]):
-                heartbeats[rank] = _parse_heartbeat(self._store.get(key))
-        return heartbeats
+        """Return the latest heartbeat in the store for each rank that has written one.
+
+        They are read in one call, since each round trip to the store queues behind the run's messages on a slow link.
+        """
+        keys = {rank: f"board/{rank}" for rank in range(self._size)}
+        self._have_all_joined = self._have_all_joined or self._store.check(list(keys.values()))
+        if not self._have_all_joined:  # reading a missing key would block
+            keys = {rank: key for rank, key in keys.items() if self._store.check([key])}
+        start = time.monotonic()
+        values = self._store.multi_get(list(keys.values())) if keys else []
+        self._read_seconds.append(time.monotonic() - start)
+        return dict(zip(keys, map(_parse_heartbeat, values), strict=True))
 
     def current_activity(self, rank: int) -> str:
         """Return a rank's activity by its last heartbeat: the call that it waits for, or "computing"; "" if unknown."""
@@ -140,7 +165,7 @@ class HeartbeatMonitor:
             if beat != heartbeat.beat:
                 since = now
             self._last[rank] = heartbeat.beat, since
-            timed_out = now - since > _TIMEOUT
+            timed_out = now - since > heartbeat.timeout
             if rank == self._rank or not (timed_out or heartbeat.ended):
                 continue
             if heartbeat.failed:
@@ -219,6 +244,7 @@ def _parse_heartbeat(raw: Any) -> Heartbeat:
             str(held["failed"])[:500] if held["failed"] is not None else None,
             bool(held["ended"]),
             int(held["beat"]),
+            float(held.get("read_seconds", 0.0)),
         )
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return Heartbeat("unknown", 0, 0, "in an unreadable state", None, False, -1)

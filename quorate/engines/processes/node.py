@@ -57,6 +57,8 @@ class ProcessNode(RealRank, Communication):
 
     pads_ragged = False
     message_timeout: timedelta | None = None
+    # Reading heartbeats takes round trips over the link that the message fills, and holds up the program meanwhile.
+    liveness_delay = _CHECK_INTERVAL
 
     def __init__(
         self,

@@ -1,8 +1,12 @@
 from __future__ import annotations
 
 import json
+import math
+from dataclasses import asdict
+from unittest.mock import Mock
 
 import pytest
+import torch.distributed as dist
 
 from quorate.engines.processes import heartbeats
 from quorate.engines.processes.heartbeats import Heartbeat, HeartbeatMonitor, _parse_heartbeat
@@ -28,6 +32,12 @@ class FakeStore:
     def get(self, key):
         return self.held[key].encode()
 
+    def clone(self):
+        return self
+
+    def multi_get(self, keys):
+        return [self.get(key) for key in keys]
+
     def post(self, rank, **changes):
         heartbeat = {"host": f"host{rank}", "step": 5, "calls": 9, "doing": "computing", "failed": None}
         self.held[f"board/{rank}"] = json.dumps(heartbeat | {"ended": False, "beat": 3} | changes)
@@ -40,6 +50,11 @@ class BrokenStore(FakeStore):
         if self.broken:
             raise RuntimeError("connection reset")
         return super().check(keys)
+
+    def multi_get(self, keys):
+        if self.broken:
+            raise RuntimeError("connection reset")
+        return super().multi_get(keys)
 
 
 @pytest.fixture
@@ -128,6 +143,33 @@ def test_a_rank_counts_as_failed_when_it_has_closed_its_connections_or_its_heart
     assert mine.failed_ranks() == {1: reason}
 
 
+@pytest.mark.parametrize(("read_seconds", "timeout"), [(0, 3.5), (2, 13.5), (1e9, 33.5), (-9, 3.5), (math.nan, 3.5)])
+def test_a_rank_with_a_slow_link_may_be_silent_for_longer(store, monitor, monkeypatch, read_seconds, timeout):
+    now = [0.0]
+    monkeypatch.setattr(heartbeats.time, "monotonic", lambda: now[0])
+    store.post(1, read_seconds=read_seconds)
+    mine = monitor(store, 2)
+    for now[0] in (0.0, timeout - 0.1):
+        assert mine.failed_ranks() == {}
+    now[0] = timeout + 0.1
+    assert list(mine.failed_ranks()) == [1]
+
+
+def test_a_heartbeat_says_how_long_a_read_took(store, monitor, monkeypatch):
+    now = [0.0]
+    monkeypatch.setattr(heartbeats.time, "monotonic", lambda: now[0])
+    mine = monitor(store, 1)
+
+    def get_slowly(key):
+        now[0] += 2.0
+        return FakeStore.get(store, key)
+
+    store.get = get_slowly
+    mine.failed_ranks()
+    mine.post()
+    assert json.loads(store.held["board/0"])["read_seconds"] == 2.0
+
+
 def test_ranks_that_have_ended_or_never_joined_are_named(store, monitor):
     store.post(1, ended=True)
     assert (
@@ -155,6 +197,19 @@ def test_an_unreachable_store_is_reported(monitor):
     assert mine.diagnose(10) == (
         "the run's key-value store, on rank 0's host or in torchrun's agent, can't be reached any more"
     )
+
+
+def test_the_heartbeats_of_all_ranks_are_read_in_one_call(monitor):
+    store = Mock(wraps=dist.HashStore())
+    mine = monitor(store, 50)
+    for rank in range(1, 50):
+        heartbeat = Heartbeat("host", 5, 9, "computing", "a bad sample" if rank == 7 else None, rank == 7, 3)
+        store.set(f"board/{rank}", json.dumps(asdict(heartbeat)))
+    mine.close()
+    mine.failed_ranks()
+    store.reset_mock()
+    assert mine.failed_ranks()[7] == "it failed in step 5: a bad sample"
+    assert [name for name, *_ in store.method_calls] == ["multi_get"]
 
 
 UNREADABLE = Heartbeat("unknown", 0, 0, "in an unreadable state", None, False, -1)
