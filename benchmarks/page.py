@@ -10,7 +10,7 @@ from __future__ import annotations
 import ast
 import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +26,11 @@ _SUMMARY = """\
 {rows}
 
 Below each table stand its command, machine and commit. Run the command in the repository's root; `make bench` runs a
-quick form of all. All timings come from an otherwise idle machine. Ratios are medians of alternating runs. Slow
-networks are shaped network namespaces on one machine, and need root. Nothing was measured on a GPU.
+quick form of all. Absolute paths in a command, such as that of another system's `python`, are cut to their last part.
+
+All timings come from an otherwise idle machine, and depend on its processor; so do speed-ups on slow links, where DDP
+waits for the link and Quorate for the processor. Ratios are medians of alternating runs. Slow networks are shaped
+network namespaces on one machine, and need root. Nothing was measured on a GPU.
 
 A full run stores its figures in `benchmarks/results/`, from which `python -m benchmarks.page` writes these pages.
 """
@@ -59,8 +62,18 @@ def _render_section(name: str) -> str:
     if not runs:
         return ""
     heading, reading = _read_docstring(find_scripts()[name])
-    tables = [f"{_tables(run)}\n{_caption(run)}\n" for run in runs]
+    tables = [f"{_tables(run)}\n{_caption(run)}\n" for run in _drop_repeated_cells(runs) if _tables(run)]
     return "\n".join([f"## {heading}\n", *([f"{reading}\n"] if reading else []), *tables])
+
+
+def _drop_repeated_cells(runs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Return the runs, oldest first, without the cells that a later run has measured again."""
+
+    def locate(figure: Mapping[str, Any]) -> tuple[str, ...]:
+        return tuple(figure.get(key, "") for key in ("table", "row", "column"))
+
+    newest = {locate(each): run for run in runs for each in run["figures"]}
+    return [{**run, "figures": [each for each in run["figures"] if newest[locate(each)] is run]} for run in runs]
 
 
 def _read_docstring(path: Path) -> tuple[str, str]:

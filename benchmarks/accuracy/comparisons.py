@@ -3,9 +3,7 @@
 The first tables are by drawn numbers: how often an interval holds the true mean, how often many equal methods show any
 difference, and how often a method with 0.78 is shown to be worse than others with 0.95. Then a small recipe is
 trained with many seeds, and again with another learning rate. Each comparison takes some of these runs at random, and
-none twice, as if they were those of two recipes. The last table compares `quorate sweep` with two processes that train
-the same recipes one after the other, and nothing else; and a sweep that was interrupted and continued with one that was
-not.
+none twice, as if they were those of two recipes.
 
 Reading: intervals use Student's t at the 97 % level; rows of the coverage table are the distribution of results over
 seeds. With strongly skewed results, a few seeds miss the rare large values. Among equal methods, at most 3 % of
@@ -16,15 +14,9 @@ comparisons should report a difference; parentheses hold the rate of Tukey's tes
 from __future__ import annotations
 
 import argparse
-import json
 import os
-import signal
-import subprocess
-import sys
 import tempfile
-import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from math import exp
 from pathlib import Path
@@ -36,7 +28,7 @@ from scipy import stats
 from benchmarks.support.figures import figure, run
 from quorate.runs.recipe.recipe import Recipe, parse
 from quorate.studies.experiments.statistics import LEVEL, differences, interval
-from quorate.studies.experiments.trials import TRIALS, run_trials
+from quorate.studies.experiments.trials import run_trials
 
 DRAWN: dict[str, tuple[Callable[[np.random.Generator, int], Any], float]] = {
     "normal": (lambda rand, count: rand.normal(size=count), 0.0),
@@ -78,23 +70,7 @@ name = "sgd"
 lr = {lr}
 momentum = 0.9
 """
-ALGORITHMS, RATES, SEEDS = ("fed_avg", "fed_prox", "scaffold"), (0.03, 0.1, 0.3), 5
-CHANGES = {"program.rounds": 20, "comparison.clients": 0, "workers": 20}
-BARE = """
-import sys
-from dataclasses import replace
-from pathlib import Path
-from quorate.runs import run
-from quorate.studies.experiments.variants import Variant, parse, variants
-from quorate.runs.recipe.given import build_recipe_source
-from quorate.runs.run_folder import WITHOUT_REPORT
-source = build_recipe_source("federated/fed_avg", {})
-recipes = [(each.recipe, seed) for each in variants(Variant("", source), parse(sys.argv[3:])) for seed in range(SEEDS)]
-for number, (recipe, seed) in enumerate(recipes):
-    if number % 2 == int(sys.argv[1]):
-        where = Path(sys.argv[2]) / str(number)
-        run.simulate(replace(recipe, seed=seed), recipe.workers, where, more={WITHOUT_REPORT: "bare"})
-"""
+SEEDS = 5
 
 
 def coverage(times: int) -> None:
@@ -177,92 +153,10 @@ def found_differences(runs: int, times: int) -> None:
         )  # fmt: skip
 
 
-def _seconds(session: int) -> dict[int, float]:
-    """Return the processor time of each process of a session, by its id."""
-    found = {}
-    for place in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):
-            words = place.read_text().rpartition(")")[2].split()
-            if int(words[3]) == session:
-                found[int(place.parent.name)] = (int(words[11]) + int(words[12])) / os.sysconf("SC_CLK_TCK")
-    return found
-
-
-class Command:
-    """A command of this Python, and how long it and all that it starts compute."""
-
-    def __init__(self, words: Sequence[str], folder: Path) -> None:
-        environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-        self._output = tempfile.TemporaryFile("w+")  # noqa: SIM115 - closed with the object
-        self.process = subprocess.Popen(
-            [sys.executable, *words], cwd=folder, env=environment, stdout=self._output, stderr=subprocess.DEVNULL,
-            start_new_session=True,
-        )  # fmt: skip
-        self._known = dict[int, float]()
-
-    def ended(self) -> bool:
-        """Return whether it has ended; to be called often, as processes that have ended are not counted any more."""
-        self._known |= _seconds(self.process.pid)
-        time.sleep(0.2)
-        return self.process.poll() is not None
-
-    @property
-    def seconds(self) -> float:
-        """The processor time of all its processes."""
-        return sum(self._known.values())
-
-    def table(self) -> Any:
-        """Return what a sweep has printed as JSON."""
-        self._output.seek(0)
-        return json.loads(self._output.read().splitlines()[-1])["variants"]
-
-
-def _completed(commands: Sequence[Command]) -> tuple[float, float]:
-    """Wait for commands, and return the time that passed, and their processor time."""
-    began = time.perf_counter()
-    while [each for each in commands if not each.ended()]:
-        pass
-    assert [each.process.returncode for each in commands] == [0] * len(commands)
-    return time.perf_counter() - began, sum(each.seconds for each in commands)
-
-
-def sweeps(quick: bool) -> None:
-    """Measure what a sweep costs besides its runs, and whether it can be interrupted."""
-    seeds = 2 if quick else SEEDS
-    values = [f"algorithm.name={','.join(ALGORITHMS)}", f"optimizer.lr={','.join(map(str, RATES))}"]
-    values += [f"{key}={5 if quick and key == 'program.rounds' else value}" for key, value in CHANGES.items()]
-    sweep = ["-m", "quorate", "sweep", "federated/fed_avg", *values, "--seeds", str(seeds), "--json"]
-    sweep += ["--processes", "2"]
-    code, rows = BARE.replace("SEEDS", str(seeds)), len(ALGORITHMS) * len(RATES) * seeds
-    with tempfile.TemporaryDirectory() as name:
-        bare = _completed([Command(["-c", code, str(part), "bare", *values], Path(name)) for part in (0, 1)])
-        whole = Command(sweep, Path(name))
-        taken = _completed([whole])
-    title = f"a sweep of {rows} runs, over the bare runs on two cores"
-    for place, what in enumerate(("time", "processor time")):
-        figure(
-            f"{what} of a sweep over that of its runs", taken[place] / bare[place], 1.1, at_least=False,
-            table=title, row=what, unit="x", seconds=[bare[place], taken[place]],
-        )  # fmt: skip
-    with tempfile.TemporaryDirectory() as name:
-        first, folder = Command(sweep, Path(name)), Path(name) / TRIALS
-        while not first.ended() and len(list(folder.glob("*/run.json"))) < rows // 2:
-            pass
-        first.process.send_signal(signal.SIGINT)
-        status = first.process.wait()
-        again = Command(sweep, Path(name))
-        _completed([again])
-    same = status == 130 and again.table() == whole.table()
-    figure(
-        "interrupted and continued sweep with the same table", int(same), 1, table=title,
-        row="interrupted and continued", text="the same table" if same else "another table",
-    )  # fmt: skip
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--only", choices=["intervals", "families", "differences", "sweep"], help="a single table")
+    parser.add_argument("--only", choices=["intervals", "families", "differences"], help="a single table")
     parser.add_argument("--out", type=Path, help="where the runs of the small recipe are kept; default: nowhere")
     options = parser.parse_args()
     if options.only in (None, "intervals"):
@@ -275,8 +169,6 @@ def main() -> None:
             os.chdir(options.out or folder)
             found_differences(*((12, 200) if options.quick else (60, 2_000)))
             os.chdir(before)
-    if options.only in (None, "sweep"):
-        sweeps(options.quick)
 
 
 if __name__ == "__main__":

@@ -75,7 +75,7 @@ TOPICS = (
         " several times as slow as bare sockets.",
         (
             *("federated_speed", "backward_passes", "federated_scale", "fedavg_table", "federation", "large_rounds"),
-            *("flower", "volunteers", "tables", "table_reading", "three_sites", "language_sites", "attending_sites"),
+            *("flower", "volunteers", "tables", "three_sites", "language_sites", "attending_sites"),
             "long_federation",
         ),
     ),
@@ -121,14 +121,14 @@ TOPICS = (
 _TIMED = (
     *("slow_links.slow_links --only speed", "slow_links.pairs", "slow_links.two_sites", "slow_links.overlap"),
     *("slow_links.frameworks", "slow_links.transformer", "slow_links.hot_path", "slow_links.selection"),
-    *("slow_links.collectives", "accuracy.comparisons --only sweep"),
+    "slow_links.collectives",
     *("simulator.fidelity", "simulator.simulator", "simulator.growth", "simulator.advice_on_networks"),
     *("processes.server", "processes.staleness", "processes.churn", "processes.own_projects"),
     *("large_models.plain_loop", "large_models.click_streams", "large_models.pipeline_speed"),
     *("large_models.language_machines --only speed", "large_models.language_machines --only network"),
     *("federations.federated_speed", "federations.backward_passes", "federations.federated_scale"),
     *("federations.federation", "federations.large_rounds", "federations.flower", "federations.volunteers"),
-    *("federations.table_reading", "robustness.aggregators", "robustness.draco_table", "robustness.blind_vote"),
+    *("robustness.aggregators", "robustness.draco_table", "robustness.blind_vote"),
     *("proofs.proofs", "proofs.encrypted_costs", "proofs.encrypted_hospitals", "privacy.secure_aggregation"),
     *("privacy.homomorphic", "privacy.two_party_prediction", "privacy.distance_correlation"),
 )

@@ -40,6 +40,16 @@ def test_a_timing_of_a_busy_machine_is_not_published(tmp_path, monkeypatch, caps
     assert "not idle: python -m benchmarks.slow_links.overlap" in capsys.readouterr().out
 
 
+def test_a_figure_that_was_measured_again_stands_once(tmp_path, monkeypatch):
+    (run,) = json.loads((RESULTS / "overlap.json").read_text())
+    cells = [{"row": row, "text": text} for row, text in (("a", "old"), ("b", "kept"), ("a", "new"))]
+    runs = [run | {"idle": True, "figures": figures} for figures in (cells[:2], cells[2:])]
+    (tmp_path / "overlap.json").write_text(json.dumps(runs))
+    monkeypatch.setattr(page, "RESULTS", tmp_path)
+    text = page.render_pages()[page.DOCS / "benchmarks" / "slow-links.md"]
+    assert re.findall(r"^\| ([ab]) \| (\w+)", text, re.MULTILINE) == [("b", "kept"), ("a", "new")]
+
+
 def test_each_benchmark_can_be_run_by_make_bench():
     assert {path.stem for path in RESULTS.glob("*.json")} <= set(run_all.benchmarks())
 
