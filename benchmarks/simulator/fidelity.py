@@ -7,8 +7,9 @@ the rates and delays that the network was asked for, `transport = "gloo"`, and t
 took each worker before it talked to anybody; nothing else is fitted to the run. `--quick` takes 100 Mbit/s and equal
 links only.
 
-Reading: a negative error means that the simulator predicts a shorter step than was measured. The simulator has no
-packet queues, which is probably why it is too optimistic where a server shares a link of 1 Mbit/s with its worker.
+Reading: a negative error means that the simulator predicts a shorter step than was measured. These predictions leave
+out the CPU time of communication, which dominates at 1 Gbit/s, where the ranks and the emulated network share two
+cores. The simulator also has no packet queues, which is probably why it is too optimistic on saturated links.
 """
 
 from __future__ import annotations
@@ -177,7 +178,7 @@ def compare(link: labs.Link, size: int, slow: bool, steps: int, netlab: str) -> 
             table="error of the predicted step time",
             row=f"{link.label}, {links}",
             column=name,
-            text=f"{100 * error:+.0f} %",
+            text=f"{100 * error:+z.0f} %",
         )
     return errors
 

@@ -47,8 +47,8 @@ TOPICS = (
     Topic(
         "The simulator",
         "simulator.md",
-        "Predicted step times are usually within a few percent; they are too short where computing dominates or a"
-        " shared link is saturated.",
+        "Predicted step times are close where the link is the limit. They are too short where the processor is, and"
+        " on some saturated links.",
         ("fidelity", "simulator", "growth", "consensus", "advice", "advice_on_networks"),
     ),
     Topic(
