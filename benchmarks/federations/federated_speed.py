@@ -10,7 +10,7 @@ a line of JSON (`pfl_sim.py`, `flower_sim.py`, `fedlab_sim.py`), each run by the
 `--fedlab` names. `--quick` trains one model for 5 rounds, twice.
 
 Reading: 2NN is the two-layer perceptron of McMahan et al. The ratios depend on the processor; matrix products take most
-of Quorate's time.
+of Quorate's time. The other simulators are pfl-research 0.6.0, Flower 1.41 and FedLab 1.3.0.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The 2NN of McMahan et al. on MNIST with two clients: a SuperLink with TLS and no
 and then Quorate's own server and clients. With `--kill`, the ServerApp is killed in the second round, and another run
 resumes from its folder. It needs an environment with the extra `flower`. `--quick` has two rounds.
 
-Reading: the final parameters of both are bitwise equal to the simulator's.
+Reading: Flower is version 1.41. The final parameters of both are bitwise equal to the simulator's.
 """
 
 from __future__ import annotations
