@@ -9,8 +9,9 @@ after a round are compared with the loop's, in float32 and float64.
 a line of JSON (`pfl_sim.py`, `flower_sim.py`, `fedlab_sim.py`), each run by the interpreter that `--pfl`, `--flower` or
 `--fedlab` names. `--quick` trains one model for 5 rounds, twice.
 
-Reading: 2NN is the two-layer perceptron of McMahan et al. The ratios depend on the processor; matrix products take most
-of Quorate's time. The other simulators are pfl-research 0.6.0, Flower 1.41 and FedLab 1.3.0.
+Reading: 2NN is the two-layer perceptron of McMahan et al. A client trains one epoch in batches of 10, on random
+examples of MNIST's shape. The ratios depend on the processor. The other simulators are pfl-research 0.6.0, Flower 1.41
+and FedLab 1.3.0.
 """
 
 from __future__ import annotations

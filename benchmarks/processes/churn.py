@@ -7,8 +7,8 @@ parameters of its own, how often each sample was used; the count is compared wit
 memberships say. The loss is compared with undisturbed runs on as many samples, and the stall with torchrun's restarts
 of the same recipe under kills, which `--quick` leaves out.
 
-Reading: 0.8 s of a pause is the timeout after which a silent worker counts as failed. After a restart, torchrun also
-repeats the steps since the last checkpoint.
+Reading: the pauses of elastic runs cover both failures and joins. A silent worker counts as failed after 0.8 s, which
+is most of the longer pauses. After a restart, torchrun also repeats the steps since the last checkpoint.
 """
 
 from __future__ import annotations

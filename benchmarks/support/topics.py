@@ -24,8 +24,8 @@ TOPICS = (
     Topic(
         "Slow links",
         "slow-links.md",
-        "Compression and local steps are many times as fast as DDP on slow links. Without them, Quorate is about as"
-        " fast as DDP. A much slower second machine does not help.",
+        "Compression and local steps are many times as fast as DDP on slow links. On loopback, Quorate is about as"
+        " fast as DDP.",
         (
             *("slow_links", "pairs", "skewed_data", "two_sites", "overlap", "frameworks", "transformer"),
             *("hot_path", "selection", "wire", "collectives", "unequal_links", "diloco_table"),

@@ -177,6 +177,7 @@ def _run_with_early_stopping(
         return node.run(program(node))
     except TrainingEnded:
         store.set(_ENDED, "")
+        store.check([_ENDED])  # `set` does not wait for the store, and heartbeats take another connection
         for each in nodes():  # the others wait for this rank on one of them, and see that it has left
             if each.heartbeats is not None:
                 each.heartbeats.post(failed=_ENDED, ended=True)

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -77,7 +78,7 @@ class HeartbeatMonitor:
         on_lost: Callable[[str], None] | None = None,
     ) -> None:
         """Write this rank's first heartbeat to the store, and start the thread that writes the later ones."""
-        self._on_lost, self._lost = on_lost, set[int]()
+        self._lost = set[int]()
         self._store, self._rank, self._size, self._host, self._state = store, rank, size, host, state
         self._failed: str | None = None
         self._ended = False
@@ -91,8 +92,13 @@ class HeartbeatMonitor:
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self.post()
-        self._thread = threading.Thread(target=self._post_periodically, name="quorate-heartbeats", daemon=True)
-        self._thread.start()
+        # Reports have a thread of their own, so that a slow read does not hold up the heartbeats.
+        jobs: list[Callable[[], None]] = [self.post, *([partial(self._report_lost, on_lost)] if on_lost else [])]
+        self._threads = [
+            threading.Thread(target=self._repeat, args=(job,), name="quorate-heartbeats", daemon=True) for job in jobs
+        ]
+        for thread in self._threads:
+            thread.start()
 
     def post(self, failed: str | None = None, ended: bool = False) -> None:
         """Write a heartbeat now."""
@@ -103,13 +109,11 @@ class HeartbeatMonitor:
             heartbeat = Heartbeat(self._host, step, calls, doing, self._failed, self._ended, self._beat, slowest)
             self._writer.set(f"board/{self._rank}", json.dumps(asdict(heartbeat)))
 
-    def _post_periodically(self) -> None:
-        """Write heartbeats and report lost ranks at a fixed interval, until stopped or the store has ended."""
+    def _repeat(self, job: Callable[[], None]) -> None:
+        """Call a function at the interval of the heartbeats, until stopped or the store has ended."""
         while not self._stop.wait(_INTERVAL):
             try:
-                self.post()
-                if self._on_lost is not None:
-                    self._report_lost(self._on_lost)
+                job()
             except (RuntimeError, dist.DistError):
                 return  # the store has ended, and the run with it
 
@@ -125,7 +129,8 @@ class HeartbeatMonitor:
     def close(self) -> None:
         """Stop the heartbeats."""
         self._stop.set()
-        self._thread.join(timeout=2 * _INTERVAL)
+        for thread in self._threads:
+            thread.join(timeout=2 * _INTERVAL)
 
     def _read_heartbeats(self) -> dict[int, Heartbeat]:
         """Return the latest heartbeat in the store for each rank that has written one.
@@ -142,12 +147,15 @@ class HeartbeatMonitor:
         return dict(zip(keys, map(_parse_heartbeat, values), strict=True))
 
     def current_activity(self, rank: int) -> str:
-        """Return a rank's activity by its last heartbeat: the call that it waits for, or "computing"; "" if unknown."""
+        """Return the call that a rank waits for, or "computing"; "" if it has no recent heartbeat."""
         try:
-            key = f"board/{rank}"
-            return _parse_heartbeat(self._store.get(key)).doing if self._store.check([key]) else ""
+            heartbeat = self._read_heartbeats().get(rank)
         except (RuntimeError, dist.DistError):
             return ""
+        if heartbeat is None:
+            return ""
+        beat, since = self._last.get(rank, (None, 0.0))
+        return "" if beat == heartbeat.beat and time.monotonic() - since > _TIMEOUT else heartbeat.doing
 
     def failed_ranks(self) -> dict[int, str]:
         """Return the ranks that have failed, and why; to be called repeatedly, since it compares with earlier calls.
@@ -163,7 +171,7 @@ class HeartbeatMonitor:
         for rank, heartbeat in heartbeats.items():
             beat, since = self._last.get(rank, (None, now))
             if beat != heartbeat.beat:
-                since = now
+                since = time.monotonic()  # not `now`: the time of a slow read is no silence of that rank
             self._last[rank] = heartbeat.beat, since
             timed_out = now - since > heartbeat.timeout
             if rank == self._rank or not (timed_out or heartbeat.ended):
@@ -203,7 +211,7 @@ class HeartbeatMonitor:
             first = self._read_heartbeats()
             failed = {rank for rank, heartbeat in first.items() if heartbeat.failed and rank != self._rank}
             if not failed:
-                time.sleep(_TIMEOUT)
+                time.sleep(max((each.timeout for each in first.values()), default=_TIMEOUT))
             second = self._read_heartbeats()
         except (RuntimeError, dist.DistError):
             return "the run's key-value store, on rank 0's host or in torchrun's agent, can't be reached any more"

@@ -170,6 +170,30 @@ def test_a_heartbeat_says_how_long_a_read_took(store, monitor, monkeypatch):
     assert json.loads(store.held["board/0"])["read_seconds"] == 2.0
 
 
+def test_a_slow_read_is_no_silence_of_a_peer(store, monitor, monkeypatch):
+    now = [0.0]
+    monkeypatch.setattr(heartbeats.time, "monotonic", lambda: now[0])
+    store.post(1)
+    mine = monitor(store, 2)
+
+    def get_slowly(key):
+        now[0] += 2.0
+        return FakeStore.get(store, key)
+
+    store.get = get_slowly
+    assert [mine.failed_ranks(), mine.failed_ranks()] == [{}, {}]
+
+
+def test_an_old_heartbeat_does_not_tell_what_a_rank_waits_for(store, monitor, monkeypatch):
+    now = [0.0]
+    monkeypatch.setattr(heartbeats.time, "monotonic", lambda: now[0])
+    store.post(1, doing="waiting in send", read_seconds=2.0)
+    mine = monitor(store, 2)
+    assert (mine.failed_ranks(), mine.current_activity(1)) == ({}, "waiting in send")
+    now[0] = 4.0
+    assert (mine.failed_ranks(), mine.current_activity(1)) == ({}, "")
+
+
 def test_ranks_that_have_ended_or_never_joined_are_named(store, monitor):
     store.post(1, ended=True)
     assert (
