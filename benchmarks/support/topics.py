@@ -24,8 +24,8 @@ TOPICS = (
     Topic(
         "Slow links",
         "slow-links.md",
-        "Compression and local steps are many times as fast as DDP on slow links. On loopback, Quorate is about as"
-        " fast as DDP.",
+        "Compression and local steps are many times as fast as DDP on slow links. On loopback, uncompressed"
+        " training is about as fast as DDP, and fixed codecs are slower.",
         (
             *("slow_links", "pairs", "skewed_data", "two_sites", "overlap", "frameworks", "transformer"),
             *("hot_path", "selection", "wire", "collectives", "unequal_links", "diloco_table"),
