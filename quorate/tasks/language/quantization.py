@@ -97,7 +97,7 @@ class NormalFloat4:
     def _decode_with_library(self, begin: int, end: int) -> Tensor:
         """Dequantise the elements from `begin` to `end` with `bitsandbytes`."""
         library, first, last = _import_library(), begin // _BLOCK, -(-end // _BLOCK)
-        shape = torch.Size([last - first, _BLOCK])
+        shape = torch.Size([last - first, _BLOCK])  # with AVX-512, version 0.50 is wrong if a block spans two rows
         state = library.QuantState(self.scales[first:last], shape, None, _BLOCK, "nf4", torch.float32)
         found: Tensor = library.dequantize_4bit(self.tensor[first * _BLOCK // 2 : last * _BLOCK // 2, None], state)
         return found.flatten()[begin - first * _BLOCK : end - first * _BLOCK]
