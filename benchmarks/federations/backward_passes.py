@@ -5,8 +5,10 @@ Contenders, in turn: what Quorate does (`quorate/engines/local_training`), `vmap
 function compiled, and one client after another. The figure is the median over repeats of a peer's time divided by
 Quorate's. At last, the results are compared.
 
-Reading: Quorate keeps a hand-written pass only where it is at least 1.5 times as fast as `vmap`. Compiling needs a C++
-compiler and some seconds per batch shape, which the ratios leave out.
+Reading: 10 or 100 simulated clients each train one epoch in batches of 10, on one thread. Cells give Quorate's speed-up
+over `vmap` of `grad`, over training the clients one by one, and over `vmap` with `torch.compile`, without the time to
+compile. The 2NN is an MLP of 784-200-200-10. Quorate keeps a hand-written pass only where it is at least 1.5 times as
+fast as `vmap`.
 """
 
 from __future__ import annotations
@@ -58,8 +60,8 @@ def mlp(*widths: int) -> nn.Module:
 CASES = (
     Case("logistic regression, 64 features", lambda: mlp(64, 10), 64, 100, 100),
     Case("MLP of 64-64-10", lambda: mlp(64, 64, 10), 64, 100, 100),
-    Case("2NN, 600 examples each", lambda: build("2nn"), 784, 10, 600),
-    Case("2NN, 20 examples each", lambda: build("2nn"), 784, 100, 20),
+    Case("2NN, 600 examples per client", lambda: build("2nn"), 784, 10, 600),
+    Case("2NN, 20 examples per client", lambda: build("2nn"), 784, 100, 20),
 )
 
 
@@ -168,9 +170,9 @@ def compare(case: Case, repeats: int) -> None:
                 ms={way: 1e3 * quartiles(each)[1] for way, each in seconds.items()},
                 first_s=first[name],
                 unit="x",
-                table="speed-up over",
+                table="model",
                 row=case.title,
-                column=name,
+                column=f"speed-up over {name}",
             )
     exact = results["one by one"]
     furthest = max(float((each - exact).norm() / exact.norm()) for each in results.values())

@@ -6,7 +6,9 @@ labels are by Dirichlet(0.5). `growth`: the same of 50 rounds among 1,000, 10,00
 scikit-learn's digits each. `target`: virtual time until the test accuracy is reached, with 1,000 clients. `--quick` has
 1,000 clients and 20 rounds, and 500 clients.
 
-Reading: slow clients cost a synchronous server most of its time. FedBuff does not wait for them.
+Reading: the first two tables give the wall time and peak memory of simulating a federation; each round samples 100 of
+the clients. The last gives the simulated time that 1,000 phones of unequal speed need on MNIST, 20 at a time. A
+synchronous server waits for the slowest of them; FedBuff updates the model after every 5 replies.
 """
 
 from __future__ import annotations
@@ -135,8 +137,8 @@ def scale(task: Task, size: int, rounds: int, cohort: int) -> None:
     """Measure many clients."""
     training = Training(task, partial(dirichlet, alpha=0.5), size, Rand(0))
     found = simulated(partial(federated, **COMMON, rounds=rounds, cohort=cohort), training, phones(size))
-    place = {"table": f"{rounds} rounds of {cohort} clients", "row": f"{size:,} clients"}
-    figure("seconds", found["wall_seconds"], unit="s", column="time", **place, **found)
+    place = {"table": f"{rounds} rounds, MLP on MNIST", "row": f"{size:,} clients"}
+    figure("seconds", found["wall_seconds"], unit="s", column="wall time", **place, **found)
     figure("peak memory", found["peak_gigabytes"], unit="GB", column="peak memory", **place)
 
 
@@ -152,8 +154,8 @@ def growth(sizes: Sequence[int]) -> None:
         prepared = time.perf_counter() - began
         found = simulated(partial(federated, **COMMON, rounds=50, cohort=100), training, phones(size))
         seconds = prepared + found["wall_seconds"]
-        place = {"table": "50 rounds of 100 clients, 6 samples each", "row": f"{size:,} clients"}
-        figure(f"{size:,} clients: seconds", seconds, unit="s", column="time", **place, prepared=prepared, **found)
+        place = {"table": "50 rounds, small MLP, 6 samples per client", "row": f"{size:,} clients"}
+        figure(f"{size:,} clients: seconds", seconds, unit="s", column="wall time", **place, prepared=prepared, **found)
         figure(f"{size:,} clients: memory", found["peak_gigabytes"], unit="GB", column="peak memory", **place)
 
 
@@ -164,8 +166,10 @@ def target(task: Task, size: int, accuracy: float) -> None:
     synchronous = partial(federated, **COMMON | many, cohort=20)
     ways = {
         "synchronous rounds": synchronous,
-        "30 % more clients than needed": partial(synchronous, over_selection=0.3),
-        "deadline, late replies added": partial(synchronous, deadline=60.0, late="buffer", quorum=5),
+        "synchronous, selects 30 % more clients than it waits for": partial(synchronous, over_selection=0.3),
+        "deadline of 60 s, late replies count in a later round": partial(
+            synchronous, deadline=60.0, late="buffer", quorum=5
+        ),
         "FedBuff": partial(fed_buff, **COMMON | many, concurrency=20, buffer=5),
     }
     for name, program in ways.items():

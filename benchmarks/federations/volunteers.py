@@ -10,8 +10,9 @@ need for its final loss, so they take 1.3 times its steps. The network is laid o
 With `--hivemind PYTHON`, an interpreter that has hivemind, as many of its peers then train the same model in the same
 network for the same time, and come and go alike; none of them forges.
 
-Reading: every 20 seconds a volunteer is killed or a new one joins. Twelve of them share two cores and compute for 3 to
-5 seconds per step; the longer a step, the less they wait.
+Reading: twelve volunteers with uplinks of 5 or 20 Mbit/s share two cores and train a small GPT. Every 20 seconds one is
+killed or a new one joins. Waiting is the share of its time in which a volunteer does not compute; the longer a step,
+the smaller it is.
 """
 
 from __future__ import annotations

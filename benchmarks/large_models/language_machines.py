@@ -5,8 +5,9 @@ speed stands beside the forecast of `quorate place`. Then the machines of a smal
 they write, by SIGKILL, and started anew, while the first has spares of their blocks; the texts have to be those of one
 machine that nobody has disturbed.
 
-Reading: in the test of failures, machines are killed and restarted during generation, while the first machine holds
-spare copies of their layers.
+Reading: each machine holds some of the model's layers and uses one thread; the forecast is that of `quorate place`. In
+the test of failures, machines are killed and restarted during generation, while the first machine holds spare copies of
+their layers.
 """
 
 from __future__ import annotations
@@ -98,7 +99,7 @@ def beside_transformers(name: str, tokens: int, rounds: int) -> None:
         ratio,
         0.95,
         table=TABLE,
-        row=f"{short}: speed relative to transformers",
+        row=f"{short}: tokens per CPU second on one machine, relative to `generate` of transformers",
     )
     row = f"{short}: tokens per CPU second on one machine"
     figure(f"one machine, {short}", rate, table=TABLE, row=row)

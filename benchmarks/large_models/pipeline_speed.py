@@ -8,8 +8,9 @@ and whether both end with the same bits.
 Models: 8 layers of 1024 or 2560 with batches of 128; a transformer of 4 layers of 256 with batches of 16 x 64 tokens.
 Twelve minutes on two idle cores; `--quick` has one model, one schedule and two pairs.
 
-Reading: two processes; rows give the model and the pipeline schedule. Both implementations end with bitwise equal
-parameters. Quorate's connections take about 15 MB more, which shows with small models.
+Reading: two processes; rows give the model and the pipeline schedule. Each cell is Quorate's figure divided by
+PyTorch's, so Quorate is better above 1 for steps/s, and below 1 for CPU time and memory. Both end with bitwise equal
+parameters. Quorate's connections need some memory of their own, which shows with small models.
 """
 
 from __future__ import annotations

@@ -7,8 +7,10 @@ parameters of its own, how often each sample was used; the count is compared wit
 memberships say. The loss is compared with undisturbed runs on as many samples, and the stall with torchrun's restarts
 of the same recipe under kills, which `--quick` leaves out.
 
-Reading: the pauses of elastic runs cover both failures and joins. A silent worker counts as failed after 0.8 s, which
-is most of the longer pauses. After a restart, torchrun also repeats the steps since the last checkpoint.
+Reading: an elastic run continues with the remaining workers; its pause is the time between two steps of a worker that
+stays, after a failure or a join. A silent worker counts as failed after 0.8 s, which is most of the longer pauses.
+torchrun restarts all workers; its pause lasts from the kill to the first new step, and includes repeating the steps
+since the last checkpoint.
 """
 
 from __future__ import annotations

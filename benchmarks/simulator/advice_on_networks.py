@@ -8,8 +8,10 @@ the error of the predicted seconds per step.
 Needs a tool that lays out network namespaces (`--netlab COMMAND`, run as root). The full run takes about 10 minutes,
 `--quick` (one network, two strategies) about 2.
 
-Reading: rows give bandwidth, latency, whether all links are equal, and the strategy. The simulation uses the cluster
-file that `quorate measure` wrote on that network.
+Reading: four processes train an MLP of 38,410 parameters. Rows give the bandwidth and latency of the links, and the
+strategy: uncompressed synchronous SGD, the codecs `int8` and `top_k` (1 %), or local SGD that averages every 8 steps.
+In the unequal network, two workers have only 20 and 5 Mbit/s. The simulation uses the cluster file that `quorate
+measure` wrote on that network.
 """
 
 from __future__ import annotations

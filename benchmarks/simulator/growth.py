@@ -111,13 +111,13 @@ def round_of_megabytes(factor: int) -> float:
 
 
 HERE_ALONE: Mapping[str, Callable[[int], float]] = {
-    "simulated workers": simulated_workers,
-    "simulated workers that train": simulated_gradients,
-    "simulated clients in a round": clients,
-    "clients that train a 2NN": local_training,
-    "parameters under the code `cyclic`": cyclic,
-    "rows of a table for vertical learning": rows,
-    "parameters of a federated round": round_of_megabytes,
+    "simulated workers without a model (from 1,000)": simulated_workers,
+    "simulated workers that train an MLP (from 300)": simulated_gradients,
+    "simulated clients in a round (from 100)": clients,
+    "simulated clients that train an MLP (from 4)": local_training,
+    "parameters that the redundancy code `cyclic` decodes (from 50,000)": cyclic,
+    "rows loaded for vertical learning (from 100,000)": rows,
+    "model size in a real federated round (from 1 MB)": round_of_megabytes,
 }
 
 
@@ -143,9 +143,9 @@ def trip(node: ProcessNode, factor: int) -> float:
 
 
 TOGETHER: Mapping[str, Callable[[ProcessNode, int], float]] = {
-    "parameters of `Overlap`": partial(step, exchange=Exchange()),
-    "parameters of `Overlap` with int8": partial(step, exchange=Exchange(Int8())),
-    "parameters of a push and a pull": trip,
+    "model size in a step of two processes (from 3 MB)": partial(step, exchange=Exchange()),
+    "model size in a step of two processes with `int8` (from 3 MB)": partial(step, exchange=Exchange(Int8())),
+    "model size in a round trip to a parameter server (from 4 MB)": trip,
 }
 
 
@@ -167,7 +167,7 @@ def draw(found: Mapping[str, Sequence[float]], path: Path) -> None:
     mpl.use("Agg")
     from matplotlib import pyplot
 
-    figure_, axes = pyplot.subplots(figsize=(7.5, 4.2), layout="constrained")
+    figure_, axes = pyplot.subplots(figsize=(9.5, 4.2), layout="constrained")
     for name, taken in found.items():
         relative = [each / taken[0] / factor for each, factor in zip(taken, FACTORS, strict=True)]
         axes.plot(FACTORS, relative, marker="o", label=name.replace("`", ""))

@@ -9,9 +9,9 @@
    worker, one optimizer step for all.
 3. Peak memory of 10,000 workers with a model of about 10,000 parameters, synchronous SGD with momentum.
 
-Reading: the first table times the engine without a model. The second gives the speed-up of computing the gradients of
-1,000 workers as one batch, over simulating them one by one and over a plain PyTorch loop. With one or two samples per
-worker, events and memory traffic take most of the time. All figures are on one thread.
+Reading: the simulator computes the gradients of many workers as one batch. The second table gives its speed-up over
+simulating them one by one, and over a plain PyTorch loop that does one backward pass per worker. With one or two
+samples per worker, events and memory traffic take most of the time. All figures are on one thread.
 """
 
 from __future__ import annotations
@@ -128,8 +128,8 @@ def main() -> None:
     for workers, steps, target in ((1_000, 20, 40.0), (10_000, 3, 80.0)):
         low, middle, high = quartiles([engine_alone(workers, steps) for _ in range(repeats + 1)][1:])
         place = {
-            "table": "the engine alone",
-            "row": f"time per worker and step, with {workers:,} workers",
+            "table": "cost of the simulator",
+            "row": f"time per worker and step without a model, {workers:,} workers",
             "column": "measured",
         }
         name = f"us per worker-step, {workers} workers"
@@ -137,18 +137,21 @@ def main() -> None:
 
     command = [*python_command(__file__), "--memory", "10000", "134"]
     got = json.loads(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout)
-    name, place["row"] = "peak GiB, 10000 workers", f"peak memory, 10,000 workers of {got['parameters']:,} parameters"
+    name, place["row"] = "peak GiB, 10000 workers", f"peak memory, 10,000 workers, {got['parameters']:,} parameters"
     figure(name, got["gib"], 3.0, at_least=False, parameters=got["parameters"], unit="GiB", **place)
 
     steps = 6 if options.quick else 12
-    for name, prepared in (("1-2 digits each", dealt(1_000)), ("16 digits a step", drawn(1_000))):
-        rates: dict[str, list[float]] = {"vectorised": [], "one by one": [], "plain loop": []}
+    for name, prepared in (
+        ("1 or 2 samples per worker and step", dealt(1_000)),
+        ("16 samples per worker and step", drawn(1_000)),
+    ):
+        rates: dict[str, list[float]] = {"vectorised": [], "one by one": [], "a plain loop": []}
         for _ in range(repeats + 1):
             rates["vectorised"].append(simulated(prepared, steps, exact=False))
             rates["one by one"].append(simulated(prepared, steps // 3, exact=True))
-            rates["plain loop"].append(one_by_one(prepared, steps // 3))
+            rates["a plain loop"].append(one_by_one(prepared, steps // 3))
         us = {way: 1e6 / quartiles(each[1:])[1] for way, each in rates.items()}
-        for peer, target in (("one by one", 5.0), ("plain loop", None)):
+        for peer, target in (("one by one", 5.0), ("a plain loop", None)):
             ratios = [ours / theirs for ours, theirs in zip(rates["vectorised"][1:], rates[peer][1:], strict=True)]
             low, middle, high = quartiles(ratios)
             figure(
@@ -158,9 +161,9 @@ def main() -> None:
                 quartiles=[low, high],
                 us=us,
                 unit="x",
-                table="1,000 vectorised workers: speed-up over",
+                table="1,000 workers, digits MLP",
                 row=name,
-                column=peer,
+                column=f"speed-up over {peer}",
             )
 
 

@@ -3,8 +3,8 @@
 Four processes sum tensors of 4 B to 1 MB by gloo's own algorithm (`backend`) and by each of ours, in turn. All start at
 one instant of the machine's clock; a figure is the median over repeats of the time until the last has the sum.
 
-Reading: four processes. Each cell gives the time of gloo's built-in all-reduce, then the name and time of Quorate's
-fastest algorithm. Gloo pays a link's latency twice per hop, Quorate's algorithms once.
+Reading: four processes sum a tensor. Each cell gives the time of gloo's built-in all-reduce, then the name and time of
+Quorate's fastest algorithm for that size and link. Gloo pays a link's latency twice per hop, Quorate's algorithms once.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import time
 import torch
 import torch.distributed as dist
 
+from benchmarks.page import number
 from benchmarks.support import labs, network
 from benchmarks.support.figures import figure, quartiles, run
 from quorate.core import registry
@@ -82,7 +83,7 @@ def report(name: str, workers: int, size: int, seconds: dict[str, list[float]]) 
         table="tensor size",
         row=SIZES.get(size, f"{size} B"),
         column=labs.label(name),
-        text=f"{1e3 * taken['backend'][1]:.3g} ms; {ours} {1e3 * taken[ours][1]:.3g} ms",
+        text=f"gloo {number(1e3 * taken['backend'][1])} ms; `{ours}` {number(1e3 * taken[ours][1])} ms",
     )
 
 

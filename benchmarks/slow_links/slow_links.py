@@ -16,7 +16,7 @@ Without data sets, classes of noise stand for them. Everything takes hours; --ne
 
 Reading: two workers train an MLP of a million parameters. The row of DDP gives its steps per second; the other rows
 give their speed as a multiple of it. Percentages are the fraction of gradient entries that is sent. With `sampled_k`,
-most entries are first sent after hundreds of steps, so short runs lose accuracy.
+most entries are first sent after hundreds of steps, so it needs more steps to reach a loss.
 """
 
 from __future__ import annotations

@@ -12,8 +12,10 @@ after every second, and all after every 16th.
 
 `--quick` takes one period without a codec, and trains for fewer steps. Needs root and iproute2.
 
-Reading: two sites of three workers each, with 1 Gbit/s within a site and 20 Mbit/s between them. Hierarchical averaging
-averages within each site every 2 steps, and across sites every 16.
+Reading: two sites of three workers each, with 1 Gbit/s within a site and 20 Mbit/s between them, train an MLP of 0.3
+million parameters. Hierarchical averaging averages the models within each site every 2 steps, and across sites every
+16. `qsgd` quantises what is sent. The forecast is Quorate's prediction before the run. The time to a test loss is the
+number of steps that a simulation needs for it, times the measured time per step.
 """
 
 from __future__ import annotations
@@ -235,15 +237,15 @@ def main() -> None:
             made = recipe(way, codec, 30 * SELDOM, found["computing"] / 16)
             expected = forecast_step(made, 6, made.training(6, None)).seconds
             steps = steps_to_loss(way, codec, options.steps)
-            place = {"row": f"{way}, {codec}", "table": "two sites"}
+            place = {"row": f"{way}, {codec}", "table": "averaging, compression"}
             name = f"{way}, {codec}"
             figure(f"ms a step: {name}", 1e3 * middle, quartiles=[1e3 * low, 1e3 * high], column="ms per step", **place)
             figure(
                 f"forecast over measured: {name}", expected / middle, column="forecast time / measured time", **place
             )
             figure(f"forecast off by: {name}", abs(expected / middle - 1), 0.1, at_least=False)
-            whole = None if steps is None else steps * middle
-            figure(f"s to a loss of {LOSS}: {name}", whole, column=f"s to a loss of {LOSS}", steps=steps, **place)
+            whole, column = None if steps is None else steps * middle, f"seconds to a test loss of {LOSS}"
+            figure(f"s to a loss of {LOSS}: {name}", whole, column=column, steps=steps, **place)
         staged = seconds["hierarchical averaging"][1]
         for way in list(WAYS)[:2]:
             figure(f"times as fast a step as {way}, {codec}", seconds[way][1] / staged, 2.0, unit="x")

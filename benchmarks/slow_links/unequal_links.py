@@ -1,10 +1,12 @@
-"""Is the collective `load_balanced` as fast as the linear program allows, and never slower than a ring?
+"""Simulated all-reduce time on unequal links: a ring and `load_balanced` (DeDLOC).
 
 On the simulator's clock, for described clusters and for random ones (`--clusters`): seconds of an all-reduce of 4 MB by
 a ring and by `load_balanced`, and the linear program's bound. The figures don't depend on the machine. `--quick` takes
 10 random clusters.
 
-Reading: transfers don't compete in the linear program, so that its bound is too low around a single fast worker.
+Reading: the time to sum 4 MB. `load_balanced` lets workers with fast links sum larger parts. The lower bound is the
+optimum of DeDLOC's linear program, in which transfers don't compete; it cannot be reached around a single fast worker.
+Random clusters have 2 to 12 workers with links of 5 Mbit/s to 1 Gbit/s.
 """
 
 from __future__ import annotations
@@ -26,16 +28,17 @@ from quorate.exchange.collectives.ring import ring
 
 MBIT = 125e3  # bytes per second
 D = 1_000_000
+SPEEDUP = "speed-up of `load_balanced` over a ring"
 Links = Sequence[tuple[float, float]]
 """What each worker can send and receive, in Mbit/s."""
 DESCRIBED: dict[str, Links] = {
-    "8 of 100/100": [(100, 100)] * 8,
-    "2 of 1000/1000, 6 of 20/100": [(1000, 1000)] * 2 + [(20, 100)] * 6,
-    "2 of 1000/1000, 4 of 100/100, 6 of 20/100, 4 of 5/50": [(1000, 1000)] * 2
+    "8 with 100/100": [(100, 100)] * 8,
+    "2 with 1000/1000, 6 with 20/100": [(1000, 1000)] * 2 + [(20, 100)] * 6,
+    "2 with 1000/1000, 4 with 100/100, 6 with 20/100, 4 with 5/50": [(1000, 1000)] * 2
     + [(100, 100)] * 4
     + [(20, 100)] * 6
     + [(5, 50)] * 4,
-    "1 of 200/200, 15 of 20/100": [(200, 200)] + [(20, 100)] * 15,
+    "1 with 200/200, 15 with 20/100": [(200, 200)] + [(20, 100)] * 15,
 }
 
 
@@ -58,7 +61,7 @@ def compared(links: Links, latency: float) -> dict[str, float]:
     up, down = ([each * MBIT / (4 * D) for each in way] for way in zip(*links, strict=True))
     taken = {"ring": ring, "load_balanced": partial(load_balanced, cluster=cluster)}
     return {name: seconds(each, cluster, len(links)) for name, each in taken.items()} | {
-        "bound": least_time(up, down)[0]
+        "lower bound": least_time(up, down)[0]
     }
 
 
@@ -76,8 +79,9 @@ def main() -> None:
     torch.set_num_threads(1)
     for name, links in DESCRIBED.items():
         found = compared(links, 0.0)
+        place = {"table": "workers and their links, Mbit/s up/down", "row": name}
         for way, taken in found.items():
-            figure(f"{name}, {way}: seconds", taken, unit="s", table="workers, Mbit/s up/down", row=name, column=way)
+            figure(f"{name}, {way}: seconds", taken, unit="s", **place, column=way)
     source = random.Random(0)
     speedups = []
     for _ in range(10 if options.quick else options.clusters):
@@ -87,7 +91,7 @@ def main() -> None:
     low, middle, high = quartiles(speedups)
     figure(f"random clusters of {len(speedups)} on which it is slower than a ring", slower, 0, at_least=False)
     row = f"{len(speedups)} random clusters"
-    figure("speed-up over a ring", middle, quartiles=[low, high], table="clusters", row=row, column="times as fast")
+    figure("speed-up over a ring", middle, quartiles=[low, high], table="clusters", row=row, column=SPEEDUP)
 
 
 if __name__ == "__main__":
