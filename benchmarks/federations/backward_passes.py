@@ -7,8 +7,8 @@ Quorate's. At last, the results are compared.
 
 Reading: 10 or 100 simulated clients each train one epoch in batches of 10, on one thread. Cells give Quorate's speed-up
 over `vmap` of `grad`, over training the clients one by one, and over `vmap` with `torch.compile`, without the time to
-compile. The 2NN is an MLP of 784-200-200-10. Quorate keeps a hand-written pass only where it is about 1.5 times as
-fast as `vmap`, or faster.
+compile. The 2NN is an MLP of 784-200-200-10. Quorate keeps a hand-written pass only where it is at least 1.5 times as
+fast as `vmap`; logistic regression is at that limit, and can fall just below it.
 """
 
 from __future__ import annotations
