@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import subprocess
 import sys
-import tarfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -57,6 +55,6 @@ def checkout(commit: str, tree: Path) -> Checkout:
     if found.returncode:
         skip(f"there is no commit {commit} here: {found.stderr.strip()}")
     done = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True)
-    with tarfile.open(fileobj=io.BytesIO(done.stdout)) as files:
-        files.extractall(tree, filter="data")
+    tree.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-xf", "-"], cwd=tree, input=done.stdout, check=True)  # `tarfile` filters need Python 3.11.4
     return Checkout(found.stdout.strip(), tree)
