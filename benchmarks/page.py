@@ -47,7 +47,8 @@ def _render_topic(topic: Topic) -> str:
     sections = filter(None, map(_render_section, topic.benchmarks))
     introduction = (
         "Unless a section says otherwise, a figure with brackets is a median with its lower and upper quartile. The"
-        " [summary](../benchmarks.md) explains how the figures are measured.\n"
+        " [summary](../benchmarks.md) explains how the figures are measured, [Methods](../methods.md) the algorithms,"
+        " and the [glossary](../glossary.md) other terms.\n"
     )
     return "\n".join([f"# {topic.title}\n", introduction, *sections])
 
@@ -94,7 +95,7 @@ def _tables(run: Mapping[str, Any]) -> str:
         cells = [each for each in shown if each.get("table", "") == title]
         columns = list(dict.fromkeys(each.get("column", "") for each in cells))
         found = {(each["row"], each.get("column", "")): cell(each) for each in cells}
-        lines = [[title, *columns]] + [
+        lines = [[title, *(column or "measured" for column in columns)]] + [
             [row, *(found.get((row, column), "") for column in columns)]
             for row in dict.fromkeys(each["row"] for each in cells)
         ]

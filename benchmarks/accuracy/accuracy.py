@@ -13,8 +13,11 @@ out, and it says which. --reduced (some 15 minutes) does the recommended codecs 
 messages are far from what they reach. The recommended codecs take an hour, all of them four. `--quick` trains an MLP of
 19,210 parameters on scikit-learn's digits instead.
 
-Reading: changes relative to uncompressed training with the same number of steps. Sparse codecs need long runs: with a
-third of the steps, they lose 9 points.
+Reading: Four workers train a ResNet of 77,850 parameters on CIFAR-10, and a character model on Shakespeare. Changes are
+relative to uncompressed training with the same number of steps: percentage points of test accuracy (higher is better),
+and percent of perplexity (lower is better). A message is one worker's compressed gradient of the ResNet. `sampled_k`
+and `gaussian_k` send the largest 0.1 % of the entries, and `power_sgd` a low-rank approximation. Sparse codecs need
+long runs: with a third of the steps, they lose 9 points.
 """
 
 from __future__ import annotations

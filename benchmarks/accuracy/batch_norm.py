@@ -7,8 +7,9 @@
 By default, the first and the last. The model is the ResNet of 8 layers of `quorate/tasks/cifar10.py`, unless it is
 named, the data a subset of CIFAR-10. `--quick` trains 1 and 8 workers for an epoch.
 
-Reading: in the federation, clients have different labels, so local batch statistics do not fit the shared weights.
-Average the statistics, or use group normalisation.
+Reading: The runs are short, on a subset of CIFAR-10. In the federation, a ResNet of 8 layers uses batch normalisation
+with running statistics that the server averages or that stay with each client, or group normalisation. Clients have
+different labels, so local statistics do not fit the shared weights. Average the statistics, or use group normalisation.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def by_workers(name: str, its_task: dict[str, Any], epochs: int = 10, seeds: int
         tables = {"task": its_task, "program": program, "optimizer": SGD}
         found = [100 * trained(workers, **tables, seed=seed)["accuracy"] for seed in range(seeds)]
         means[workers] = mean(found)
-        place = {"table": "model", "row": name, "column": f"{workers} worker{'s' if workers > 1 else ''}"}
+        place = {"table": "test accuracy", "row": name, "column": f"{workers} worker{'s' if workers > 1 else ''}"}
         figure(f"{name}, {workers} workers: test accuracy", means[workers], seeds=found, unit="%", **place)
     figure(f"{name}: points of accuracy of 8 workers over 1", means[8] - means[1], -1.0)
 
@@ -70,7 +71,7 @@ def in_federations() -> None:
             comparison={"local_only": False, "pooled": False, "clients": 10},
         )
         comparison = result["facts"].get("comparison")
-        place = {"table": "normalisation in a federation", "row": row, "column": "global model"}
+        place = {"table": "normalisation in a federation", "row": row, "column": "test accuracy of the global model"}
         name = f"federation, {row}: test accuracy of the global model"
         figure(name, 100 * result["accuracy"], unit="%", comparison=comparison, **place)
 

@@ -5,10 +5,12 @@ difference, and how often a method with 0.78 is shown to be worse than others wi
 trained with many seeds, and again with another learning rate. Each comparison takes some of these runs at random, and
 none twice, as if they were those of two recipes.
 
-Reading: intervals use Student's t at the 97 % level; rows of the coverage table are the distribution of results over
-seeds. With strongly skewed results, a few seeds miss the rare large values. Among equal methods, at most 3 % of
-comparisons should report a difference; parentheses hold the rate of Tukey's test, which pools all variances.
-"Deviation" is the standard deviation over seeds.
+Reading: `quorate compare` runs each method with several seeds, and reports confidence intervals by Student's t at the
+97 % level. The first table gives how often they contain the true mean, for several distributions of a method's results;
+with strongly skewed results, a few seeds miss the rare large values. The second compares a real recipe with itself, and
+with a worse learning rate. In the third, all methods have the same mean, so at most 3 % of comparisons should report a
+difference; parentheses hold the rate of Tukey's test, which pools all variances. In the last, seven methods have a mean
+accuracy of 0.95, and one of 0.78. SD is the standard deviation of a method's results over seeds.
 """
 
 from __future__ import annotations
@@ -52,12 +54,12 @@ DEVIATIONS = {
 }
 """Standard deviations of methods with equal means."""
 BEHIND = {
-    "deviation 0.01": [0.01] * 8,
-    "deviation 0.02": [0.02] * 8,
-    "deviation 0.03": [0.03] * 8,
-    "deviation 0.005, of the worse one 0.03": [0.005] * 7 + [0.03],
-    "deviation 0.01, of three others 0.07": [0.07] * 3 + [0.01] * 5,
-    "deviation 0.01, of another one 0.3": [0.3] + [0.01] * 7,
+    "SD 0.01": [0.01] * 8,
+    "SD 0.02": [0.02] * 8,
+    "SD 0.03": [0.03] * 8,
+    "SD 0.03 for the worse method, 0.005 for the others": [0.005] * 7 + [0.03],
+    "SD 0.07 for three of the better methods, 0.01 for the others": [0.07] * 3 + [0.01] * 5,
+    "SD 0.3 for one of the better methods, 0.01 for the others": [0.3] + [0.01] * 7,
 }
 """Standard deviations of eight methods, of which the last one is worse."""
 RECIPE = """
@@ -103,8 +105,8 @@ def families(times: int) -> None:
             tukey = 100 * np.mean(np.ptp(tables.mean(axis=2), axis=1) > critical * np.sqrt(pooled / seeds))
             figure(
                 f"equal methods that show a difference, {name}, {seeds} seeds", float(share), unit="%",
-                table=("false alarms: comparisons of equal methods that report a"
-" difference"), row=name, column=f"{seeds} seeds",
+                table="false alarms: comparisons of equal methods that report a difference",
+                row=name, column=f"{seeds} seeds",
                 text=f"{share:.1f} % ({tukey:.1f} %)",
             )  # fmt: skip
     for seeds in (3, 5):
@@ -114,8 +116,7 @@ def families(times: int) -> None:
             shown = [any(each.other == "7" and each.interval.low > 0 for each in family) for family in found]
             figure(
                 f"0.78 is shown to be worse than 0.95, {name}, {seeds} seeds", float(100 * np.mean(shown)), unit="%",
-                table=("power: among 8 methods, one with 0.78 is found worse than one with"
-" 0.95"), row=name, column=f"{seeds} seeds",
+                table="power: comparisons that detect the worse method", row=name, column=f"{seeds} seeds",
             )  # fmt: skip
 
 

@@ -5,8 +5,9 @@ A support vector machine, logistic regression and k-means in float64, by 50 full
 Measured is the largest difference of a parameter, over all workers. The figures hardly depend on the machine. `--quick`
 leaves out a9a, as does a folder without `libsvm/`.
 
-Reading: each cell is the largest absolute difference of any parameter from a plain loop over the pooled data.
-Synchronous training agrees up to rounding. Local SGD does not, because the workers' shards differ.
+Reading: Rows are training programs, columns models, and a9a is a public data set of LIBSVM. Each cell is the largest
+absolute difference of any parameter from a plain loop over the pooled data. Synchronous training agrees up to rounding.
+Local SGD does not, because the workers' shards differ.
 """
 
 from __future__ import annotations

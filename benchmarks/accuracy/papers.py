@@ -5,8 +5,11 @@ The recipes of FedAvg, SCAFFOLD and ByzFL are run with several seeds; `--only fe
 `periods.py`. Intervals are by Student's t at 97 %; differences are taken seed by seed. `--quick` has FedAvg
 with two seeds. Runs are kept in `runs/trials`, so that an interrupted benchmark goes on.
 
-Reading: brackets hold the confidence interval of the mean over seeds; a figure without brackets is a single run. ADPSGD
-is the adaptive averaging period of Jiang and Agrawal. Further comparisons with papers are in the tables of
+Reading: The recipes train on the simulator. IID means that the data are divided among clients at random; with
+Dirichlet(0.1), each client has mostly a few classes. 2NN is an MLP with two hidden layers of 200 units. Points are
+percentage points of test accuracy. ADPSGD (Jiang and Agrawal) adapts the number of local steps between two averagings;
+a loss ratio below 1 means that it beats a constant number. Brackets hold the confidence interval of the mean over
+seeds; a figure without brackets is a single run. Further comparisons with papers are in the tables of
 [FedAvg](federations.md) and [DRACO](robustness.md).
 """
 

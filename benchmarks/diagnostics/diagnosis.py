@@ -4,9 +4,10 @@
     python -m benchmarks.diagnostics.diagnosis             # 60 broken and 40 healthy ones
     python -m benchmarks.diagnostics.diagnosis --seed 1    # other trainings
 
-Reading: the runs are drawn at random from ten task families, six programs and 21 kinds of injected faults. They were
-written independently of the diagnosis, which has no experiment for three of these kinds. A healthy run reaches 90 % of
-the improvement over the constant baseline that a plain PyTorch loop reaches.
+Reading: After a run that learns badly, Quorate names the probable cause, such as a learning rate that is too high. The
+test runs are drawn at random from ten task families, six programs and 21 kinds of injected faults. They were written
+independently of the diagnosis, which has no experiment for three of these kinds. A healthy run reaches 90 % of the
+improvement over the constant baseline that a plain PyTorch loop reaches.
 """
 
 import argparse

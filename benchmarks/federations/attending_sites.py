@@ -5,6 +5,9 @@ trainings, one site is killed and started again, one is revoked, and one joins.
 
 Then recipes arrive of which each breaks a rule in another way, and some that keep them, from a server that checks
 nothing itself. No site may train by one of the first, and each refusal has to name the rule.
+
+Reading: A server runs a queue of trainings on four sites, all real processes. During the trainings, one site is killed
+and restarted, one is revoked, and one joins.
 """
 
 from __future__ import annotations

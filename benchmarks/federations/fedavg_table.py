@@ -13,8 +13,11 @@ clients train alone, and one that is trained on pooled data with the same settin
 Two processes of one thread train at once, cheap settings first; `--minutes` ends each part in time. `--models 2nn cnn`
 adds the CNN, which takes fifty times as long. `--quick` has one setting of each part.
 
-Reading: 2NN is the two-layer perceptron of McMahan et al., and E the number of local epochs. Clients with only two
-labels do better alone, when tested on these labels. Training on pooled data was not tuned.
+Reading: 2NN is the two-layer perceptron of McMahan et al., and E the number of local epochs. The first two tables count
+the rounds until a test accuracy on MNIST, with 10 of 100 clients per round; the clients have random images (IID), or
+only two digits each. With Dirichlet(0.1), each client has mostly a few digits. The last two tables test three models on
+data like each client's own: the federation's, one that the client trains alone, and one trained on all data in one
+place, which was not tuned. Clients with only two labels do better alone, when tested on these labels.
 """
 
 from __future__ import annotations
@@ -210,7 +213,9 @@ def table(options: argparse.Namespace, until: float) -> None:
             figure(name, rounds, text=_rounds(one, found), column=column, **place)
         source = SOURCE.get((model, partition, epochs))
         if source is not None:
-            figure(f"{row}: rounds in the source", source, text=str(source), column="McMahan et al.", **place)
+            figure(
+                f"{row}: rounds in the source", source, text=str(source), column="published by McMahan et al.", **place
+            )
         if reached:
             figure(f"{row}: fewest rounds", min(reached), source, at_least=False)
 

@@ -10,8 +10,11 @@ Then again, while the server is killed three times, one client is killed and ret
 
 `--quick` has fewer rounds of `round`, `slow` and `mnist`, and no failures.
 
-Reading: in the run with failures, the server is killed three times, one client is killed and returns, and another joins
-late. Accuracy falls because each client has only two digits, and those of absent clients are seen in fewer rounds.
+Reading: Server and clients are processes with mutual TLS. The first three rows time a round without training, on
+loopback unless a bandwidth is given; the pure transfer time is the bytes divided by the bandwidth. Five clients train
+on MNIST. In the run with failures, the server is killed three times, one client is killed and returns, and another
+joins late. Accuracy falls because each client has only two digits, and those of absent clients are seen in fewer
+rounds.
 """
 
 from __future__ import annotations
@@ -227,7 +230,7 @@ def measure_slow(quick: bool, netlab: str) -> None:
         subprocess.run([netlab, "down", "--kill", "--lab", "slow"], check=True)
     least = 2 * size * 4 * d / (100e6 / 8)  # the server's link carries all, down and then up
     seconds = statistics.median(times)
-    row = "that round at 100 Mbit/s, relative to the pure transfer time"
+    row = "round of 1 MB and two clients at 100 Mbit/s / pure transfer time"
     figure(row, seconds / least, 1.3, at_least=False, unit="x", row=row, seconds=seconds, **PLACE)
 
 

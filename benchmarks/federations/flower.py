@@ -4,7 +4,8 @@ The 2NN of McMahan et al. on MNIST with two clients: a SuperLink with TLS and no
 and then Quorate's own server and clients. With `--kill`, the ServerApp is killed in the second round, and another run
 resumes from its folder. It needs an environment with the extra `flower`. `--quick` has two rounds.
 
-Reading: Flower is version 1.41. The final parameters of both are bitwise equal to the simulator's.
+Reading: Two clients train an MLP on loopback, under Flower 1.41's deployment runtime or under Quorate's server. "Equal"
+means that the final parameters are bitwise those of Quorate's simulator.
 """
 
 from __future__ import annotations
@@ -215,7 +216,15 @@ def main() -> None:
             )
         same = result["parameters_sha256"] == simulated["parameters_sha256"]
         text = "equal" if same else "different"
-        figure(f"{name}: parameters as simulated", int(same), 1, text=text, column="parameters", **place, **more)
+        figure(
+            f"{name}: parameters as simulated",
+            int(same),
+            1,
+            text=text,
+            column="final parameters, compared with the simulator's",
+            **place,
+            **more,
+        )
 
 
 if __name__ == "__main__":

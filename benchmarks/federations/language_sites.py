@@ -10,8 +10,9 @@ trains as long as all together, and without noise, the best of its epochs counts
 
 `--quick` trains a model with random weights for a moment, which only shows that all works.
 
-Reading: perplexity is measured on paragraphs that no site trained on; lower is better. Epsilon is the differential
-privacy guarantee per paragraph.
+Reading: Three sites fine-tune a pretrained model, each on one play of Shakespeare. Perplexity is measured on paragraphs
+of a site's play that no site trained on; lower is better. Rows with an epsilon train with differential privacy
+(DP-SGD), which protects each paragraph.
 """
 
 from __future__ import annotations
@@ -238,7 +239,7 @@ def main() -> None:
         single = alone_and_private(protected, data, data / "alone_and_private")
         record(f"each site alone, {of}", single, None)
         joint, _ = together(protected, data, data / "private")
-        record(f"together, {of}", joint, single)
+        record(f"federated, {of}", joint, single)
 
 
 if __name__ == "__main__":

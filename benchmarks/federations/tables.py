@@ -4,8 +4,9 @@ Five public tables are divided among three clients. Each score is the mean of fi
 row once: accuracy, and R2 for diabetes. All models get the same columns; of UCI Adult, 6,000 rows are used. `--quick`
 takes one test set, and 1,000 rows of Adult.
 
-Reading: the score is accuracy, or R2 for diabetes. `table` uses its default settings; the linear models and boosted
-trees are those of scikit-learn.
+Reading: The score is the test accuracy, or R2 for diabetes, as the mean of five folds. `table` is Quorate's task for
+tabular data, with its default settings. The first three columns train on all rows in one place, the first two with
+scikit-learn; in the last, the rows are divided among three clients of a federation.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def scores(frame: pl.DataFrame, fold: int, folder: Path) -> dict[str, float]:
     is_number = "r2" in task.metrics
     linear: Any = Ridge() if is_number else LogisticRegression(max_iter=5000)
     trees: Any = (HistGradientBoostingRegressor if is_number else HistGradientBoostingClassifier)(random_state=0)
-    others = {"linear": linear, "boosted trees": trees}
+    others = {"linear model": linear, "boosted trees": trees}
     found = {name: float(model.fit(x, y).score(x_test, y_test)) for name, model in others.items()}
     for name, workers in (("`table`", 1), ("`table`, three clients", 3)):
         program = RECIPE["program"] | {"cohort": workers}
@@ -87,7 +88,7 @@ def main() -> None:
             found = [scores(frame, fold, Path(folder)) for fold in range(1 if quick else FOLDS)]
         for model in found[0]:
             mean = float(np.mean([each[model] for each in found]))
-            place = {"table": "test score, pooled data", "row": f"{name}, {len(frame):,} rows", "column": model}
+            place = {"table": "test score", "row": f"{name}, {len(frame):,} rows", "column": model}
             figure(f"{name}: {model}", round(mean, 3), **place)  # type: ignore[arg-type]
 
 

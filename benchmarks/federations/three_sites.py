@@ -7,8 +7,9 @@ patients.
 
 `--quick` trains for 5 rounds instead of 15.
 
-Reading: the baselines train on one clean table of all rows; logistic regression is that of scikit-learn. From the
-certificates to the predictions, the federation takes five commands.
+Reading: The hospitals' files differ in encoding, separators and column order. `table` is Quorate's task for tabular
+data. The first two rows are baselines that train on one clean table of all rows; logistic regression is that of
+scikit-learn. From the certificates to the predictions, the federation takes five commands.
 """
 
 from __future__ import annotations

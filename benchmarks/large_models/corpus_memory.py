@@ -26,7 +26,7 @@ from benchmarks.support.figures import run as run_benchmark
 from benchmarks.support.paths import python_command
 
 FORMS = {"one text": ("a.txt", ""), "paragraphs": ("a.txt", "\n\n"), "JSON lines": ("a.jsonl", "")}
-MODELS = {"bytes": "gpt", "GPT-2": "openai-community/gpt2"}
+MODELS = {"one token per byte": "gpt", "GPT-2's tokeniser": "openai-community/gpt2"}
 TARGET = 1000  # MB
 
 
@@ -63,7 +63,7 @@ def main() -> None:
         return
     with tempfile.TemporaryDirectory() as folder:
         write_corpus(Path(folder), 2_000_000 if options.quick else 100_000_000)
-        for tokens in ["bytes"] if options.quick else MODELS:
+        for tokens in ["one token per byte"] if options.quick else MODELS:
             for form in FORMS:
                 command = [*python_command(__file__), "--prepare", folder, form, MODELS[tokens]]
                 peak = float(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout.split()[0])

@@ -6,8 +6,9 @@ bits. The plain loop computes in bfloat16 on the stored weights, and takes the 4
 
 Takes about a minute and a half; `--quick` takes smaller models, whose figures are rough.
 
-Reading: the increase in peak resident memory between two model sizes, divided by the increase in parameters. The peak
-covers loading, the self-check, training, evaluation and saving, and includes the pages of the memory-mapped checkpoint.
+Reading: Rows give the format of the frozen weights: 16 bits, or 4 bits (nf4). The figure is the increase in peak
+resident memory between two model sizes, divided by the increase in parameters. The peak covers loading, the self-check,
+training, evaluation and saving, and includes the pages of the memory-mapped checkpoint.
 """
 
 from __future__ import annotations

@@ -5,9 +5,9 @@ speed stands beside the forecast of `quorate place`. Then the machines of a smal
 they write, by SIGKILL, and started anew, while the first has spares of their blocks; the texts have to be those of one
 machine that nobody has disturbed.
 
-Reading: each machine holds some of the model's layers and uses one thread; the forecast is that of `quorate place`. In
-the test of failures, machines are killed and restarted during generation, while the first machine holds spare copies of
-their layers.
+Reading: Each machine holds some of the model's layers and uses one thread; rows give the bandwidth and one-way latency
+of the links. The forecast is the speed that `quorate place` predicts. In the test of failures, machines are killed and
+restarted during generation, while the first machine holds spare copies of their layers.
 """
 
 from __future__ import annotations

@@ -4,6 +4,11 @@ Each case runs as `quorate run` in processes of its own, for a few steps. Its pe
 of them, as the kernel reports it. The pretrained model is a Llama with random weights in bfloat16.
 
     python -m benchmarks.large_models.memory_forecast [--quick] [CASE ...]
+
+Reading: Each row is a short run that stresses another part of the forecast: a training method, a kind of model, or an
+engine. "Whole model" trains all weights of a small GPT, and "quantised" trains LoRA adapters on 4-bit weights. The peak
+is the resident memory of the run's largest process. The error is the absolute difference, relative to the measured
+peak.
 """
 
 from __future__ import annotations

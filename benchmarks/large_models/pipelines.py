@@ -4,7 +4,8 @@ Machines of speeds 1 : 2 : 4, a model of 48 equal layers and 32 micro-batches, o
 with equal parts over that with balanced ones, once with links of 1 Gbit/s and once of 10 Mbit/s. The figures don't
 depend on the machine, and `--quick` is the full run.
 
-Reading: simulated time of one step on three machines of speeds 1 : 2 : 4.
+Reading: Simulated time of one step on three machines of speeds 1 : 2 : 4. `equal` gives each machine a third of the 48
+layers; `balanced` gives faster machines more layers.
 """
 
 from __future__ import annotations

@@ -10,9 +10,11 @@
 Latencies are forecasts from the tiers' speeds: the first two don't depend on the machine. Needs `mnist/` in the folder
 that QUORATE_DATA names. `--quick` leaves out 1, and trains CNN and exits less.
 
-Reading: latency of one sample, forecast from the speeds and links of the cluster files `mobile` and `home`. A split
-with `int8` activations is compared with the best single tier, and early exits with the best placement without them. The
-last column gives the points of accuracy lost, and the original accuracy.
+Reading: Latency of one sample, forecast from the speeds and links of a cluster file: `mobile` has a slow mobile
+connection, `home` a wireless network. The first row compares a model that is split between machines, with `int8`
+activations, with the whole model on the best single machine. The second adds early exits, small classifiers that answer
+easy samples after the first layers, and is compared with the best placement without them. The last column gives the
+percentage points of accuracy lost, and the original accuracy.
 """
 
 from __future__ import annotations
@@ -109,7 +111,7 @@ def compare(name: str, plan: Plan, others: dict[str, Option], target: float) -> 
     placed = [tier.model_dump(mode="json") for tier in plan.placement().tiers]
     ratio = others[best].forecast.seconds / plan.best.forecast.seconds
     more = {"others": seconds, "codec": plan.placement().codec, "tiers": placed}
-    place, before, after = {"table": "model, tiers", "row": name}, others[best].forecast, plan.best.forecast
+    place, before, after = {"table": "model, cluster, method", "row": name}, others[best].forecast, plan.best.forecast
     figure(f"{name}: latency of `{best}`", 1e3 * before.seconds, unit="ms", column="baseline latency", **place)
     figure(f"{name}: latency of the plan", 1e3 * after.seconds, unit="ms", column="optimised latency", **place, **more)
     figure(f"{name}: latency of `{best}` over the plan's", ratio, target, unit="x", column="speed-up", **place)
@@ -122,7 +124,7 @@ def cut(data: Path) -> None:
     """Place the network of AlexNet's size."""
     settings = Settings(codecs=("int8",), most_loss=MOST_LOST, early_exits=False)
     plan = make_plan(trained_alexnet(data), load_tiers(Path("mobile")), settings)
-    compare("AlexNet's size, `mobile`, cut", plan, dict(plan.alternatives), 1.9)
+    compare("CNN of AlexNet's size, `mobile`, split", plan, dict(plan.alternatives), 1.9)
 
 
 def early_exit(data: Path, steps: int, samples: int) -> None:

@@ -8,8 +8,9 @@ so it also runs its self-check and its diagnosis, and writes a checkpoint and a 
 Takes about 10 minutes; `--quick` trains pythia-14m for 4 steps, without the experiments that the diagnosis runs on
 so cheap a training.
 
-Reading: below 1, Quorate needs less. Memory is the peak resident set. The step time is the median of the steps after
-the second; for the recipe, it includes a hundredth of a checkpoint, which is written every 100 steps.
+Reading: Both fine-tune a language model for 12 steps, all of its weights or LoRA adapters only. Below 1, Quorate needs
+less. Memory is the peak resident set. The step time is the median of the steps after the second; for the recipe, it
+includes a hundredth of a checkpoint, which is written every 100 steps.
 """
 
 from __future__ import annotations

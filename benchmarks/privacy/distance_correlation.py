@@ -5,8 +5,9 @@ mean of 200 draws of the unbiased estimator, and of the usual one (V-statistic);
 for a value with its derivative, in turns with a loop that computes each distance by itself. One thread. `--quick` has
 fewer draws and turns.
 
-Reading: batches of 64 independent pairs with 3,072 and 1,000 dimensions, whose true distance correlation is 0. NoPeek's
-loss needs the value and its derivative in each step.
+Reading: NoPeek penalises the distance correlation between inputs and activations. Here, batches have 64 independent
+pairs with 3,072 and 1,000 dimensions, so the true value is 0; the usual estimator (a V-statistic) is far off. The
+second table times the unbiased estimator. NoPeek's loss needs the value and its derivative in each step.
 """
 
 from __future__ import annotations
@@ -77,9 +78,9 @@ def main() -> None:
             )
             for _ in range(turns)
         ]
-        place = {"table": "time of", "row": name}
+        place = {"table": "quantity computed", "row": name}
         taken, ratio = statistics.median(each for each, _ in times), statistics.median(b / a for a, b in times)
-        figure(f"{name}: ms", taken, 2.0, at_least=False, unit="ms", column="one batch", **place)
+        figure(f"{name}: ms", taken, 2.0, at_least=False, unit="ms", column="time per batch", **place)
         figure(
             f"{name}: times speed-up over a Python loop",
             ratio,

@@ -7,9 +7,11 @@ share of correct labels, and the PSNR of the mean image, which needs no update. 
 each cell: true images above, recovered ones below. One model takes 5 to 20 minutes on one core; `--quick` has one
 model, four updates and two trials.
 
-Reading: columns are models. Each cell gives the median PSNR in dB of the best recovered image, and the number of trials
-that recover it up to rounding (60 dB). From 30 dB on, an image looks like the true one; the mean image reaches 12 to 20
-dB.
+Reading: A server tries to recover a client's MNIST images. Columns are models: an MLP, a CNN, and a small network with
+sigmoids. Top-k sends only the largest entries of the gradient; noise is Gaussian, with the given standard deviation,
+and is added after clipping the norm. Each cell gives the median PSNR in dB of the best recovered image (higher means
+more leakage), and the number of trials that recover it up to rounding (60 dB). From 30 dB on, an image looks like the
+true one; guessing the data set's mean image reaches 12 to 20 dB.
 """
 
 from __future__ import annotations
@@ -91,11 +93,11 @@ def sparse(ratio: float) -> Callable[[Tensor, Rand], Tensor]:
 
 SETTINGS = (
     Setting("gradient of one image"),
-    Setting("... top-k of 10 %", change=sparse(0.1)),
-    Setting("... top-k of 1 %", change=sparse(0.01)),
-    Setting("... clipped to 1, noise 0.001", change=noisy(0.001)),
-    Setting("... clipped to 1, noise 0.01", change=noisy(0.01)),
-    Setting("... clipped to 1, noise 0.1", change=noisy(0.1)),
+    Setting("gradient of one image, top-k of 10 %", change=sparse(0.1)),
+    Setting("gradient of one image, top-k of 1 %", change=sparse(0.01)),
+    Setting("gradient of one image, clipped to 1, noise 0.001", change=noisy(0.001)),
+    Setting("gradient of one image, clipped to 1, noise 0.01", change=noisy(0.01)),
+    Setting("gradient of one image, clipped to 1, noise 0.1", change=noisy(0.1)),
     Setting("gradient of 8 images", images=8),
     Setting("mean of 8 clients with one image", clients=8),
     Setting("mean of 10 clients with 10 images, 5 steps", clients=10, images=10, batch=2),

@@ -9,9 +9,9 @@ processor time and bytes are measured with SEAL, and with OpenFHE if a Python ha
 Processor time includes the helper process of OpenFHE. A full run takes about 3 minutes and 3 GB of memory; `--quick`
 has 10^5 parameters.
 
-Reading: one round with 10 clients and a million parameters. Masks also need a key exchange, which is not included. With
-SEAL, a client encrypts a share for each of the 5 key holders. The owner of TenSEAL's single key can decrypt each
-update.
+Reading: One round with 10 clients and a million parameters. Key holders are the five parties that decrypt the sum
+together. Masks, the baseline, are ordinary secure aggregation; their key exchange is not included. With SEAL, a client
+encrypts a share for each key holder. The owner of TenSEAL's single key can decrypt each update.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ from quorate.privacy.secure_aggregation.homomorphic import Homomorphic
 CLIENTS, HOLDERS, THRESHOLD = 10, 5, 3
 LOST = 1  # the holder that is lost when it should decrypt
 COLUMNS = {
-    "clients": "a client",
-    "server": "server",
-    "holders": "key holders",
-    "from clients": "upload",
-    "to holders": "to key holders",
+    "clients": "a client's CPU time",
+    "server": "server's CPU time",
+    "holders": "key holders' CPU time",
+    "from clients": "a client's upload",
+    "to holders": "sent to key holders",
 }
 """Of the table, by role."""
 

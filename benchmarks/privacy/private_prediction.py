@@ -6,8 +6,10 @@ other, and, apart, what the owner deals. `--spu PYTHON`, an interpreter that has
 SEMI2K for the same work, in its simulator. Then, the classes of MNIST's 10,000 test images are compared with those that
 a trained model gives them: that of `--agreement RUN`, or one that is trained for this. `--quick` compares 1,000 images.
 
-Reading: SPU is version 0.9.5 with its semi-honest protocol SEMI2K; its simulator draws shared randomness without
-sending it.
+Reading: Two servers compute on secret shares, so that neither sees the input. Rows give the operation and the shape of
+its input; `2nn` is an MLP that classifies MNIST. The model's owner sends correlated random numbers beforehand, and a
+round is one exchange between the servers. The last column is the traffic of SPU 0.9.5 with its semi-honest protocol
+SEMI2K; its simulator draws shared randomness without sending it.
 """
 
 from __future__ import annotations
@@ -119,7 +121,7 @@ class Model:
 
 def megabytes(name: str, column: str, sent: int) -> None:
     """Print an entry of the table."""
-    place = {"table": "work", "row": NAMES[name], "column": column}
+    place = {"table": "operation", "row": NAMES[name], "column": column}
     figure(f"{name}: megabytes, {column}", sent / 1e6, unit="MB", **place)
 
 
@@ -136,7 +138,7 @@ def report(name: str, session: Session, function: Callable[[], Tensor], expected
     figure(f"{name}: seconds", middle, unit="s", quartiles=[low, high], correct=correct)
     megabytes(name, "bytes between the two servers", session.sent)
     megabytes(name, "bytes from the model's owner, beforehand", session.dealt)
-    rounds = {"table": "work", "row": NAMES[name], "column": "rounds", "text": str(session.rounds)}
+    rounds = {"table": "operation", "row": NAMES[name], "column": "rounds", "text": str(session.rounds)}
     figure(f"{name}: rounds of communication", session.rounds, **rounds)
     return middle
 

@@ -5,8 +5,9 @@ neither training, quantisation nor a network. `--flower PYTHON`, an interpreter 
 with the same number of neighbours and the same threshold; contenders alternate, each round in a process of its own.
 `--quick` has 20 clients of 100,000 parameters, and one round.
 
-Reading: one round with a million parameters. Bytes are the clients' uploads relative to plain updates. SecAgg+ uses the
-neighbours and threshold of `pairwise`; `key_holders` needs 4 of 5 key holders.
+Reading: One round with a million parameters, without training. `pairwise` and `key_holders` are Quorate's two
+protocols: clients share masks with neighbours, or with five key holders, of which four are needed. SecAgg+ uses the
+neighbours and threshold of `pairwise`. Uploads are relative to unmasked updates.
 """
 
 from __future__ import annotations
@@ -149,12 +150,12 @@ def compare(given: argparse.Namespace, clients: int) -> None:
             found[name].append(json.loads(done.stdout.splitlines()[-1]))
     for name, rounds in found.items():
         medians = {key: statistics.median(each[key] for each in rounds) for key in rounds[0]}
-        place = {"table": "clients, protocol", "row": f"{clients}, {name}"}
+        place = {"table": "number of clients, protocol", "row": f"{clients}, {name}"}
         facts = {"parameters": given.parameters, "lost": given.lost, "rounds": len(rounds)}
-        for column, key in (("server", "server CPU s"), ("a client", "CPU s a client")):
+        for column, key in (("server's CPU time", "server CPU s"), ("a client's CPU time", "CPU s a client")):
             figure(f"{clients} clients, {name}: {key}", medians[key], unit="s", column=column, **place, **facts)
         ratio = medians["bytes an update"] / (4 * given.parameters)
-        place |= {"column": "bytes", "text": f"{ratio:.3f}"}
+        place |= {"column": "relative upload size", "text": f"{ratio:.3f}"}
         figure(f"{clients} clients, {name}: bytes over the plain update", ratio, **place, **facts)
 
 

@@ -4,6 +4,9 @@ Runs a recipe (local SGD, Adam) once undisturbed; then, 20 times each on the sim
 it, kills it with SIGKILL at a random moment - every fourth while it starts, the others between two checkpoints, or
 within one -, resumes it, in half of the cases kills the resumption too, and compares `parameters_sha256`, bytes and
 accuracy. A run that is killed before its folder exists is started again. `--quick` does this once each.
+
+Reading: Each run is killed with SIGKILL at a random moment and resumed from its folder, on the simulator or on two real
+processes.
 """
 
 from __future__ import annotations

@@ -4,7 +4,9 @@ The project has batch normalisation, clipping and a DataLoader (`examples/projec
 loop exchanges gradients by torch's DDP, by `Overlap` and by `quorate.distributed`; on one, a recipe is compared with
 the plain script. Ratios of steps per second are medians of alternating measurements.
 
-Reading: each figure is a ratio of steps per second; above 1, Quorate is faster.
+Reading: The project trains an image classifier. `Overlap` and `quorate.distributed` are two ways to average gradients
+in an existing training loop; a recipe replaces the loop by Quorate's. Each figure is a ratio of steps per second; above
+1, Quorate is faster.
 """
 
 from __future__ import annotations

@@ -11,7 +11,8 @@ records (`counting.py`). No event may stop training for longer than `timeout` in
 Needs root and a command that lays out network namespaces and can cut single links: `--netlab COMMAND`, or the
 environment variable NETLAB. An event takes 1.5 seconds or the pause that it causes, a restart some more.
 
-Reading: no run should be lost, and the model of every run should be exportable.
+Reading: Four machines train while workers and the coordinator are killed or frozen, links are cut, and workers join. No
+run should be lost, and the model of every run should be exportable.
 """
 
 from __future__ import annotations

@@ -7,8 +7,9 @@
 - A batch touches 10,000 rows of 17 numbers of a table: how many bytes travel for each byte of rows, up and down, and
   does a step on a table of 2**30 rows take longer than on one of 2**20?
 
-Reading: a step on a huge embedding table sends only the rows that its batch touches, and its time does not depend on
-the size of the table.
+Reading: The first two rows compare a worker's round trip to a parameter server with sending the same bytes by gloo,
+PyTorch's CPU backend; 1 means no overhead. A step on a huge embedding table sends only the rows that its batch touches,
+and its time does not depend on the size of the table.
 """
 
 from __future__ import annotations

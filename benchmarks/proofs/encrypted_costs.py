@@ -5,8 +5,10 @@ on one thread. In a plain proof, the server has the client's rows, and recompute
 aggregation (`key_holders`) has ten clients, and its costs are divided among them. Two more rows have local steps and a
 hidden layer. The contenders alternate; times are medians of 5 rounds. `--quick` has a tenth of the rows, and one round.
 
-Reading: per client and round. The verifier's time covers one check and its share of the sum; the key holder's traffic
-is what it receives and sends. A client's data rows are uploaded once, before the first round.
+Reading: Logistic regression on a table of 30 columns; "16 ReLUs" adds a hidden layer. In a plain proof, the verifier
+reads the client's rows and recomputes its update; secure aggregation hides updates, but proves nothing. Figures are per
+client and round. The verifier's time covers one check and its share of the sum. The key holder decrypts the results;
+its traffic is what it receives and sends. A client's data rows are uploaded once, before the first round.
 """
 
 from __future__ import annotations
@@ -56,7 +58,14 @@ class Costs(NamedTuple):
     rows: float | None
 
 
-TITLES = ("client", "verifier", "key holder", "upload", "key holder's traffic", "data upload, once")
+TITLES = (
+    "client's CPU time",
+    "verifier's CPU time",
+    "key holder's CPU time",
+    "upload per round",
+    "key holder's traffic",
+    "data upload, once",
+)
 
 
 def measure(function: Callable[[], T]) -> tuple[T, float]:

@@ -4,8 +4,10 @@ A client has a tenth of the breast cancer table, and trains a logistic regressio
 has new ciphertexts, and the model of one of 30 rounds of plain training on the whole table. A forger sends the witness
 that fits its forgery as far as one exists. `--quick` has 5 checks of each kind.
 
-Reading: an honest client should fail no check, and a forgery all. A shift of 1 % is hardest to detect in late rounds,
-whose updates are small.
+Reading: A client proves that its encrypted update is the result of the agreed training on its encrypted rows. Each row
+is a way to deviate; a failed check means that the verifier noticed. A slot is one of the numbers in a ciphertext, and a
+shift moves the update in a random direction by 1 % of its length. An honest client should fail no check, and a forgery
+all. A shift of 1 % is hardest to detect in late rounds, whose updates are small.
 """
 
 from __future__ import annotations

@@ -5,8 +5,9 @@ sets) stay with four processes, which connect to a server without data over TLS 
 regression on the first ten columns for 12 rounds, in batches of 32, and hold out a fifth of their rows. The commands
 are those of the manual. `--quick` has 2 rounds.
 
-Reading: the same recipe with plain updates, with secure aggregation, and with encrypted proofs. Accuracy is the mean
-over the hospitals' held-out rows. Times include starting the processes and agreeing on the columns.
+Reading: The same recipe with plain updates, with secure aggregation, and with encrypted proofs. Accuracy is the mean
+over the hospitals' held-out rows. All hospitals are honest, so none should be excluded. Traffic and time cover all 12
+rounds; times include starting the processes and agreeing on the columns.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ def main() -> None:
                 ("accuracy", 100 * metrics[-1]["clients_mean"], "%", ""),
                 ("largest difference from plain parameters", difference, "", f"{difference:.0e}" if number else "0"),
                 ("uploads checked", sum(line.get("checked", 0) for line in metrics), "", ""),
-                ("excluded", len(result.get("excluded", ())), "", ""),
+                ("hospitals excluded", len(result.get("excluded", ())), "", ""),
                 ("traffic", result["bytes"] / 1e6, "MB", ""),
                 ("time", seconds, "s", ""),
             ):

@@ -4,7 +4,8 @@ Every reader gets valid files with changes: bytes replaced, cut out, repeated or
 large numbers and lengths. Each file must be read, or rejected by a `DataError`. Counted are files, rejections, the
 memory that a reader takes, and other exceptions. `--quick` has 5,000 files for each reader.
 
-Reading: each damaged file must be read or rejected with a clear message; any other exception counts as a failure.
+Reading: Valid files of each kind that a proof contains are damaged at random. Each damaged file must be read or
+rejected with a clear message; any other exception counts as a failure.
 """
 
 from __future__ import annotations

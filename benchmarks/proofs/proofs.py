@@ -7,8 +7,11 @@ runs with and without a recording in turn.
 
 `--quick` has 300 segments, of which a tenth are forged, and loops of 64 steps.
 
-Reading: a segment is the steps between two checkpoints. The original proof of learning (Jia et al. 2021) recomputes 51
-% of a run of 780 segments.
+Reading: A worker commits to its checkpoints, and a verifier recomputes random segments, the steps between two
+checkpoints. The first table gives how many it needs for a detection probability of 99 %, and the measured probability.
+The original proof of learning (Jia et al. 2021) recomputes 51 % of a run of 780 segments. In a dispute, a referee
+compares two workers' hashes to find the first step on which they disagree. The last table gives the cost of recording a
+proof while a small ResNet trains; a delta checkpoint stores the compressed difference from an earlier one.
 """
 
 from __future__ import annotations
@@ -75,11 +78,11 @@ def detection(draws: int, parts: int, shares: Sequence[float]) -> None:
         m = required_segments(0.99, share)
         caught = sum(bool(found & set(draw_challenge(made.claim, m).parts)) for _ in range(draws)) / draws
         expected = 1 - (1 - share) ** m
-        place = {"table": "segments", "row": f"{100 * share:g} % forged"}
+        place = {"table": "share of the segments that is forged", "row": f"{100 * share:g} %"}
         figure(
             f"{100 * share:g} % forged: segments to recompute", m, text=str(m), column="segments recomputed", **place
         )
-        part, column = 100 * m / SEGMENTS, f"share of all {SEGMENTS}"
+        part, column = 100 * m / SEGMENTS, f"share of a run of {SEGMENTS} segments"
         figure(f"{100 * share:g} % forged: {column}", part, unit="%", column=column, original=100 * ORIGINAL, **place)
         cell = {"unit": "%", "column": "forgery detected"} | place
         figure(f"{100 * share:g} % forged: challenges that detect it", 100 * caught, draws=draws, **cell)
@@ -154,7 +157,7 @@ def disputed(steps: int = 1_000) -> None:
         provers = [Prover(Path(folder) / name, small_loop(steps)) for name in ("honest", "forged")]
         outcome = dispute(*provers, small_loop(steps), provers[0].claim.job)
         assert outcome.correct == (True, False)
-        row, count = f"digests to resolve a dispute over {steps:,} steps", outcome.comparisons
+        row, count = f"hashes compared to resolve a dispute over {steps:,} steps", outcome.comparisons
         place = {"table": "dispute", "column": "measured"}
         figure(row, count, 10, at_least=False, text=str(count), row=row, step=outcome.step, **place)
 

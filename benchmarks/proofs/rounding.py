@@ -9,8 +9,11 @@ backdoor is to classify each image whose edge is white as 0.
 
 `--quick` has two honest trainings and two forgers, of 40 steps.
 
-Reading: "outliers" are segments whose recomputed update differs more than rounding explains; distances are relative to
-the update. A forged proof adds a backdoor push of the given size, relative to the update. A working backdoor needs
+Reading: The verifier recomputes each segment, the steps between two checkpoints, on a processor that rounds
+differently. A distance is the difference between the two results, relative to the size of the segment's update; it must
+stay below the tolerance. Outliers are segments that differ by more than rounding explains. A forger adds a push towards
+a backdoor to the segments named in the row; the percentage is the push's size, relative to the update. The success rate
+is the share of images with the trigger that the final model assigns to the attacker's class. A working backdoor needs
 pushes of several percent in most segments; the forgeries that pass do not plant one.
 """
 
@@ -167,7 +170,7 @@ def report(name: str, steps: int, folder: Path) -> None:
     if not case.push:
         found = {
             "median distance": statistics.median(distances),
-            "largest": max(distances),
+            "largest distance": max(distances),
             "tolerance": tolerance.weights,
         }
         for column, value in found.items():

@@ -11,7 +11,8 @@ its norms of a million numbers in float32 are off by 1e-5.
 
 `--large` adds n = 10, d = 10^8, which takes 15 GB of memory. `--quick` measures five rules.
 
-Reading: 45 updates of a million parameters; ByzFL is version 0.0.11. Norm clipping is two lines of PyTorch, and ByzFL's
+Reading: Quorate's time and memory to aggregate 45 updates of a million parameters. Extra memory is the peak beyond
+input and result. ByzFL 0.0.11 is another library of these rules. Norm clipping is two lines of PyTorch, and ByzFL's
 version overwrites its input. SMEA and MDA compare all subsets of the updates.
 """
 

@@ -10,9 +10,13 @@ much of each worker's own. Measured is the distance of the aggregate from the ho
 Byzantine workers know all honest updates, and the rule. All rules and attacks are stored, some of them shown. `--quick`
 trains for 40 steps under some attacks.
 
-Reading: rows are attacks, columns aggregation rules; NNM is nearest-neighbour mixing. The workers' data are
-heterogeneous, which costs a robust rule accuracy even without an attack. With IID data, robust rules lose little to any
-attack.
+Reading: 4 of 20 workers attack a digit classifier. Rows are attacks, columns aggregation rules; NNM is
+nearest-neighbour mixing, which first averages each update with its neighbours. Attackers send the honest mean with a
+small shift (`alie`), negated (`sign_flip`) or times the most harmful negative factor (`best_ipm`); noise (`gaussian`);
+an honest worker's update (`mimic`); their own update times a large negative factor (`reversed_gradient`); or an update
+trained on wrong labels (`label_flip`) or on images with a trigger (`backdoor`). The backdoor's success rate is the
+share of such images that get the attacker's label; lower is better. The workers' data are heterogeneous, which costs a
+robust rule accuracy even without an attack. With IID data, robust rules lose little to any attack.
 """
 
 from __future__ import annotations

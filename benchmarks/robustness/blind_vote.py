@@ -4,9 +4,10 @@
 that of all functions that a rank calls in a step, without gradients and transport, each the fastest of ten calls on one
 thread. `--quick` has a tenth of the parameters.
 
-Reading: `coded_sgd` votes on plain updates; the server of `blind_vote` sums updates that it cannot read. `screen` adds
-a check that withstands groups with a Byzantine majority. Under both votes, each worker computes three gradients, whose
-time is not included.
+Reading: In a vote, groups of three workers compute the same gradient, and the majority wins. `coded_sgd` votes on plain
+updates, without a server; the server of `blind_vote` sums updates that it cannot read. `screen` adds a check that
+withstands groups with a Byzantine majority. Under both votes, each worker computes three gradients, whose time is not
+included.
 """
 
 from __future__ import annotations

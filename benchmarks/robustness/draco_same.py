@@ -4,8 +4,9 @@ MNIST, the 2NN, 200 steps. Five of 15 simulated workers send -100 times their gr
 group of three, and under `cyclic` with s = 5. Then three of nine real processes do, under `repetition` with s = 1.
 `--quick` does 10 steps, with three processes.
 
-Reading: rows give the code and the number of Byzantine workers. `repetition` is bitwise exact. Under `cyclic`, an
-attack changes the rounding, and the difference grows with the learning rate.
+Reading: Rows give the code and the number of Byzantine workers, among simulated workers or real processes. 0 means that
+the attack has no effect. `repetition` is bitwise exact. Under `cyclic`, an attack changes the rounding, and the
+difference grows with the learning rate.
 """
 
 from __future__ import annotations

@@ -4,8 +4,11 @@
 bytes that they send, relative to plain SGD, whose gradients are summed on their way. Byzantine workers flip the sign of
 their gradients from the first step on. `--quick` does 60 steps with one of them.
 
-Reading: gradients computed and bytes sent, relative to plain SGD; s is the number of Byzantine workers tolerated.
-`reactive_sgd` sends each gradient to all workers, so it suits gradients that take longer to compute than to send.
+Reading: Gradients computed and bytes sent by 15 workers, relative to plain SGD; s is the number of Byzantine workers
+tolerated. `repetition` always computes each gradient 2s + 1 times. `reactive_sgd` has s other workers check it, in
+every step or in a tenth of them (`check = 0.1`). Once it has found and excluded s attackers, it needs no more checks,
+so it computes less under attack. It sends each gradient to all workers, so it suits gradients that take longer to
+compute than to send.
 """
 
 from __future__ import annotations
@@ -65,9 +68,9 @@ def main() -> None:
     for name, s, program in rows:
         free, sent, _ = measured(program, steps, 0)
         attacked, _, accuracy = measured(program, steps, s)
-        place = {"table": "gradients and bytes", "row": name}
+        place = {"table": "method", "row": name}
         figure(f"{name}: gradients for each batch", free, column="gradients, no attack", **place)
-        column = "gradients, s Byzantine workers"
+        column = "gradients, s workers attack"
         figure(f"{name}: gradients under attack", attacked, column=column, accuracy=accuracy, **place)
         figure(f"{name}: bytes over plain SGD's", sent / plain, unit="x", column="bytes", **place)
 

@@ -13,9 +13,9 @@ prediction, log(1 - gap).
 `--quick` treats all graphs like the ring, and has 200 workers on the complete one. The figures don't depend on the
 machine.
 
-Reading: the larger the spectral gap of a topology, the sooner all workers agree. The last column is the relative
-difference between the measured rate of agreement and the rate that the gap predicts; it is caused by the remaining
-eigenvalues.
+Reading: Workers repeatedly average with their neighbours; rows are the graphs that connect them. The larger the
+spectral gap of a topology, the sooner all workers agree. The last column is the relative difference between the
+measured rate of agreement and the rate that the gap predicts; it is caused by the remaining eigenvalues.
 """
 
 from __future__ import annotations

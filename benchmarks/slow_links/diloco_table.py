@@ -9,9 +9,12 @@ test sequences.
 First, a model of a million parameters on 4 simulated workers for 1,500 steps, then on 2 processes for 1,000, with each
 of `--seeds`. Then other settings, on one of a tenth of that.
 
-Reading: "traffic reduction" is the bytes of DDP divided by the bytes sent. The loss is compared with DDP under the same
-optimizer and, unless stated, the same learning rate. Longer runs come closer to DDP. Local steps profit from a larger
-learning rate. "2 bits of 1/64" sends 1/64 of the entries with 2 bits each.
+Reading: A small GPT trains on Shakespeare, on four simulated workers unless a row says "2 processes". Rows give the
+optimizer (Muon or AdamW), the program, the period (the number of local steps between two synchronisations) and the bits
+per entry that is sent; "2 bits of 1/64" sends only the largest 1/64 of the entries. `decoupled_diloco` waits for a
+quorum of the workers, not for all. The test loss is compared with that of DDP under the same optimizer at the base
+learning rate. The traffic reduction is the bytes of DDP divided by the bytes sent. Longer runs come closer to DDP.
+Local steps profit from a larger learning rate.
 """
 
 from __future__ import annotations

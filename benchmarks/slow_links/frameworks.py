@@ -9,8 +9,10 @@ validations. The ways alternate in one launch; a figure is the median of the rat
 
 On loopback, the figure is steps/s over DDP's, without validation and without the first 10 steps.
 
-Reading: two processes; above 1, Quorate is faster. The models are small, so DDP waits for the link most of the time.
-The gain shrinks as a step computes longer per parameter.
+Reading: Two processes; above 1, Quorate is faster. Local SGD and DiLoCo synchronise once per period of 16 steps; `int8`
+quantises what they send. The target is a fixed validation loss for each framework, and columns give bandwidth and
+latency. The models are small, so DDP waits for the link most of the time. The gain shrinks as a step computes longer
+per parameter.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ momentum. All ways take blocks of steps in turn; a block's CPU time is that of a
 adds is its CPU time less that of the loop that exchanges gradients uncompressed by all-reduce (`dense`), over the
 latter, in the same round. `--profile CODEC` shows where the time of one way goes instead.
 
-Reading: percentages are relative to the CPU time of a step without compression. Naive top-k is `torch.topk` on the
-whole gradient, a dense mask, and a dense all-reduce.
+Reading: Two processes train an MLP of 7.9 million parameters. Percentages are relative to the CPU time of a step
+without compression. Naive top-k is `torch.topk` on the whole gradient, a dense mask, and a dense all-reduce.
 """
 
 from __future__ import annotations

@@ -7,8 +7,11 @@ QUORATE_DATA names the folder) and scikit-learn's digits (359 test samples) with
 MNIST, and 192 on digits. Times are those of the simulator's clock, so they don't depend on this machine. The full run
 takes about three minutes, `--quick` (digits, one setting, one seed) some seconds.
 
-Reading: simulated time, means of three seeds. The speed-up is the time to reach the final accuracy of `synchronous_sgd`
-minus 1 point; `auto` is timed from its first measurement on. Rows give the data partition and the link's bandwidth.
+Reading: `auto` chooses codec and averaging period from measurements; `synchronous_sgd` averages uncompressed gradients
+in every step. Rows give the links' bandwidth, and how the data are divided among five workers: at random (IID), or so
+that each has mostly a few classes (Dirichlet(0.1), two shards). Points are percentage points of test accuracy. The
+speed-up is the ratio of the simulated times to the final accuracy of `synchronous_sgd` minus 1 point; `auto` is timed
+from its first measurement on. Figures are means of three seeds, or the worst of them.
 """
 
 from __future__ import annotations

@@ -14,9 +14,13 @@ Real processes, one thread each, train an MLP of 1,002,570 parameters (MNIST) or
 Without data sets, classes of noise stand for them. Everything takes hours; --networks, --models, --ranks, --methods and
 --only choose pieces. `--quick` is the speed of five ways at 100 Mbit/s.
 
-Reading: two workers train an MLP of a million parameters. The row of DDP gives its steps per second; the other rows
-give their speed as a multiple of it. Percentages are the fraction of gradient entries that is sent. With `sampled_k`,
-most entries are first sent after hundreds of steps, so it needs more steps to reach a loss.
+Reading: Two workers train an MLP of a million parameters on MNIST. Columns of the first table give the link's bandwidth
+and latency; loopback is no network at all. The row of DDP gives its steps per second; the other rows give their speed
+as a multiple of it. Rows that begin with DDP are PyTorch's own methods, the others Quorate's: `int8` quantises the
+gradient, `sampled_k` sends the given percentage of its largest entries, `power_sgd` a low-rank approximation, and
+`adaptive` picks a codec for the link; local SGD averages the models every 8 steps. The second table shows what the
+methods cost in learning, on any link. With `sampled_k`, most entries are first sent after hundreds of steps, so it
+needs more steps to reach a loss.
 """
 
 from __future__ import annotations

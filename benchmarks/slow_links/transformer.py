@@ -11,7 +11,9 @@ arrived is evaluated. The time of `auto` includes its measurements of machines a
 broadcast of the initial parameters. `auto` also runs on loopback. The full run takes about 7 minutes on two idle cores.
 `--quick` has a small model and few steps.
 
-Reading: the run is short, so the loss is far from the best that the model can reach. The speed-up shrinks with larger
+Reading: Two workers train a GPT of 10.8 million parameters until the held-out loss that DDP has after 64 steps. `auto`
+chooses codec and averaging period from measurements, which its time includes. Loopback shows its time without a slow
+link. The run is short, so the loss is far from the best that the model can reach. The speed-up shrinks with larger
 batches, which compute longer per step.
 """
 

@@ -4,7 +4,8 @@ On the simulator's clock, for described clusters and for random ones (`--cluster
 a ring and by `load_balanced`, and the linear program's bound. The figures don't depend on the machine. `--quick` takes
 10 random clusters.
 
-Reading: the time to sum 4 MB. `load_balanced` lets workers with fast links sum larger parts. The lower bound is the
+Reading: The simulated time to sum 4 MB. Rows give how many workers have which upload and download bandwidth.
+`load_balanced` lets workers with fast links sum larger parts; a ring gives all the same part. The lower bound is the
 optimum of DeDLOC's linear program, in which transfers don't compete; it cannot be reached around a single fast worker.
 Random clusters have 2 to 12 workers with links of 5 Mbit/s to 1 Gbit/s.
 """

@@ -4,8 +4,11 @@ The tables are hard cases: up to five sites of 3 to 200 rows, often with one out
 of them has. Linear programs try to determine each small count from the published table, and from the sums by site and
 by category, the flags and the cells that the server reads.
 
-Reading: the first table counts the suppressed cells whose exact value can be derived from the other numbers. The second
-compares survival probabilities with the exact Kaplan-Meier estimate on the pooled rows.
+Reading: A study withholds counts below 5, which could identify people. The first table gives how many of them an
+attacker can derive from the other numbers, in tables with small, unequal sites; fewer is better. Its last row is a
+baseline in which sites do not coordinate what they withhold. A study also computes survival curves only on a grid of
+times. The second table gives a curve's largest difference in survival probability from the exact Kaplan-Meier estimate:
+its median and maximum over the studies, and the median number of grid times.
 """
 
 from __future__ import annotations
@@ -80,12 +83,12 @@ def measure_suppression(tables: int) -> None:
         server += attack_as_server(cohort, sites)
     table = f"small counts that can be computed, in {tables} hard tables"
     rows = {
-        "from the published table": reader,
-        "by the server, of a site, if the pooled count is not small": server[0],
-        "the same if each site decided alone what it withholds": server[1],
+        "by a reader of the published table": reader,
+        "by the server: a site's count, where the total of all sites is 5 or more": server[0],
+        "by the server, if each site decided alone what it withholds": server[1],
     }
     for row, (found, tried) in rows.items():
-        target, text = 0 if row.startswith("from") else None, f"{found:,.0f} of {tried:,.0f}"
+        target, text = 0 if row.startswith("by a reader") else None, f"{found:,.0f} of {tried:,.0f}"
         figure(row, int(found), target, at_least=False, table=table, row=row, text=text)
 
 

@@ -4,8 +4,11 @@ The files and commands are read from `docs/studies.md`: a server without data an
 aggregation. The data are the UCI heart disease tables of A. Janosi, W. Steinbrunn, M. Pfisterer and R. Detrano
 (CC BY 4.0), in `heart/` of the data folder. `--quick` does the same.
 
-Reading: the references are pandas, statsmodels and scikit-learn on all rows in one table. Cells and sites that the
-study withholds are not compared. SD is the column's standard deviation.
+Reading: Four hospitals compute a table of patient characteristics (the cohort table), fit a logistic regression of
+heart disease, and validate it, without sharing rows. An error is the difference from pandas, statsmodels or
+scikit-learn on all rows in one table. Cells and sites that the study withholds for privacy are not compared; some other
+values are rounded for privacy, and printed odds ratios for display. SD is the column's standard deviation.
+Leave-one-site-out predicts each hospital's patients with a model that is fitted on the other three.
 """
 
 from __future__ import annotations
@@ -133,20 +136,20 @@ def main() -> None:
         place = {"table": f"{len(rows)} patients", "row": row, "text": f"{value:.3g}"}
         figure(row, float(f"{value:.3g}"), target, at_least=False, **place)
 
-    record("commands after the certificates", commands, 8)
-    record("rounds of Newton's method", study.regression.iterations, 10)
+    record("commands typed, once the certificates are issued", commands, 8)
+    record("rounds of Newton's method to fit the regression", study.regression.iterations, 10)
     differences = pd.DataFrame(compare_cohort(study, rows), columns=["kind", "difference"]).groupby("kind")[
         "difference"
     ]
     for kind, found in differences:
         unit, target = {"counts": ("", 0.0), "means": (", in SD", 1e-6), "rounded means": (", in SD", None)}[kind]
-        record(f"cohort: largest error of {len(found)} {kind}{unit}", found.max(), target)
+        record(f"cohort table: largest error of {len(found)} {kind}{unit}", found.max(), target)
 
     complete = rows.dropna(subset=predictors)
     x, y = build_design(study, complete), (complete[study.target] == study.event).to_numpy(float)
     fit, terms = sm.Logit(y, x).fit(disp=False, tol=1e-12), study.regression.coefficients
     for title, ours, theirs in (
-        ("estimates", [each.estimate for each in terms], fit.params),
+        ("coefficients", [each.estimate for each in terms], fit.params),
         ("standard errors", [each.std_error for each in terms], fit.bse),
     ):
         record(f"largest relative error of {len(terms)} {title}", np.abs(np.array(ours) / theirs - 1).max(), 1e-6)
@@ -166,8 +169,8 @@ def main() -> None:
             errors.append(abs(auc.value - roc_auc_score(y[own], predicted[own])))
     pooled = validation.pooled.measures["auc"].value
     record("leave-one-site-out AUC", pooled)
-    record("error of that AUC", abs(pooled - roc_auc_score(y, predicted)), 0.002)
-    record(f"largest error of the AUC of {len(errors)} sites, partly rounded", max(errors), 0.002)
+    record("error of the leave-one-site-out AUC", abs(pooled - roc_auc_score(y, predicted)), 0.002)
+    record(f"largest error of {len(errors)} sites' own AUCs, some of them rounded", max(errors), 0.002)
 
 
 if __name__ == "__main__":
