@@ -36,4 +36,6 @@ def test_the_cases_of_ray_train_pass_on_two_workers(tmp_path):
     if subprocess.run(["env", *ISOLATED, "true"], capture_output=True, check=False).returncode:
         pytest.skip("Ray needs a network namespace of its own")
     loopback = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "GLOO_SOCKET_IFNAME": "lo"}
-    require_cases_pass("ray_cases", tmp_path, ISOLATED, RAY_TRAIN_HEALTH_CHECK_INTERVAL_S="0.2", **loopback)
+    # By default, Ray lowers its workers' priority, and the tests that run beside them get almost all CPU time.
+    timing = {"RAY_worker_niceness": "0", "RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.2"}
+    require_cases_pass("ray_cases", tmp_path, ISOLATED, **timing, **loopback)
