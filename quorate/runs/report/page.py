@@ -133,7 +133,7 @@ def _list_costs(record: RunRecord) -> dict[str, str]:
     """Return the rounds, bytes and wall time of a regression, formatted and by label."""
     result = record.result
     found = {"rounds of the fit": units.count(result.steps), "bytes sent": units.size(result.bytes)}
-    return found | {"wall time": units.seconds(result.wall_seconds)}
+    return found | {"wall time of the fit": units.seconds(result.wall_seconds)}
 
 
 def _summary(record: RunRecord) -> str:

@@ -60,7 +60,7 @@ COLUMNS = (
     Column("loss", "loss", lambda record: record.result.loss, units.plain, min),
     Column("steps", "steps", lambda record: record.result.steps, units.count),
     Column("clock", "on the run's clock", lambda record: record.result.clock_seconds, units.seconds, min),
-    Column("wall", "wall time", lambda record: record.result.wall_seconds, units.seconds, min),
+    Column("wall", "wall time of training", lambda record: record.result.wall_seconds, units.seconds, min),
     Column("bytes", "bytes sent", lambda record: record.result.bytes, units.size, min),
     Column("waiting", "of the workers' time spent waiting", waiting_fraction, _format_percentage, min),
 )
