@@ -33,7 +33,10 @@ def shorten(recipe: Path, divisor: int) -> None:
     """Divide the steps or rounds of a recipe."""
     text = recipe.read_text()
     shorter = re.sub(
-        r"^(steps|rounds) = (\d+)", lambda found: f"{found[1]} = {max(2, int(found[2]) // divisor)}", text, flags=re.M
+        r"^(steps|rounds) = ([\d_]+)",
+        lambda found: f"{found[1]} = {max(2, int(found[2]) // divisor)}",
+        text,
+        flags=re.M,
     )
     recipe.write_text(shorter)
 
