@@ -7,8 +7,9 @@
 By default, the first and the last. The model is the ResNet of 8 layers of `quorate/tasks/cifar10.py`, unless it is
 named, the data a subset of CIFAR-10. `--quick` trains 1 and 8 workers for an epoch.
 
-Reading: The runs are short, on a subset of CIFAR-10. In the federation, a ResNet of 8 layers uses batch normalisation
-with running statistics that the server averages or that stay with each client, or group normalisation. Clients have
+Reading: The runs are short, on a subset of CIFAR-10. One worker and eight workers use the same total batch of 128
+samples, so each of the eight normalises over 16. In the federation, a ResNet of 8 layers uses batch normalisation with
+running statistics that the server averages or that stay with each client, or group normalisation. Clients have
 different labels, so local statistics do not fit the shared weights. Average the statistics, or use group normalisation.
 """
 

@@ -8,9 +8,11 @@ none twice, as if they were those of two recipes.
 Reading: `quorate compare` runs each method with several seeds, and reports confidence intervals by Student's t at the
 97 % level. The first table gives how often they contain the true mean, for several distributions of a method's results;
 with strongly skewed results, a few seeds miss the rare large values. The second compares a real recipe with itself, and
-with a worse learning rate. In the third, all methods have the same mean, so at most 3 % of comparisons should report a
-difference; parentheses hold the rate of Tukey's test, which pools all variances. In the last, seven methods have a mean
-accuracy of 0.95, and one of 0.78. SD is the standard deviation of a method's results over seeds.
+with a worse learning rate. In the third, all methods have the same mean, so 3 % of 2,000 comparisons or fewer should
+report a difference. Chance moves these figures by about 0.8 points; with three seeds and very unequal noise, the rate
+is too high. Parentheses hold the rate of Tukey's test, which pools all variances. In the last, seven methods have a
+mean accuracy of 0.95, and one of 0.78; it counts as detected if it is reported to be worse than at least one of them.
+SD is the standard deviation of a method's results over seeds.
 """
 
 from __future__ import annotations

@@ -8,9 +8,9 @@ with two seeds. Runs are kept in `runs/trials`, so that an interrupted benchmark
 Reading: The recipes train on the simulator. IID means that the data are divided among clients at random; with
 Dirichlet(0.1), each client has mostly a few classes. 2NN is an MLP with two hidden layers of 200 units. Points are
 percentage points of test accuracy. ADPSGD (Jiang and Agrawal) adapts the number of local steps between two averagings;
-a loss ratio below 1 means that it beats a constant number. Brackets hold the confidence interval of the mean over
-seeds; a figure without brackets is a single run. Further comparisons with papers are in the tables of
-[FedAvg](federations.md) and [DRACO](robustness.md).
+a loss ratio below 1 means that it beats a constant number. Its speed-ups are those of the ResNet on 16 workers.
+Brackets hold the confidence interval of the mean over seeds; a figure without brackets is a single run. Further
+comparisons with papers are in the tables of [FedAvg](federations.md) and [DRACO](robustness.md).
 """
 
 from __future__ import annotations
@@ -77,7 +77,14 @@ LOSS = "{}: loss of ADPSGD over constant period, median of seeds"
 SPEED = "cifar10, {} Gbit/s, ratio {}: speed-up over every step"
 PAPERS: dict[str, Sequence[Result]] = {
     "fedavg": [
-        Result("FedAvg, IID: rounds to 97 %", "87", RATE, ("fedavg_2017_fed_avg",), "steps", "accuracy=0.97"),
+        Result(
+            "FedAvg, 2NN on MNIST, IID: rounds to an accuracy of 97 %",
+            "87",
+            RATE,
+            ("fedavg_2017_fed_avg",),
+            "steps",
+            "accuracy=0.97",
+        ),
     ],
     "scaffold": [
         Result(

@@ -6,8 +6,8 @@
 
 Reading: After a run that learns badly, Quorate names the probable cause, such as a learning rate that is too high. The
 test runs are drawn at random from ten task families, six programs and 21 kinds of injected faults. They were written
-independently of the diagnosis, which has no experiment for three of these kinds. A healthy run reaches 90 % of the
-improvement over the constant baseline that a plain PyTorch loop reaches.
+independently of the diagnosis, which cannot recognise three of these kinds. A run counts as healthy if it improves on a
+constant prediction by at least 90 % as much as a plain PyTorch loop does.
 """
 
 import argparse
@@ -213,8 +213,8 @@ def main() -> None:
         )
     for row, verdict, target in (
         (f"correct cause, of {broken} broken runs", "right", broken // 2),
-        ("no cause", "unknown", None),
-        ("wrong cause", "wrong", broken // 20),
+        (f"no cause named, of {broken} broken runs", "unknown", None),
+        (f"wrong cause, of {broken} broken runs", "wrong", broken // 20),
         (f"false alarm, of {healthy} healthy runs", "alarm", 1),
     ):
         count = tally[verdict]

@@ -281,10 +281,17 @@ def compare(name: str, work: Work, options: argparse.Namespace) -> None:
     if "ours" not in results:
         raise SystemExit(f"error: there is no figure of Quorate for {name}, for the reason above")
     middle = {key: statistics.median(each[key] for each in results["ours"]) for key in results["ours"][0]}
-    place = {"table": "CPU time of a round", "column": work.title}
+    place = {"table": "simulator", "column": work.title}
     milliseconds = 1e3 * middle["cpu_s_per_round"]
     rate = middle["rounds_per_s"]
-    figure(f"{name}: CPU time of a round", milliseconds, unit="ms", row="Quorate", rounds_per_s=rate, **place)
+    figure(
+        f"{name}: CPU time of a round",
+        milliseconds,
+        unit="ms",
+        row="Quorate, CPU time of a round",
+        rounds_per_s=rate,
+        **place,
+    )
     for peer, rows in results.items():
         if peer == "ours":
             continue

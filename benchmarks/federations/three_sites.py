@@ -7,9 +7,10 @@ patients.
 
 `--quick` trains for 5 rounds instead of 15.
 
-Reading: The hospitals' files differ in encoding, separators and column order. `table` is Quorate's task for tabular
-data. The first two rows are baselines that train on one clean table of all rows; logistic regression is that of
-scikit-learn. From the certificates to the predictions, the federation takes five commands.
+Reading: The model predicts whether a generated patient is sick. The hospitals' files differ in encoding, separators and
+column order. `table` is Quorate's task for tabular data. The first two rows are baselines that train on one clean table
+of all rows; logistic regression is that of scikit-learn. From the certificates to the predictions, the federation takes
+five commands.
 """
 
 from __future__ import annotations

@@ -13,7 +13,8 @@ network for the same time, and come and go alike; none of them forges.
 Reading: Twelve volunteers with uplinks of 5 or 20 Mbit/s share two cores and train a small GPT. Every 20 seconds one is
 killed or a new one joins. Waiting is the share of its time in which a volunteer does not compute; the longer a step,
 the smaller it is. The stable cluster is a simulated run with the same batch and optimizer, without failures; below 1,
-the volunteers need fewer samples. The last four rows were measured for Quorate only: no hivemind peer forges gradients.
+the volunteers need fewer samples. The last four rows were measured for Quorate only, and no hivemind peer forges
+gradients.
 """
 
 from __future__ import annotations

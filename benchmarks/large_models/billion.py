@@ -6,8 +6,8 @@ There are two rounds of one step, on two sequences of 32 tokens.
 
 Takes 2.5 GB of disk, and about three minutes; `--quick` takes a model of 5 million parameters.
 
-Reading: A server and two clients fine-tune the model; its frozen weights have the column's format. The peak resident
-memory of each process, including PyTorch, `transformers` and the memory-mapped checkpoint.
+Reading: A server and two clients fine-tune the model; its frozen weights have the column's format. Each figure is the
+peak resident memory of one process, including PyTorch, `transformers` and the memory-mapped checkpoint.
 """
 
 from __future__ import annotations

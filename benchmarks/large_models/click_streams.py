@@ -6,7 +6,8 @@ those of `benchmarks/support/click_rows.py`; 20 million take 11 GB in both forma
 tenth, for its memory. Needs `make bench-peers`, or `--vw` with a folder of `pip install --target FOLDER vowpalwabbit`.
 
 Reading: Both train logistic regression on hashed features, in one pass over generated text files. A lower log loss is
-better. The last row shows that Quorate's memory does not grow with the file; its start-up weighs more there.
+better. The last row shows that Quorate's memory does not grow with the file; its rate is lower because start-up takes a
+larger share of the time.
 """
 
 from __future__ import annotations

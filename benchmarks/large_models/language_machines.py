@@ -6,8 +6,9 @@ they write, by SIGKILL, and started anew, while the first has spares of their bl
 machine that nobody has disturbed.
 
 Reading: Each machine holds some of the model's layers and uses one thread; rows give the bandwidth and one-way latency
-of the links. The forecast is the speed that `quorate place` predicts. In the test of failures, machines are killed and
-restarted during generation, while the first machine holds spare copies of their layers.
+of the links. The forecast is the speed that `quorate place` predicts. In the test of failures, a GPT of six layers runs
+on three machines. Two of them are killed and restarted during generation, while the first holds spare copies of their
+layers. The number of tokens is the size of that test.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ so cheap a training.
 
 Reading: Both fine-tune a language model for 12 steps, all of its weights or LoRA adapters only. Below 1, Quorate needs
 less. Memory is the peak resident set. The step time is the median of the steps after the second; for the recipe, it
-includes a hundredth of a checkpoint, which is written every 100 steps.
+includes the amortised cost of writing a checkpoint every 100 steps.
 """
 
 from __future__ import annotations

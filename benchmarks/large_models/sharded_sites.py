@@ -4,8 +4,8 @@ A transformer learns to continue arithmetic sequences, with AdamW and a synchron
 each hold all of it; or four processes form two sites, and each holds half. Both see the same samples.
 
 Reading: Either two processes each hold the whole transformer, or two sites each divide it between two processes. Both
-see the same samples, so the losses should be equal. Memory is the largest resident memory of any process, minus what it
-held before it built the model.
+see the same samples, so their final losses on a new batch should be equal. Memory is the largest resident memory of any
+process, minus what it held before it built the model.
 """
 
 from __future__ import annotations

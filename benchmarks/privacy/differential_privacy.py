@@ -12,7 +12,8 @@ tutorials/README.md, commit 047e1ee): MNIST, the same network, learning rate 0.3
 Reading: "examples" protects single examples (DP-SGD); "clients" hides whether one of 1,000 clients took part. A smaller
 epsilon means more privacy; delta is 1e-5. With DP-SGD, clipping causes the loss of accuracy, and epsilon hardly
 matters. The second table repeats a published experiment with a noise multiplier of 1.2. The published accuracy is the
-mean of 10 runs; Quorate's is one seed.
+mean of 10 runs; Quorate's is one seed. Quorate computes epsilon from the privacy loss distribution (PLD), a tight
+method; the noise is the same in both rows.
 """
 
 from __future__ import annotations

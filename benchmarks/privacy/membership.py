@@ -14,8 +14,9 @@ run takes 4 minutes on one idle core; `--quick` has fewer models, epochs and see
 Reading: An attacker guesses whether a sample was in the training data; higher figures mean more leakage. Rows give the
 data set and the attack: a threshold on the sample's loss, or the likelihood ratio attack (LiRA). TPR and FPR are the
 true and false positive rates; an AUC of 0.5 is random guessing. Each of 64 models is attacked with the others as shadow
-models. The `tables` data are generated, and their model has a test accuracy of 0.71. In a federation, the attack on the
-mean of all updates is no better than guessing.
+models. The `tables` data are generated, and their model has a test accuracy of 0.71. `digits` are scikit-learn's 8 x 8
+images. In the second table, the server of a federation on `digits` applies each update to the model, and tests whether
+the confidence in a sample has grown. The attack on the mean of all updates is no better than guessing.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ deep learning", ICDM workshops 2020, section IV. One torch thread a run, two run
 Reading: Clients send the activations of their first two layers to a server. The NoPeek loss reduces the distance
 correlation between inputs and activations; a weight of 0 turns it off. SSIM and PSNR measure how well an attacker's
 decoder recovers the inputs from the activations; lower is more private. At a cost of about 2 points of accuracy,
-distance correlation falls by two thirds, but the decoder still recovers most images. "Mean image" is the baseline of an
+distance correlation falls by two thirds, but the SSIM stays far above the baseline. "Mean image" is the baseline of an
 attacker who sees no activations.
 """
 

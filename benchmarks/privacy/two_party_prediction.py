@@ -5,8 +5,8 @@ one, as `quorate predict --private` does with each protocol. `--quick` trains fo
 
 Reading: An MLP (`2nn`) classifies images that its owner never sees. In the two-party protocol, only the owners of model
 and images take part; in the three-party protocol, helper servers compute on secret shares. All figures include the
-set-up. CPU time is that of all participants together, on one thread. Simulated time adds links of 1 Gbit/s with a round
-trip of 0.2 ms. Bytes are those that all participants send.
+set-up. CPU time is that of all participants together, on one thread. In simulated time, participants compute in
+parallel, and links have 1 Gbit/s and a round trip of 0.2 ms. Bytes are those that all participants send.
 """
 
 from __future__ import annotations

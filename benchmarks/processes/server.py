@@ -8,8 +8,9 @@
   does a step on a table of 2**30 rows take longer than on one of 2**20?
 
 Reading: The first two rows compare a worker's round trip to a parameter server with sending the same bytes by gloo,
-PyTorch's CPU backend; 1 means no overhead. A step on a huge embedding table sends only the rows that its batch touches,
-and its time does not depend on the size of the table.
+PyTorch's CPU backend; 1 means no overhead. In the third, four workers train 4 MB of parameters, and the figure is a
+ratio of step times. A step on a huge embedding table sends only the rows that its batch touches, and its time does not
+depend on the size of the table.
 """
 
 from __future__ import annotations

@@ -7,10 +7,11 @@ that time that the workers that are not always slow waited; on the simulator's c
 computing is a pause of the same length so that the cores do not matter. Repeats on real processes go through all s in
 turn. `--quick` compares s = 0 with s = inf.
 
-Reading: Four workers train with a parameter server, on the simulator or as real processes, and may drift apart by at
-most s steps. In the first table one worker is always slow; in the second, the step times of all workers are random.
-Each cell gives the time to a test loss of 0.35, and the percentage of that time that the fast workers wait. A finite
-bound does not help against a worker that is always slow: the others get s steps ahead and then wait for it again.
+Reading: Four workers train a digit classifier with a parameter server, on the simulator or as real processes, and may
+drift apart by at most s steps. In the first table one worker is always slow; in the second, the step times of all
+workers are random. Each cell gives the time to a test loss of 0.35, and the percentage of that time that the fast
+workers wait. A finite bound does not help against a worker that is always slow: the others get s steps ahead and then
+wait for it again.
 """
 
 from __future__ import annotations

@@ -8,10 +8,10 @@ Detection is measured in runs that compare bits, and end when all four are exclu
 rounds, with a tolerance of 0.01, beside runs without malicious clients and without audits. `--quick` has fewer seeds
 and rounds.
 
-Reading: Four of 20 clients send forged updates, and ten clients reply in each round. The server recomputes a random
-20 % of the replies, and excludes a client whose reply is wrong. The first table counts a malicious client's replies
-until it is caught; "expected" follows from the audit probability. The malicious clients harm the mean of ten replies
-little. Audits exclude them, but do not undo their earlier replies.
+Reading: In a federation on MNIST, four of 20 clients send forged updates, and ten clients reply in each round. The
+server recomputes a random 20 % of the replies, and excludes a client whose reply is wrong. The first table counts a
+malicious client's replies until it is caught; "expected" follows from the audit probability. These forgeries cost
+little accuracy, as each is averaged with honest replies. Audits exclude them, but do not undo their earlier replies.
 """
 
 from __future__ import annotations

@@ -4,10 +4,10 @@ A client has a tenth of the breast cancer table, and trains a logistic regressio
 has new ciphertexts, and the model of one of 30 rounds of plain training on the whole table. A forger sends the witness
 that fits its forgery as far as one exists. `--quick` has 5 checks of each kind.
 
-Reading: A client proves that its encrypted update is the result of the agreed training on its encrypted rows. Each row
-is a way to deviate; a failed check means that the verifier noticed. A slot is one of the numbers in a ciphertext, and a
-shift moves the update in a random direction by 1 % of its length. An honest client should fail no check, and a forgery
-all. A shift of 1 % is hardest to detect in late rounds, whose updates are small.
+Reading: A client proves that its encrypted update is the result of the agreed training on its encrypted data. Rows are
+ways to deviate; a failed check means that the verifier noticed. An honest client should pass every check, and a forgery
+should fail every one. A slot is one of the numbers in a ciphertext, and a shift moves the update in a random direction
+by 1 % of its length. It is hardest to detect in late rounds, whose updates are small.
 """
 
 from __future__ import annotations
@@ -78,15 +78,15 @@ def shift(update: Tensor) -> Tensor:
 
 
 FORGERIES: dict[str, Callable[[Case], Proof]] = {
-    "other data": lambda case: case.prove(case.other_table),
+    "training on other data": lambda case: case.prove(case.other_table),
     "fewer steps": lambda case: case.prove(learning_rates=[LEARNING_RATE] * (STEPS - 1) + [0.0]),
     "a replay of the round before": lambda case: case.prove(parameters=case.earlier),
     "an update scaled by 1.1": lambda case: case.prove(forge=lambda update: 1.1 * update),
-    "a backdoor in one row": add_backdoor,
-    "another ciphertext than the proven one": lambda case: Proof(
+    "one training sample replaced by a backdoor sample": add_backdoor,
+    "an uploaded update that is not the proven one": lambda case: Proof(
         case.prove(case.other_table).update, case.prove().witness
     ),
-    "0.001 in an unused slot": fill_unused_slot,
+    "0.001 added to a slot that should be zero": fill_unused_slot,
     "a shift of 1 %": lambda case: case.prove(forge=shift),
 }
 

@@ -60,8 +60,8 @@ ROWS = {
     "tiny rate": "a straight line to a stolen model, learning rate 1e-9",
     "line": "the same line, agreed learning rate",
     "blindfold": "two honest segments per epoch, jumps in the others",
-    "chosen start": "chosen initial weights",
-    "fewer steps": "a quarter of the steps",
+    "chosen start": "initial weights arranged to resemble a stolen model",
+    "fewer steps": "only a quarter of the steps carried out",
     "perturbed": "perturbed samples, whose gradients lead to a stolen model",
     "old proof": "a replayed proof",
 }
@@ -302,7 +302,10 @@ def main() -> None:
         )
         for length, parts in ((4, 2),) if options.quick else ((EVERY, 4), (4, 60)):
             found = between_threads(data, length, parts * length)
-            share, row = 100 * found["accepted"] / found["parts"], f"1 against 2 threads, segments of {length} steps"
+            share, row = (
+                100 * found["accepted"] / found["parts"],
+                f"verified with another number of threads, segments of {length} steps",
+            )
             figure(f"honest segments accepted, {row}", share, 100, row=row, **place, **found)
 
 

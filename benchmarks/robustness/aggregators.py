@@ -12,8 +12,9 @@ its norms of a million numbers in float32 are off by 1e-5.
 `--large` adds n = 10, d = 10^8, which takes 15 GB of memory. `--quick` measures five rules.
 
 Reading: Quorate's time and memory to aggregate 45 updates of a million parameters. Extra memory is the peak beyond
-input and result. ByzFL 0.0.11 is another library of these rules. Norm clipping is two lines of PyTorch, and ByzFL's
-version overwrites its input. SMEA and MDA compare all subsets of the updates.
+input and result. ByzFL 0.0.11 is another library of these rules. Clipping is simple, so there is little to gain;
+ByzFL's norm clipping also overwrites its input. SMEA and MDA compare all subsets of the updates, and ByzFL did not
+finish them in time.
 """
 
 from __future__ import annotations
@@ -264,7 +265,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         ratios = compare(options, Path(folder))
         if ratios:
-            place = {"table": "aggregation rule", "row": f"geometric mean of {len(ratios)} rules"}
+            place = {"table": "aggregation rule", "row": f"all {len(ratios)} speed-ups, geometric mean"}
             mean = statistics.geometric_mean(ratios)
             figure("geometric mean of times as fast", mean, 4.0, unit="x", column="speed-up over ByzFL", **place)
         if options.large:

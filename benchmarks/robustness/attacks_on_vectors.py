@@ -15,8 +15,9 @@ nearest-neighbour mixing, which first averages each update with its neighbours. 
 small shift (`alie`), negated (`sign_flip`) or times the most harmful negative factor (`best_ipm`); noise (`gaussian`);
 an honest worker's update (`mimic`); their own update times a large negative factor (`reversed_gradient`); or an update
 trained on wrong labels (`label_flip`) or on images with a trigger (`backdoor`). The backdoor's success rate is the
-share of such images that get the attacker's label; lower is better. The workers' data are heterogeneous, which costs a
-robust rule accuracy even without an attack. With IID data, robust rules lose little to any attack.
+share of such images that get the attacker's label; lower is better. The workers' data are heterogeneous, which costs
+the median and Krum accuracy even without an attack. Krum keeps a single update, so forged updates that are close to the
+honest mean can even help it. With IID data, robust rules lose little to any attack.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Cost of recomputing gradients only where workers disagree (`reactive_sgd`).
+"""Cost of checking gradients by recomputation (`reactive_sgd`), compared with a repetition code.
 
 15 simulated workers, the digits, 200 steps. Counted are the gradients that workers compute for each batch, and the
 bytes that they send, relative to plain SGD, whose gradients are summed on their way. Byzantine workers flip the sign of

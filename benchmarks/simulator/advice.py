@@ -6,7 +6,8 @@ beside the steps that were simulated for both. The clock is virtual, so the mach
 two clusters.
 
 Reading: `quorate advise` picks a training strategy, such as a codec or local steps, for a cluster. Here, all strategies
-are simulated on each example cluster of `clusters/`. The cost is the simulated time until a digit classifier reaches an
+are simulated on each example cluster of `clusters/`, from equal servers (`data_centre`) to slow machines (`one_slow`,
+`mixed`) and slow links (`offices`, `volunteers`). The cost is the simulated time until a digit classifier reaches an
 accuracy of 95 %; 1.00x means that the recommended strategy is the fastest.
 """
 

@@ -9,9 +9,10 @@ takes about three minutes, `--quick` (digits, one setting, one seed) some second
 
 Reading: `auto` chooses codec and averaging period from measurements; `synchronous_sgd` averages uncompressed gradients
 in every step. Rows give the links' bandwidth, and how the data are divided among five workers: at random (IID), or so
-that each has mostly a few classes (Dirichlet(0.1), two shards). Points are percentage points of test accuracy. The
-speed-up is the ratio of the simulated times to the final accuracy of `synchronous_sgd` minus 1 point; `auto` is timed
-from its first measurement on. Figures are means of three seeds, or the worst of them.
+that each has only a few classes (drawn by Dirichlet(0.1), or two shards of the data sorted by label). Points are
+percentage points of test accuracy. The speed-up compares the simulated time that each needs to come within 1 point of
+the final accuracy of `synchronous_sgd`; that of `auto` includes its measurements. Figures are means of three seeds, or
+the worst of them.
 """
 
 from __future__ import annotations

@@ -12,10 +12,10 @@ after every second, and all after every 16th.
 
 `--quick` takes one period without a codec, and trains for fewer steps. Needs root and iproute2.
 
-Reading: two sites of three workers each, with 1 Gbit/s within a site and 20 Mbit/s between them, train an MLP of 0.3
-million parameters. Hierarchical averaging averages the models within each site every 2 steps, and across sites every
-16. `qsgd` quantises what is sent. The forecast is Quorate's prediction before the run. The time to a test loss is the
-number of steps that a simulation needs for it, times the measured time per step.
+Reading: Two sites of three workers each, with 1 Gbit/s within a site and 20 Mbit/s between them, train a digit
+classifier, an MLP of 0.3 million parameters. Hierarchical averaging averages the models within each site every 2 steps,
+and across sites every 16. `qsgd` quantises what is sent. The forecast is Quorate's prediction before the run. The time
+to a test loss is the number of steps that a simulation needs for it, times the measured time per step.
 """
 
 from __future__ import annotations

@@ -5,9 +5,10 @@ namespaces that count every frame. Compared are the bytes that the engine has co
 headers, and the bytes of rank 0's frames, less those of barriers alone. Headers are 66 bytes (Ethernet, IPv4, TCP with
 time stamps) for each 1448 of payload begun by a message, and 66 to acknowledge every second frame of the peer's.
 
-Reading: One worker sends a gradient of a million entries; `identity` is no compression. Quorate reports the bytes, and
-the network interface counts them. A ratio of 1 means that the reported count is exact. Each message also carries about
-1 kB of gloo headers, which matters for the shortest ones.
+Reading: One worker sends a gradient of a million entries; `identity` is no compression. Quorate reports the payload,
+and the network interface counts whole frames, so the ratio adds the expected headers and acknowledgements to the
+reported bytes. A ratio of 1 means that the reported count is exact. Each message also carries about 1 kB of gloo
+headers, which matters for the shortest ones.
 """
 
 from __future__ import annotations
@@ -158,7 +159,7 @@ def report(codec: str, way: str, several: bool, most: int, said: float, wire: fl
         bytes_over=round(wire - expected),
         table="codec",
         row=row,
-        column="bytes on the network / bytes reported",
+        column="bytes on the network / (bytes reported + TCP/IP headers)",
         text=f"{wire / expected:.3f}",
     )
 

@@ -5,10 +5,11 @@ of them has. Linear programs try to determine each small count from the publishe
 by category, the flags and the cells that the server reads.
 
 Reading: A study withholds counts below 5, which could identify people. The first table gives how many of them an
-attacker can derive from the other numbers, in tables with small, unequal sites; fewer is better. Its last row is a
-baseline in which sites do not coordinate what they withhold. A study also computes survival curves only on a grid of
-times. The second table gives a curve's largest difference in survival probability from the exact Kaplan-Meier estimate:
-its median and maximum over the studies, and the median number of grid times.
+attacker can derive from the other numbers, in tables with small, unequal sites; fewer is better. The first row attacks
+all withheld counts of the published tables; the others attack only the sites' small counts whose total is not small.
+The last row is a baseline in which sites do not coordinate what they withhold. A study also computes survival curves
+only on a grid of times. The second table gives a curve's largest difference in survival probability from the exact
+Kaplan-Meier estimate: its median and maximum over the studies, and the median number of grid times.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ def measure_suppression(tables: int) -> None:
         found, tried = find_determined_counts(cohort, sites)
         reader += len(found), tried
         server += attack_as_server(cohort, sites)
-    table = f"small counts that can be computed, in {tables} hard tables"
+    table = f"withheld counts that can be derived, in {tables} tables"
     rows = {
         "by a reader of the published table": reader,
         "by the server: a site's count, where the total of all sites is 5 or more": server[0],

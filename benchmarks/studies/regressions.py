@@ -6,8 +6,9 @@ regression use the UCI heart disease tables of A. Janosi, W. Steinbrunn, M. Pfis
 out to four sites, with times in months, so that many are tied. `--quick` runs only this one, and simulates less.
 
 Reading: Rows are kinds of regression. The first table gives the largest relative difference of any coefficient
-(estimate) or standard error, and the rounds of communication that the fit takes. The second should be near 95 %. A
-simulated study has three sites, 400 rows and four coefficients; with groups, each person has four correlated rows.
+(estimate) or standard error, and the rounds of communication that the fit takes. The shares in the second table should
+be near 95 %. A simulated study has three sites, 400 rows and four coefficients; with groups, each person has four
+correlated rows.
 """
 
 from __future__ import annotations
