@@ -10,6 +10,7 @@ from __future__ import annotations
 import ast
 import json
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -46,9 +47,8 @@ def render_pages() -> dict[Path, str]:
 def _render_topic(topic: Topic) -> str:
     sections = filter(None, map(_render_section, topic.benchmarks))
     introduction = (
-        "Unless a section says otherwise, a figure with brackets is a median with its lower and upper quartile. The"
-        " [summary](../benchmarks.md) explains how the figures are measured, [Methods](../methods.md) the algorithms,"
-        " and the [glossary](../glossary.md) other terms.\n"
+        "The [summary](../benchmarks.md) explains how the figures are measured, [Methods](../methods.md) the"
+        " algorithms, and the [glossary](../glossary.md) other terms.\n"
     )
     return "\n".join([f"# {topic.title}\n", introduction, *sections])
 
@@ -64,7 +64,18 @@ def _render_section(name: str) -> str:
         return ""
     heading, reading = _read_docstring(find_scripts()[name])
     tables = [f"{_tables(run)}\n{_caption(run)}\n" for run in _drop_repeated_cells(runs) if _tables(run)]
+    reading = " ".join(filter(None, [reading, *_explain_notation("".join(tables), reading)]))
     return "\n".join([f"## {heading}\n", *([f"{reading}\n"] if reading else []), *tables])
+
+
+def _explain_notation(tables: str, reading: str) -> list[str]:
+    """Return sentences on the brackets and empty cells of a section's tables, unless its own text explains them."""
+    notes = []
+    if re.search(r"\[-?\d", tables) and "brackets" not in reading.lower():
+        notes.append("A figure with brackets is a median, with the lower and upper quartile of the measurements.")
+    if "|  |" in tables and "empty" not in reading.lower():
+        notes.append("An empty cell does not apply, or was not measured.")
+    return notes
 
 
 def _drop_repeated_cells(runs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:

@@ -8,10 +8,10 @@ that of the initial parameters, or none, counts as diverged. The stability borde
 
 Digits without a data folder and with `--quick`, else MNIST.
 
-Reading: Each cell is the final training loss after the same number of samples. Workers take tau local steps between two
-averagings. EASGD pulls each worker towards a shared model, EAMSGD adds momentum, and Downpour is asynchronous SGD with
-a parameter server. Elastic averaging is stable at periods where Downpour diverges. Local SGD, which averages all
-workers at once, reaches a lower loss at long periods.
+Reading: Each cell is the final training loss of an MLP after the same number of samples. Workers take tau local steps
+between two averagings. EASGD pulls each worker towards a shared model, EAMSGD adds momentum, and Downpour is
+asynchronous SGD with a parameter server. Elastic averaging is stable at periods where Downpour diverges. Local SGD,
+which averages all workers at once, reaches a lower loss at long periods.
 """
 
 from __future__ import annotations

@@ -5,10 +5,10 @@ Contenders, in turn: what Quorate does (`quorate/engines/local_training`), `vmap
 function compiled, and one client after another. The figure is the median over repeats of a peer's time divided by
 Quorate's. At last, the results are compared.
 
-Reading: 10 or 100 simulated clients each train one epoch in batches of 10, on one thread. Cells give Quorate's speed-up
-over `vmap` of `grad`, over training the clients one by one, and over `vmap` with `torch.compile`, without the time to
-compile. The 2NN is an MLP of 784-200-200-10. Quorate keeps a hand-written pass only where it is at least 1.5 times as
-fast as `vmap`; logistic regression is at that limit, and can fall just below it.
+Reading: 100 simulated clients (10 in the row with 600 examples) each train one epoch in batches of 10, on one thread.
+Cells give Quorate's speed-up over `vmap` of `grad`, over training the clients one by one, and over `vmap` with
+`torch.compile`, without the time to compile. The 2NN is an MLP of 784-200-200-10. Quorate keeps a hand-written pass
+only where it is at least 1.5 times as fast as `vmap`; logistic regression is at that limit, and can fall just below it.
 """
 
 from __future__ import annotations

@@ -15,9 +15,10 @@ adds the CNN, which takes fifty times as long. `--quick` has one setting of each
 
 Reading: 2NN is the two-layer perceptron of McMahan et al., and E the number of local epochs. The first two tables count
 the rounds until a test accuracy on MNIST, with 10 of 100 clients per round; the clients have random images (IID), or
-only two digits each. With Dirichlet(0.1), each client has mostly a few digits. The last two tables test three models on
-data like each client's own: the federation's, one that the client trains alone, and one trained on all data in one
-place, which was not tuned. Clients with only two labels do better alone, when tested on these labels.
+only two digits each. With Dirichlet(0.1), each client has mostly a few digits; that table compares four federated
+algorithms, in runs with two random seeds. The last two tables test three models on data like each client's own: the
+federation's, one that the client trains alone, and one trained on all data in one place, which was not tuned. Clients
+with only two labels do better alone, when tested on these labels.
 """
 
 from __future__ import annotations

@@ -10,8 +10,10 @@ Processor time includes the helper process of OpenFHE. A full run takes about 3 
 has 10^5 parameters.
 
 Reading: One round with 10 clients and a million parameters. Key holders are the five parties that decrypt the sum
-together. Masks, the baseline, are ordinary secure aggregation; their key exchange is not included. With SEAL, a client
-encrypts a share for each key holder. The owner of TenSEAL's single key can decrypt each update.
+together. Masks, the baseline, are ordinary secure aggregation: there, key holders add up the clients' masks, so that
+the server can remove them; the key exchange is not included. With SEAL, a client encrypts a share for each key holder.
+The owner of TenSEAL's single key can decrypt each update. The traffic to key holders was not measured for these two
+baselines, whose cells are empty.
 """
 
 from __future__ import annotations

@@ -10,10 +10,11 @@ much of each worker's own. Measured is the distance of the aggregate from the ho
 Byzantine workers know all honest updates, and the rule. All rules and attacks are stored, some of them shown. `--quick`
 trains for 40 steps under some attacks.
 
-Reading: 4 of 20 workers attack a digit classifier. Rows are attacks, columns aggregation rules; NNM is
-nearest-neighbour mixing, which first averages each update with its neighbours. Attackers send the honest mean with a
-small shift (`alie`), negated (`sign_flip`) or times the most harmful negative factor (`best_ipm`); noise (`gaussian`);
-an honest worker's update (`mimic`); their own update times a large negative factor (`reversed_gradient`); or an update
+Reading: 4 of 20 workers attack a digit classifier. Rows are attacks, columns aggregation rules: Krum picks the update
+closest to its neighbours, CAF down-weights updates that deviate in the direction of largest variance, and NNM
+(nearest-neighbour mixing) first averages each update with its neighbours. Attackers send the honest mean with a small
+shift (`alie`), negated (`sign_flip`) or times the most harmful negative factor (`best_ipm`); noise (`gaussian`); an
+honest worker's update (`mimic`); their own update times a large negative factor (`reversed_gradient`); or an update
 trained on wrong labels (`label_flip`) or on images with a trigger (`backdoor`). The backdoor's success rate is the
 share of such images that get the attacker's label; lower is better. The workers' data are heterogeneous, which costs
 the median and Krum accuracy even without an attack. Krum keeps a single update, so forged updates that are close to the

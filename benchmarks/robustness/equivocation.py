@@ -7,8 +7,9 @@ honest workers' replicas stands their mean distance from their mean, over that f
 does 60 steps with fewer rules and attacks.
 
 Reading: In gossip, workers average with their neighbours, without a server. They train a digit classifier, and two of
-20 attack; rows are the rules by which the others combine what they receive. Each cell is the lowest test accuracy of
-any honest worker. Columns give the size of the attackers' perturbation, in standard deviations of the honest updates.
+20 attack; rows are the rules by which the others combine what they receive. Clipped gossip limits the influence of each
+neighbour, and MoNNA averages the updates nearest to a worker's own. Each cell is the lowest test accuracy of any honest
+worker. Columns give the size of the attackers' perturbation, in standard deviations of the honest updates.
 """
 
 from __future__ import annotations

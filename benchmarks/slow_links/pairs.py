@@ -17,7 +17,7 @@ Reading: A small CNN trains on MNIST. Each cell is the speed to a fixed loss, re
 1, the second machine helps. "1:2" means that the second machine takes twice as long per sample. The program `auto`
 chooses its method from measurements, which its time includes; `local_sgd` averages every 8 steps. "Ideal" adds the
 measured speeds of both machines. Each cell is a single run and varies by about 15 %, which at 1:4 is as much as the
-second machine can add.
+second machine can add. The second table summarises the six pairs of machines and links of the first.
 """
 
 from __future__ import annotations

@@ -50,6 +50,14 @@ def test_a_figure_that_was_measured_again_stands_once(tmp_path, monkeypatch):
     assert re.findall(r"^\| ([ab]) \| (\w+)", text, re.MULTILINE) == [("b", "kept"), ("a", "new")]
 
 
+def test_each_section_explains_its_brackets_and_empty_cells():
+    sections = [each for text in page.render_pages().values() for each in text.split("\n## ")[1:]]
+    for notation, word in ((r" \[\d", "brackets"), (r"\|  \|", "empty")):
+        using = [each for each in sections if re.search(notation, each)]
+        assert using
+        assert [each.splitlines()[0] for each in using if word not in each.lower()] == []
+
+
 def test_each_benchmark_can_be_run_by_make_bench():
     assert {path.stem for path in RESULTS.glob("*.json")} <= set(run_all.benchmarks())
 
