@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.support.paths import RESULTS, ROOT, find_scripts
+from benchmarks.support.terms import define_terms
 from benchmarks.support.topics import TOPICS, Topic, is_timed
 
 DOCS = ROOT / "docs"
@@ -64,7 +65,8 @@ def _render_section(name: str) -> str:
         return ""
     heading, reading = _read_docstring(find_scripts()[name])
     tables = [f"{_tables(run)}\n{_caption(run)}\n" for run in _drop_repeated_cells(runs) if _tables(run)]
-    reading = " ".join(filter(None, [reading, *_explain_notation("".join(tables), reading)]))
+    cells = "".join(map(_tables, runs))
+    reading = " ".join(filter(None, [reading, *define_terms(cells, reading), *_explain_notation(cells, reading)]))
     return "\n".join([f"## {heading}\n", *([f"{reading}\n"] if reading else []), *tables])
 
 

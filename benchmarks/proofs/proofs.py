@@ -11,7 +11,9 @@ Reading: A worker commits to its checkpoints, and a verifier recomputes random s
 checkpoints. The first table gives how many it needs for a detection probability of 99 %, and the measured probability.
 The original proof of learning (Jia et al. 2021) recomputes 51 % of a run of 780 segments. In a dispute, a referee
 compares two workers' hashes to find the first step on which they disagree. The last table gives the cost of recording a
-proof while a small ResNet trains; a delta checkpoint stores the compressed difference from an earlier one.
+proof while a small ResNet trains; a delta checkpoint stores the compressed difference from an earlier one. The
+additional time varies by several points between runs, so it can be negative; on a slower Xeon processor, it was close
+to a tenth.
 """
 
 from __future__ import annotations

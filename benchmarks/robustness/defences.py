@@ -17,14 +17,15 @@ attacks and three defences. Runs are kept in `runs/trials`, so that an interrupt
 Reading: 2 of 15 workers attack while an MLP trains on MNIST, and workers have different classes. Defences are robust
 aggregation rules, except for the last four: redundancy codes (`repetition`, `cyclic`) and programs that check gradients
 by recomputing some (`reactive_sgd`, `audited_local_sgd`). `caf` and `dnc` filter out the updates that deviate most in
-the direction of largest variance. Bytes sent and gradients computed are relative to plain averaging. Accuracies are
-means of three seeds, with the lowest and highest in brackets. The strongest attack is the most harmful of nine for that
-rule (of three for the last two). "The run stops" means that training ends with an error. `ipm` sends the honest mean
-times minus epsilon, `best_ipm` searches for the most harmful epsilon in every step, and `mimic` copies one honest
-worker. Other attacks may do more harm, such as one designed for `fltrust`. With worker momentum, workers send a moving
-average of their gradients; mixing first averages each update with its nearest neighbours. `fltrust` weights updates by
-their similarity to that of a trusted worker. "Root data" gives this worker 100 random samples of all classes, as in the
-FLTrust paper, and `count_own` adds its update to the mean. `audited_local_sgd` synchronises only every eighth step.
+the direction of largest variance. Bytes sent and gradients computed are relative to plain averaging; a robust rule
+needs every update at every worker, instead of an all-reduce. Accuracies are means of three seeds, with the lowest and
+highest in brackets. The strongest attack is the most harmful of nine for that rule (of three for the last two). "The
+run stops" means that training ends with an error. `ipm` sends the honest mean times minus epsilon, `best_ipm` searches
+for the most harmful epsilon in every step, and `mimic` copies one honest worker. Other attacks may do more harm, such
+as one designed for `fltrust`. With worker momentum, workers send a moving average of their gradients; mixing first
+averages each update with its nearest neighbours. `fltrust` weights updates by their similarity to that of a trusted
+worker. "Root data" gives this worker 100 random samples of all classes, as in the FLTrust paper, and `count_own` adds
+its update to the mean. `audited_local_sgd` synchronises only every eighth step.
 """
 
 from __future__ import annotations

@@ -11,8 +11,9 @@ On loopback, the figure is steps/s over DDP's, without validation and without th
 
 Reading: On two processes, Lightning trains an MLP on MNIST, and the Trainer a small Llama on Shakespeare; above 1,
 Quorate is faster. Local SGD and DiLoCo synchronise once per period of 16 steps; `int8` quantises what they send. The
-target is a fixed validation loss for each framework, and columns give bandwidth and latency. The models are small, so
-DDP waits for the link most of the time. The gain is smaller for models that need more computation per parameter.
+target is a fixed validation loss for each framework, columns give bandwidth and latency, and times are wall time. The
+models are small, so DDP waits for the link most of the time. The gain is smaller for models that need more computation
+per parameter.
 """
 
 from __future__ import annotations

@@ -8,11 +8,11 @@ MNIST, and 192 on digits. Times are those of the simulator's clock, so they don'
 takes about three minutes, `--quick` (digits, one setting, one seed) some seconds.
 
 Reading: `auto` chooses codec and averaging period from measurements; `synchronous_sgd` averages uncompressed gradients
-in every step. Rows give the links' bandwidth, and how the data are divided among five workers: at random (IID), or so
-that each has only a few classes (drawn by Dirichlet(0.1), or two shards of the data sorted by label). Points are
-percentage points of test accuracy. The speed-up compares the simulated time that each needs to come within 1 point of
-the final accuracy of `synchronous_sgd`; that of `auto` includes its measurements. Figures are means of three seeds, or
-the worst of them.
+in every step. Rows give the links' bandwidth, and how the data are divided among five workers that train an MLP: at
+random (IID), or so that each has only a few classes (drawn by Dirichlet(0.1), or two shards of the data sorted by
+label). Points are percentage points of test accuracy. The speed-up compares the simulated time that each needs to come
+within 1 point of the final accuracy of `synchronous_sgd`; that of `auto` includes its measurements. Figures are means
+of three seeds, or the worst of them.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ import pytest
 
 from benchmarks import before_after, page, run_all
 from benchmarks.support.paths import BENCHMARKS, PEERS, RESULTS, ROOT, find_scripts, module_name
+from benchmarks.support.terms import TERMS, define_terms
 from benchmarks.support.topics import TOPICS
 
 SCRIPTS = find_scripts()
@@ -56,6 +57,11 @@ def test_each_section_explains_its_brackets_and_empty_cells():
         using = [each for each in sections if re.search(notation, each)]
         assert using
         assert [each.splitlines()[0] for each in using if word not in each.lower()] == []
+
+
+def test_a_term_of_a_table_is_defined_unless_the_text_has_it():
+    table = "| int8 | sampled_k | two digits each | block_top_k |"
+    assert define_terms(table, "`int8` is fast.") == [TERMS["sampled_k"], TERMS["block_top_k"]]
 
 
 def test_each_benchmark_can_be_run_by_make_bench():
