@@ -18,7 +18,10 @@ the rounds until a test accuracy on MNIST, with 10 of 100 clients per round; the
 only two digits each. With Dirichlet(0.1), each client has mostly a few digits; that table compares four federated
 algorithms, in runs with two random seeds. The last two tables test three models on data like each client's own: the
 federation's, one that the client trains alone, and one trained on all data in one place, which was not tuned. Clients
-with only two labels do better alone, when tested on these labels.
+with only two labels do better alone, when tested on these labels. Adult predicts high incomes, with one client per
+occupation, and Shakespeare the next character, with one per speaker. MovieLens predicts ratings in stars, with one
+client per user; lower is better there. Its federated model keeps a private vector for each user, which the pooled model
+lacks.
 """
 
 from __future__ import annotations

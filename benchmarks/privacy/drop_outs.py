@@ -5,8 +5,9 @@ list of survivors or sum. Its parameters are compared with those of the same fed
 same clients. `--engine grpc` connects clients over TLS on loopback, many in a process. `--quick` has 20 clients, and
 one loss before and one after the upload.
 
-Reading: Rows are engines, columns Quorate's two protocols. An exact sum is bitwise equal to the sum of the plain
-fixed-point updates. In each scenario, up to 30 % of 100 clients fail at one stage of the protocol.
+Reading: Rows are engines, columns Quorate's two protocols: clients share masks with a few key holders, or with
+neighbours, which takes more stages. An exact sum is bitwise equal to the sum of the plain fixed-point updates. In each
+scenario, up to 30 % of 100 clients fail at one stage of the protocol.
 """
 
 from __future__ import annotations

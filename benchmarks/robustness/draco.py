@@ -8,8 +8,9 @@ The server's step, for a million parameters: a vote on all answers or on their h
 medians. `hdmedians`, which DRACO was compared with, is measured with `--hdmedians INTERPRETER`. `--quick` has fewer
 seeds and parameters.
 
-Reading: Under a redundancy code, several workers compute each gradient, so that wrong ones can be corrected. Of 45
-workers, 1 to 8 attack. The error is that of the decoded mean, relative to the true mean of all gradients.
+Reading: Under a redundancy code, several workers compute each gradient, so that wrong ones can be corrected. `cyclic`
+combines gradients with complex or real coefficients; `repetition` takes a majority vote. Of 45 workers, 1 to 8 attack.
+The error is that of the decoded mean, relative to the true mean of all gradients.
 """
 
 from __future__ import annotations
