@@ -1,4 +1,4 @@
-"""Bounded staleness with one worker that is always four times as slow.
+"""Bounded staleness with slow workers.
 
 Four workers and a server train a classifier of digits. Either one worker is always four times as slow, or every worker
 is slow at times (the seconds of each computation are exponentially distributed). The parameter server lets them drift
@@ -8,10 +8,10 @@ computing is a pause of the same length so that the cores do not matter. Repeats
 turn. `--quick` compares s = 0 with s = inf.
 
 Reading: Four workers train a digit classifier with a parameter server, on the simulator or as real processes, and may
-drift apart by at most s steps. In the first table one worker is always slow; in the second, the step times of all
-workers are random. Each cell gives the time to a test loss of 0.35, and the percentage of that time that the fast
-workers wait. A finite bound does not help against a worker that is always slow: the others get s steps ahead and then
-wait for it again.
+drift apart by at most s steps. In the first table one worker is always four times as slow; in the second, the step
+times of all workers are random. Each cell gives the time to a test loss of 0.35, and the percentage of that time that
+workers wait, without the one that is always slow. A finite bound does not help against a worker that is always slow:
+the others get s steps ahead and then wait for it again.
 """
 
 from __future__ import annotations

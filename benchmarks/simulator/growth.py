@@ -4,9 +4,10 @@ Each job is timed at one, three and ten times its usual size: workers, clients, 
 time of the largest size over that of the smallest, each the median of a few runs; 10 is in proportion. A full run draws
 all of them in `docs/images/growth.png`.
 
-Reading: Parentheses give the size before it grows. A factor of 10 is linear scaling; a smaller one shows fixed costs.
-Clients of one round share the server's link, so each transfer that begins or ends changes the rates of all others.
-![Time per unit of work, at one, three and ten times the size](../images/growth.png)
+Reading: The time is real, also for simulations. Parentheses give the size before it grows. A factor of 10 is linear
+scaling; a smaller one shows fixed costs. Clients of one round share the server's link, so each transfer that begins or
+ends changes the rates of all others. ![Time per unit of work, at one, three and ten times the
+size](../images/growth.png)
 """
 
 from __future__ import annotations
