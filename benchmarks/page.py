@@ -64,8 +64,9 @@ def _render_section(name: str) -> str:
     if not runs:
         return ""
     heading, reading = _read_docstring(find_scripts()[name])
-    tables = [f"{_tables(run)}\n{_caption(run)}\n" for run in _drop_repeated_cells(runs) if _tables(run)]
-    cells = "".join(map(_tables, runs))
+    shown = [(text, run) for run in _drop_repeated_cells(runs) if (text := _tables(run))]
+    tables = [f"{text}\n{_caption(run)}\n" for text, run in shown]
+    cells = "".join(text for text, _ in shown)
     reading = " ".join(filter(None, [reading, *define_terms(cells, reading), *_explain_notation(cells, reading)]))
     return "\n".join([f"## {heading}\n", *([f"{reading}\n"] if reading else []), *tables])
 

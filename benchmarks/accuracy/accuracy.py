@@ -17,8 +17,8 @@ Reading: Four workers train a ResNet of 77,850 parameters on CIFAR-10, and a cha
 relative to uncompressed training with the same number of steps: percentage points of test accuracy (higher is better),
 and percent of perplexity (lower is better). A message is one worker's compressed gradient of the ResNet; its size is
 the mean over the run. `sampled_k` and `gaussian_k` send the largest 0.1 % of the entries, after a warm-up that begins
-with 25 % and accounts for most of their bytes. `power_sgd` sends a low-rank approximation. Sparse codecs need long
-runs: with a third of the steps, they lose 9 points.
+with 25 % and accounts for most of their bytes. Sparse codecs need long runs: with a third of the steps, they lose 9
+points.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ Source: Jiang and Agrawal, arXiv 2007.06134. One torch thread a run, two runs at
 
 Reading: Sixteen workers take local steps, and average their models after every step, after a number of steps that
 ADPSGD adapts, or after a constant number. The last two average equally often in total. In short runs, both end with a
-higher loss than averaging after every step. 2NN is an MLP with two hidden layers.
+higher loss than averaging after every step.
 """
 
 from __future__ import annotations

@@ -11,7 +11,8 @@ and rounds.
 Reading: In a federation on MNIST, four of 20 clients send forged updates, and ten clients reply in each round. The
 server recomputes a random 20 % of the replies, and excludes a client whose reply is wrong. The first table counts a
 malicious client's replies until it is caught; "expected" follows from the audit probability. These forgeries cost
-little accuracy, as each is averaged with honest replies. Audits exclude them, but do not undo their earlier replies.
+little accuracy, as each is averaged with honest replies. Audits exclude malicious clients, but do not undo their
+earlier replies.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ with the kernels and without, and the quantisers that have some.
 
 Reading: The column of `torch.topk` gives its time; the others give speed-ups over it, on one thread. Each range covers
 normal, Laplace and Student's t (3 degrees of freedom) data and a real gradient. `top_k` is exact; `sampled_k` and
-`gaussian_k` (GaussianK, Shi et al. 2019) estimate a threshold. `block_top_k` is the least accurate: on real gradients,
-the squared norm of its selection is 38 to 67 % of that of exact top-k.
+`gaussian_k` (GaussianK, Shi et al. 2019) estimate a threshold. `block_top_k` takes the largest entry of each block, and
+is the least accurate: on real gradients, the squared norm of its selection is 38 to 67 % of that of exact top-k.
 """
 
 from __future__ import annotations

@@ -11,7 +11,6 @@ TERMS = {
     "int8": "`int8` quantises each entry to 8 bits.",
     "sampled_k": "`sampled_k` sends about the largest 0.1 % of the entries, by a threshold estimated from a sample.",
     "gaussian_k": "`gaussian_k` sends about the largest 0.1 % of the entries, by a threshold from a Gaussian fit.",
-    "block_top_k": "`block_top_k` sends the largest entry of each block.",
     "power_sgd": "`power_sgd` sends a low-rank approximation of the gradient.",
     "repetition": "Under `repetition`, all workers of a group compute the same gradient, and the majority wins.",
     "cyclic": "Under `cyclic`, each worker sends a linear combination of several gradients, which corrects errors.",

@@ -60,8 +60,8 @@ def test_each_section_explains_its_brackets_and_empty_cells():
 
 
 def test_a_term_of_a_table_is_defined_unless_the_text_has_it():
-    table = "| int8 | sampled_k | two digits each | block_top_k |"
-    assert define_terms(table, "`int8` is fast.") == [TERMS["sampled_k"], TERMS["block_top_k"]]
+    table = "| int8 | sampled_k | two digits each | power_sgd |"
+    assert define_terms(table, "`int8` is fast.") == [TERMS["sampled_k"], TERMS["power_sgd"]]
 
 
 def test_each_benchmark_can_be_run_by_make_bench():
