@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     import torch
     from rich.table import Table
 
+    from quorate.analyses.experiments.experiment import Options
+    from quorate.analyses.experiments.results import Results
     from quorate.runs.report.target import Target
-    from quorate.studies.experiments.experiment import Options
-    from quorate.studies.experiments.results import Results
     from quorate.tasks import AnyData
 
 
@@ -84,9 +84,9 @@ def compare(
         tuning, results as `sweep` returns them.
     """
     if seeds is not None or tune:
-        from quorate.studies.experiments import commands
-        from quorate.studies.experiments.measure import parse_metric_options
-        from quorate.studies.experiments.results import Results
+        from quorate.analyses.experiments import commands
+        from quorate.analyses.experiments.measure import parse_metric_options
+        from quorate.analyses.experiments.results import Results
 
         if any(isinstance(each, Run) for each in what):
             raise RecipeError("a finished run has one seed, and can't be repeated with others", "give its recipe")
@@ -122,8 +122,8 @@ def compare(
 
 def _require_direction(target: Target, what: Sequence[Described], options: Mapping[str, Any]) -> None:
     """Check, before any training, that it is known whether higher or lower values of the target's metric are better."""
+    from quorate.analyses.experiments.measure import Until, require_direction
     from quorate.runs.recipe.recipe import resolve
-    from quorate.studies.experiments.measure import Until, require_direction
 
     tables = {key: table for key, table in options.items() if key in OF_A_MODEL or key not in signature(run).parameters}
     recipes = (resolve(*build_recipe_source(each, tables)) for each in what)
@@ -160,9 +160,9 @@ def sweep(
     Returns:
         The results: `frame()` is a data frame with a row for each run, and `write("table.tex")` a table for a paper.
     """
-    from quorate.studies.experiments import commands
-    from quorate.studies.experiments.measure import parse_metric_options
-    from quorate.studies.experiments.results import Results
+    from quorate.analyses.experiments import commands
+    from quorate.analyses.experiments.measure import parse_metric_options
+    from quorate.analyses.experiments.results import Results
 
     if misplaced or not isinstance(values, Mapping):
         raise RecipeError(
@@ -188,7 +188,7 @@ def _with_notebook_progress(options: Options) -> Iterator[Options]:
 
 def _split_experiment_options(seeds: int, given: Mapping[str, Any]) -> tuple[Options, dict[str, Any], str | None]:
     """Split keyword arguments into the experiment's `Options`, the recipe overrides, and the metric's name."""
-    from quorate.studies.experiments.experiment import Options
+    from quorate.analyses.experiments.experiment import Options
 
     if "on_evaluation" in given:
         raise RecipeError(

@@ -7,6 +7,14 @@ import json
 from dataclasses import replace
 from unittest.mock import patch
 
+from quorate.analyses import attack_report
+from quorate.analyses.advice import report as advice_report
+from quorate.analyses.advice.goal import Goal
+from quorate.analyses.advice.search import Advice, Outcome
+from quorate.analyses.advice.strategies import AS_IT_IS, Strategy
+from quorate.analyses.experiments import page as experiment_page
+from quorate.analyses.leakage_report import Leakage
+from quorate.analyses.privacy_audit import report as audit_report
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.report.figures import Picture
 from quorate.runs.report.page import write_report
@@ -14,22 +22,14 @@ from quorate.runs.report.sketch import sketch
 from quorate.runs.report.target import Target
 from quorate.sites.officer import report as officer
 from quorate.sites.officer import withdrawal
-from quorate.studies import attack_report
-from quorate.studies.advice import report as advice_report
-from quorate.studies.advice.goal import Goal
-from quorate.studies.advice.search import Advice, Outcome
-from quorate.studies.advice.strategies import AS_IT_IS, Strategy
-from quorate.studies.experiments import page as experiment_page
-from quorate.studies.leakage_report import Leakage
-from quorate.studies.privacy_audit import report as audit_report
 from quorate.volunteers import page as volunteers_page
+from tests.analyses.experiments.made import experiment
+from tests.analyses.privacy_audit.test_report import FACTS, FOUND
 from tests.runs.report.runs import write_run
 from tests.runs.report.study.studies import make_study, write_study_run
 from tests.runs.report.test_diagnosis import FOUND as DIAGNOSIS
 from tests.runs.report.test_federation import write_federation
 from tests.sites.officer.homes import REFUSED, RULES, add, site_in
-from tests.studies.experiments.made import experiment
-from tests.studies.privacy_audit.test_report import FACTS, FOUND
 
 
 def run(name, folder):

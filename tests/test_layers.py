@@ -218,7 +218,7 @@ def test_nothing_is_unpickled_or_evaluated():
     assert allowing == []
 
 
-APPLICATIONS = ("serving", "studies", "sites", "volunteers")
+APPLICATIONS = ("serving", "analyses", "sites", "volunteers")
 ORDER = (
     *("core", "tasks", "statistics", "training", "exchange", "privacy", "federated", "attacks", "programs", "proofs"),
     *("network", "engines", "runs", *APPLICATIONS, "api", "integrations", "cli"),
@@ -282,7 +282,7 @@ def test_the_top_of_the_package_is_small():
 
 
 FEATURES = (
-    *("attacks", "federated", "privacy", "proofs", "network", "studies", "sites", "volunteers"),
+    *("attacks", "federated", "privacy", "proofs", "network", "analyses", "sites", "volunteers"),
     *("serving.endpoint", "serving.generation", "serving.language", "serving.placement", "serving.private"),
     "serving.tiers",
     *("programs.cuts", "programs.private_prediction", "programs.schedules"),

@@ -30,9 +30,9 @@ import numpy as np
 from scipy import stats
 
 from benchmarks.support.figures import figure, run
+from quorate.analyses.experiments.statistics import LEVEL, differences, interval
+from quorate.analyses.experiments.trials import run_trials
 from quorate.runs.recipe.recipe import Recipe, parse
-from quorate.studies.experiments.statistics import LEVEL, differences, interval
-from quorate.studies.experiments.trials import run_trials
 
 DRAWN: dict[str, tuple[Callable[[np.random.Generator, int], Any], float]] = {
     "normal": (lambda rand, count: rand.normal(size=count), 0.0),

@@ -26,11 +26,11 @@ import torch
 
 from benchmarks.support.figures import data_folder, figure, run, skip
 from benchmarks.support.paths import RESULTS, ROOT
+from quorate.analyses.experiments.experiment import Options, Row, run_variants
+from quorate.analyses.experiments.measure import Measure, parse_metric_options
+from quorate.analyses.experiments.statistics import interval
+from quorate.analyses.experiments.variants import Variant
 from quorate.runs.recipe.given import build_recipe_source
-from quorate.studies.experiments.experiment import Options, Row, run_variants
-from quorate.studies.experiments.measure import Measure, parse_metric_options
-from quorate.studies.experiments.statistics import interval
-from quorate.studies.experiments.variants import Variant
 
 RECIPES = ROOT / "recipes" / "papers"
 

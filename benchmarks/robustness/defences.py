@@ -44,6 +44,7 @@ from torch import Tensor, nn
 
 from benchmarks.robustness.combining import combining_seconds
 from benchmarks.support.figures import data_folder, figure, run, skip
+from quorate.analyses.experiments.trials import Outcome, run_trials
 from quorate.core import registry
 from quorate.core.prng import Rand
 from quorate.exchange.aggregation import PreAggregatedRule
@@ -53,7 +54,6 @@ from quorate.exchange.redundancy_codes.cyclic import Cyclic
 from quorate.exchange.redundancy_codes.repetition import Repetition
 from quorate.runs.recipe.given import build_recipe
 from quorate.runs.recipe.recipe import Recipe
-from quorate.studies.experiments.trials import Outcome, run_trials
 from quorate.tasks import Data, Task
 from quorate.tasks.mnist import mnist
 from quorate.tasks.partitions.dirichlet import dirichlet

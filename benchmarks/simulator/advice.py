@@ -23,13 +23,13 @@ from pathlib import Path
 import torch
 
 from benchmarks.support.figures import figure, run
+from quorate.analyses.advice.search import Advice, advise
+from quorate.analyses.advice.simulations import Reached, Simulations, Trainings, prepare_candidate
+from quorate.analyses.advice.store import CurveStore
+from quorate.analyses.advice.strategies import Strategy, list_strategies
 from quorate.core.errors import QuorateError
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import Recipe
-from quorate.studies.advice.search import Advice, advise
-from quorate.studies.advice.simulations import Reached, Simulations, Trainings, prepare_candidate
-from quorate.studies.advice.store import CurveStore
-from quorate.studies.advice.strategies import Strategy, list_strategies
 
 CLUSTERS = ("mixed", "offices", "volunteers", "one_slow", "data_centre")
 SEEDS = 3

@@ -12,7 +12,7 @@ from quorate.cli.options import Data, Json, Machines, RecipeFile, Seed, err_cons
 from quorate.core.files import quote_path, to_json
 
 if TYPE_CHECKING:
-    from quorate.studies.advice.search import Advice
+    from quorate.analyses.advice.search import Advice
 
 _PARTS = 1000  # of the progress bar
 
@@ -50,11 +50,11 @@ def advise(
     ] = False,
 ) -> None:
     """Find the cheapest way to train on some machines: strategies are simulated until they reach a target."""
+    from quorate.analyses.advice import report as drawing
+    from quorate.analyses.advice.advised_recipe import choose_output_path, write_recipe
+    from quorate.analyses.advice.search import advise as search
+    from quorate.analyses.advice.store import ADVICE
     from quorate.runs import run as runs
-    from quorate.studies.advice import report as drawing
-    from quorate.studies.advice.advised_recipe import choose_output_path, write_recipe
-    from quorate.studies.advice.search import advise as search
-    from quorate.studies.advice.store import ADVICE
 
     chosen, place = runs.load_recipe(recipe, seed, workers, cluster), choose_output_path(recipe, out)
     try:

@@ -49,10 +49,10 @@ def attack(
     as_json: Json = False,
 ) -> None:
     """Run a recipe under every attack, with its own defence, plain averaging and other defences, as a table."""
+    from quorate.analyses import attack_advice, attack_matrix
+    from quorate.analyses import attack_report as drawing
+    from quorate.analyses.attack_scores import Criterion
     from quorate.runs import run as runs
-    from quorate.studies import attack_advice, attack_matrix
-    from quorate.studies import attack_report as drawing
-    from quorate.studies.attack_scores import Criterion
 
     chosen = runs.load_recipe(recipe, seed, None)
     cells, skipped = attack_matrix.plan(chosen, attacks, defences, partitions, seeds)

@@ -30,8 +30,8 @@ def audit(
     fresh: Annotated[bool, typer.Option("--fresh", help="Repeat attacks even if their findings are stored.")] = False,
 ) -> None:
     """Attack a recipe's own run, to see what it reveals about the training data, and what to change."""
-    from quorate.studies.privacy_audit import comparison
-    from quorate.studies.privacy_audit import report as drawing
+    from quorate.analyses.privacy_audit import comparison
+    from quorate.analyses.privacy_audit import report as drawing
 
     subject = comparison.load_subject(recipe, seed, data)
     where = out or Path("audits") / subject.recipe.name

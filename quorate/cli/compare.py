@@ -28,7 +28,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.files import require_replaceable, to_json
 
 if TYPE_CHECKING:
-    from quorate.studies.experiments.experiment import Experiment, Options
+    from quorate.analyses.experiments.experiment import Experiment, Options
 
 _PARTS = 1000  # of the progress bar
 Workers = Annotated[int | None, typer.Option(metavar="N", help="Simulate N workers for every recipe.")]
@@ -105,9 +105,9 @@ def compare(
         what = "--leakage compares" if leakage else "folders of runs are compared"
         raise RecipeError(f"{what} single runs, without --seeds and --tune", "name recipes, or leave these out")
     with _experiment(seeds, seed, simulate, cluster, data, processes, fresh) as options:
+        from quorate.analyses.experiments import commands, variants
+        from quorate.analyses.experiments.measure import parse_metric_options
         from quorate.runs.recipe.given import build_recipe_source
-        from quorate.studies.experiments import commands, variants
-        from quorate.studies.experiments.measure import parse_metric_options
 
         sources = [build_recipe_source(path, {}) for path in recipes]
         grid = variants.parse(tune or [])
@@ -145,9 +145,9 @@ def sweep(
     """Run a recipe with each combination of some settings' values, and several seeds."""
     _require_files(out, table)
     with _experiment(seeds, seed, simulate, cluster, data, processes, fresh) as options:
+        from quorate.analyses.experiments import commands, variants
+        from quorate.analyses.experiments.measure import parse_metric_options
         from quorate.runs.recipe.given import build_recipe_source
-        from quorate.studies.experiments import commands, variants
-        from quorate.studies.experiments.measure import parse_metric_options
 
         found = commands.sweep(
             build_recipe_source(recipe, {}), variants.parse(values), options, parse_metric_options(target, metric, mode)
@@ -176,11 +176,11 @@ def _experiment(
     fresh: bool,
 ) -> Iterator[Options]:
     """Yield the `Options` of an experiment, with a progress bar; on Ctrl-C, say how to continue and exit."""
-    from quorate.studies.experiments import workers as pool
+    from quorate.analyses.experiments import workers as pool
 
-    pool.preload_module("quorate.studies.experiments.trials")  # meanwhile, this process imports torch, too
-    from quorate.studies.experiments.experiment import Options
-    from quorate.studies.experiments.trials import TRIALS
+    pool.preload_module("quorate.analyses.experiments.trials")  # meanwhile, this process imports torch, too
+    from quorate.analyses.experiments.experiment import Options
+    from quorate.analyses.experiments.trials import TRIALS
 
     try:
         with _progress() as progress:
@@ -209,7 +209,7 @@ def _progress() -> Iterator[Callable[[int, int], None]]:
 
 def _show_experiment(found: Experiment, title: str, out: Path, table: Path | None, as_json: bool) -> None:
     """Print an experiment's conclusions and table, and write its report and, if requested, its table file and JSON."""
-    from quorate.studies.experiments import conclusions, page, tables
+    from quorate.analyses.experiments import conclusions, page, tables
 
     out_console.print(*conclusions.summarize(found), sep="\n", markup=False)
     out_console.print(tables.table(found))
@@ -235,6 +235,7 @@ def _compare_single_runs(
     fresh: bool,
 ) -> None:
     """Simulate each recipe once, or read its run folder, and print and write the comparison of these runs."""
+    from quorate.analyses.experiments.measure import parse_metric_options, require_direction
     from quorate.runs import run as runs
     from quorate.runs import run_folder
     from quorate.runs.report import energy, machine_costs, table_file
@@ -242,7 +243,6 @@ def _compare_single_runs(
     from quorate.runs.report.run_record import load
     from quorate.runs.report.table import comparison
     from quorate.runs.report.target import Target as Goal
-    from quorate.studies.experiments.measure import parse_metric_options, require_direction
 
     goal = None if target is None else Goal.parse(target, mode)
     chosen = [path if path.is_dir() else runs.load_recipe(path, seed, simulate, cluster) for path in recipes]

@@ -32,10 +32,10 @@ def measure(
     as_json: Json = False,
 ) -> None:
     """Measure machines and their links for a recipe, and write a cluster file. Use --workers N, or torchrun."""
+    from quorate.analyses import measurement
     from quorate.core.torchrun import under_torchrun
     from quorate.engines.processes.process_group import group
     from quorate.runs import run as runs
-    from quorate.studies import measurement
 
     if under_torchrun():
         if workers is not None:
@@ -66,7 +66,7 @@ def _output_cluster_file(
     chosen: Recipe, recipe: Path, machines: Sequence[Machine], out: Path | None, as_json: bool
 ) -> None:
     """Write the measured cluster to `out` or to standard output, and print it as JSON if requested."""
-    from quorate.studies import measurement
+    from quorate.analyses import measurement
 
     if out is not None:
         before = measurement.write(out, chosen, machines)
@@ -87,9 +87,9 @@ def _output_cluster_file(
 @Command(quiet=True)
 def measurer(recipe: Path, rank: int, size: int, private: Path, data: Data = None) -> None:
     """Run one rank of a measurement; started by `quorate measure --workers`."""
+    from quorate.analyses import measurement
     from quorate.engines.processes.launcher import die_with_parent, report_error
     from quorate.runs import run as runs
-    from quorate.studies import measurement
 
     die_with_parent()
     try:

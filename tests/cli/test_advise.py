@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import json
 
-from quorate.studies.advice import search
+from quorate.analyses.advice import search
+from tests.analyses.advice.few import TARGET, few
 from tests.commands import call, refusal
-from tests.studies.advice.few import TARGET, few
 
 
 def test_advise_ranks_strategies_and_writes_recipe_and_report(monkeypatch, capsys, tmp_path):

@@ -9,9 +9,9 @@ import signal
 import polars
 import pytest
 
+from quorate.analyses.experiments.trials import TRIALS
 from quorate.runs import run_folder
 from quorate.runs.report.run_record import load, name_methods
-from quorate.studies.experiments.trials import TRIALS
 from tests.commands import call, output_of, refusal, started, until, write_recipe, write_task
 
 

@@ -27,8 +27,8 @@ _PRELOADED = [
     *("quorate.runs.federation.roles", "quorate.runs.federation.local", "quorate.serving.endpoint.roles"),
     *("quorate.runs.proofs.recorder", "quorate.proofs.verification", "quorate.proofs.response"),
     *(
-        "quorate.studies.attack_matrix",
-        "quorate.studies.privacy_audit.comparison",
+        "quorate.analyses.attack_matrix",
+        "quorate.analyses.privacy_audit.comparison",
         "quorate.serving.placement.planning",
     ),
     *("sklearn.datasets", "scipy.stats", "tensorboardX", "torch.distributed.run", "torch.fx"),

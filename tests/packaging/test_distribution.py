@@ -25,7 +25,7 @@ def build_wheel(source):
 @pytest.mark.integration
 def test_the_wheel_has_every_file_of_the_package(tmp_path):
     copy_sources(tmp_path)
-    for name in ("runs/templates/new/page.html", "studies/page.css", "cli/page.js"):
+    for name in ("runs/templates/new/page.html", "analyses/page.css", "cli/page.js"):
         (tmp_path / "quorate" / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / "quorate" / name).touch()
     files = {each.relative_to(tmp_path).as_posix() for each in (tmp_path / "quorate").rglob("[!.]*") if each.is_file()}

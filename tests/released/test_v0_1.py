@@ -15,10 +15,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from quorate.analyses import attack_matrix
 from quorate.runs import run, run_folder
 from quorate.runs.federation.handshake import configuration_hashes
 from quorate.runs.recipe.recipe import load, parse
-from quorate.studies import attack_matrix
 from tests.commands import call, result
 
 SAMPLES = Path(__file__).parent / "v0_1"

@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 import quorate
+from quorate.analyses.experiments.trials import TRIALS
 from quorate.core.errors import QuorateWarning
 from quorate.core.version import VERSION
 from quorate.runs import run, run_folder
 from quorate.runs.recipe.recipe import load
 from quorate.sites.queue.entries import Queue
 from quorate.sites.site.site import Site
-from quorate.studies.experiments.trials import TRIALS
 from tests.commands import call, result
 
 SAMPLES = Path(__file__).parent / "v0_3"

@@ -6,14 +6,14 @@ import re
 
 import pytest
 
+from quorate.analyses import attack_matrix
+from quorate.analyses.privacy_audit.run_views import load as load_audited
+from quorate.analyses.privacy_audit.run_views import record_views
 from quorate.core.errors import RunError
 from quorate.core.jsonl import read_lines
 from quorate.runs import run as runs
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import load
-from quorate.studies import attack_matrix
-from quorate.studies.privacy_audit.run_views import load as load_audited
-from quorate.studies.privacy_audit.run_views import record_views
 from tests.commands import write_recipe
 
 pytestmark = pytest.mark.usefixtures("without_reports")

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from quorate.analyses import leakage_report as drawing
+from quorate.analyses.leakage import AUDITS
+from quorate.analyses.leakage import leakage as audited
+from quorate.analyses.leakage_report import Leakage
 from quorate.cli.options import err_console, out_console, progress_bar
 from quorate.runs.recorder import Progress
 from quorate.runs.report.run_record import load
-from quorate.studies import leakage_report as drawing
-from quorate.studies.leakage import AUDITS
-from quorate.studies.leakage import leakage as audited
-from quorate.studies.leakage_report import Leakage
 
 _PARTS = 1000  # of the progress bar of an audit
 

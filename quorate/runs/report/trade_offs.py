@@ -16,7 +16,7 @@ TITLE = "Accuracy against cost"
 
 
 class Finding(Protocol):
-    """An external finding about a run, such as `quorate.studies.leakage_report.Leakage`, that a report can show."""
+    """An external finding about a run, such as `quorate.analyses.leakage_report.Leakage`, that a report can show."""
 
     def tables(self, records: Sequence[RunRecord], found: Sequence[Any]) -> Iterable[tuple[Any, ...]]:
         """Return tables on the findings about all runs: title and headings (HTML), rows, explanation, kind of marks."""

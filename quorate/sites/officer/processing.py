@@ -18,7 +18,7 @@ from quorate.sites.site.site import MASKS, STATISTICS, Site, Training
 
 AUDIT = "audit"
 """Subfolder of a run folder in which `quorate audit` stores its results for the report."""
-_PARTS = "parts.jsonl"  # of an audit; see `quorate.studies.privacy_audit.audit`
+_PARTS = "parts.jsonl"  # of an audit; see `quorate.analyses.privacy_audit.audit`
 _GOING_ON = ("offered", "asked", "accepted", "training")  # states of a training that has begun, and may go on
 _WITHOUT_DATA = ("keys", "shares", "survivors", "members", MASKS)  # kinds of messages that don't depend on the data
 _NOT_ATTACKS = ("facts", "bounds")  # parts of an audit

@@ -12,11 +12,11 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import quorate
+from quorate.analyses.privacy_audit import run_views
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.runs import forecast, run
 from quorate.runs.recipe import recipe
 from quorate.runs.recipe.given import build_recipe
-from quorate.studies.privacy_audit import run_views
 from tests.commands import call, refusal, stop_at
 
 SCRIPT = """

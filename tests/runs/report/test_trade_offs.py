@@ -2,9 +2,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from quorate.analyses.leakage_report import Leakage
 from quorate.runs.report.run_record import load
 from quorate.runs.report.trade_offs import trade_offs
-from quorate.studies.leakage_report import Leakage
 from tests.runs.report.runs import write_run
 
 

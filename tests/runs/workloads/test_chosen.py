@@ -4,11 +4,11 @@ import json
 
 import pytest
 
+from quorate.analyses.advice.costs import forecast_step_costs
+from quorate.analyses.advice.strategies import list_strategies
 from quorate.runs.forecast import forecast, summary
 from quorate.runs.recipe.recipe import parse
 from quorate.runs.run import resume, simulate
-from quorate.studies.advice.costs import forecast_step_costs
-from quorate.studies.advice.strategies import list_strategies
 
 RECIPE = """
 workers = 2
