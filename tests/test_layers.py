@@ -287,7 +287,12 @@ FEATURES = (
     "serving.tiers",
     *("programs.cuts", "programs.private_prediction", "programs.schedules"),
     *("tasks.embeddings", "tasks.language", "tasks.vertical", "tasks.vision"),
-    *("training.divided_training", "training.elastic_sampler", "training.embedding_training", "training.party_parts"),
+    *(
+        "training.splitting.divided_training",
+        "training.elastic_sampler",
+        "training.embedding_training",
+        "training.splitting.party_parts",
+    ),
     *("engines.elastic", "engines.federated_simulator", "engines.flower", "engines.grpc"),
     "engines.simulator.membership_epochs",
     *("runs.divided_resizing", "runs.elastic_coordinator", "runs.elastic_simulation", "runs.elastic_worker"),

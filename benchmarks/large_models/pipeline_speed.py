@@ -50,8 +50,8 @@ from quorate.programs.schedules.zbv import zbv
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
 from quorate.tasks.units import Units
-from quorate.training.divided_training import DividedTraining
 from quorate.training.optimizer import Optimizer
+from quorate.training.splitting.divided_training import DividedTraining
 
 MICRO_BATCHES, WARM_UP, STEPS, LR = 8, 3, 16, 1e-3
 WIDTH, TOKENS, LENGTH = 256, 256, 64

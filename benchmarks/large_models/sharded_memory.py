@@ -46,8 +46,8 @@ from quorate.programs.sharded_sgd import sharded_sgd
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
 from quorate.tasks.units import Units
-from quorate.training.divided_training import DividedTraining
 from quorate.training.optimizer import Optimizer
+from quorate.training.splitting.divided_training import DividedTraining
 
 WIDTH, LAYERS, SAMPLES, STEPS = 1024, 38, 32, 3
 LIMIT = 550  # MB

@@ -22,10 +22,10 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs.schedules import Action, Kind
 from quorate.tasks.tensor_parallel import Entries
-from quorate.training.activations import Activations
-from quorate.training.divided_layers import DividedLayers, Segment
 from quorate.training.gradient import Batch
-from quorate.training.model_stage import ForwardPass, GradientSum, ModelStage
+from quorate.training.splitting.activations import Activations
+from quorate.training.splitting.divided_layers import DividedLayers, Segment
+from quorate.training.splitting.model_stage import ForwardPass, GradientSum, ModelStage
 
 T = TypeVar("T")
 

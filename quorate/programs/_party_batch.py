@@ -15,8 +15,8 @@ from quorate.programs._activation_channel import BACKWARD, FORWARD, ActivationCh
 from quorate.tasks.vertical import TOP
 from quorate.tasks.vertical.binned import Inputs
 from quorate.training.gradient import Batch
-from quorate.training.party_parts import PartyParts
-from quorate.training.split_model import ModelPart
+from quorate.training.splitting.party_parts import PartyParts
+from quorate.training.splitting.split_model import ModelPart
 from quorate.training.training import Training
 
 ACTIVATIONS, DERIVATIVES, TEST_ACTIVATIONS = 11, 12, 13  # tags

@@ -18,10 +18,10 @@ from quorate.core.node import Node
 from quorate.programs._activation_channel import ActivationChannel
 from quorate.programs._part_passes import PartPasses
 from quorate.programs.schedules import Action, Kind
-from quorate.training.activations import Activations, activation_tensors, differentiable, map_activations
-from quorate.training.divided_training import DividedTraining
 from quorate.training.gradient import Batch
-from quorate.training.model_stage import GradientSum, ModelStage
+from quorate.training.splitting.activations import Activations, activation_tensors, differentiable, map_activations
+from quorate.training.splitting.divided_training import DividedTraining
+from quorate.training.splitting.model_stage import GradientSum, ModelStage
 
 _COSTS = {Kind.FORWARD: 1 / 3, Kind.BACKWARD: 2 / 3, Kind.INPUT_GRADIENT: 1 / 3, Kind.WEIGHT_GRADIENT: 1 / 3}
 """The fraction of a full gradient computation's time that each kind of pass takes."""

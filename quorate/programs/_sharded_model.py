@@ -20,10 +20,10 @@ from quorate.core.prng import StepContext
 from quorate.exchange.collectives._halves import all_gather, gather
 from quorate.exchange.exchange import Exchange
 from quorate.programs._shared_gradients import average_gradient_shard
-from quorate.training.divided_training import DividedTraining
-from quorate.training.gathered_part import GatheredPart
 from quorate.training.gradient import Batch
-from quorate.training.model_stage import ForwardPass
+from quorate.training.splitting.divided_training import DividedTraining
+from quorate.training.splitting.gathered_part import GatheredPart
+from quorate.training.splitting.model_stage import ForwardPass
 
 _TEST_BATCH = 2_000  # samples, to bound the memory of an evaluation
 _FORWARD = 1 / 3  # of the time of a gradient

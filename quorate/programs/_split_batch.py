@@ -13,7 +13,7 @@ from torch import Tensor
 from quorate.core.node import Node
 from quorate.programs._activation_channel import BACKWARD, FORWARD, ActivationChannel, with_noise
 from quorate.training.gradient import Batch
-from quorate.training.split_model import JoinedParts, ModelPart
+from quorate.training.splitting.split_model import JoinedParts, ModelPart
 from quorate.training.training import Training
 
 ACTIVATIONS, DERIVATIVES, LABELS, OUTPUTS, OUTPUT_DERIVATIVES = range(11, 16)  # tags

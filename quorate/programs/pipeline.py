@@ -43,12 +43,12 @@ from quorate.programs.cuts.balanced import balanced
 from quorate.programs.schedules import Schedule, parts_by_rank
 from quorate.programs.schedules._checks import validate_schedule
 from quorate.programs.schedules.one_f_one_b import one_f_one_b
-from quorate.training.divided_layers import DividedLayers, ShareOfModel
-from quorate.training.divided_training import DividedTraining
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
-from quorate.training.model_stage import GradientSum, ModelStage
 from quorate.training.optimizer import Optimizer, Update
+from quorate.training.splitting.divided_layers import DividedLayers, ShareOfModel
+from quorate.training.splitting.divided_training import DividedTraining
+from quorate.training.splitting.model_stage import GradientSum, ModelStage
 
 UNCODED = Identity()
 Division = tuple[list[tuple[int, ...]], list[int], list[list[str]]]

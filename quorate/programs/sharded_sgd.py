@@ -37,10 +37,10 @@ from quorate.programs._sharded_model import ShardedModel
 from quorate.programs._shared_gradients import average_gradient_shard, require_shareable
 from quorate.programs._shares import shard_boundaries, shard_sizes, whole_parameter_shard_sizes
 from quorate.programs._whole_batch import WholeBatch
-from quorate.training.divided_training import DividedTraining
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer, Update
+from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.training import Training
 
 Shards = Literal["states", "gradients", "parameters"]

@@ -36,7 +36,7 @@ from quorate.programs._split_batch import SplitBatch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
-from quorate.training.split_model import JoinedParts, ModelPart, split_model
+from quorate.training.splitting.split_model import JoinedParts, ModelPart, split_model
 from quorate.training.training import Training
 
 PARAMETERS, GRADIENT, SERVER_PART, FINAL = 1, 2, 3, 4  # tags

@@ -54,8 +54,8 @@ from quorate.training.gradient import Batch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
-from quorate.training.party_parts import split_by_party
-from quorate.training.split_model import JoinedParts
+from quorate.training.splitting.party_parts import split_by_party
+from quorate.training.splitting.split_model import JoinedParts
 from quorate.training.training import Training
 
 

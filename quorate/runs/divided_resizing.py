@@ -23,7 +23,7 @@ from quorate.programs.pipeline import divide_model
 from quorate.runs import run_folder
 from quorate.runs.lost_checkpoints import lost_writers, missing_checkpoints_error
 from quorate.runs.recipe.recipe import Recipe, resolve
-from quorate.training.divided_training import DividedTraining
+from quorate.training.splitting.divided_training import DividedTraining
 
 
 def resize_divided(where: Path, recipe: Recipe, size: int, one_process: bool) -> None:

@@ -7,8 +7,8 @@ from quorate.core.errors import QuorateError
 from quorate.core.mesh import Mesh
 from quorate.programs.pipeline import divide_model
 from quorate.runs.recipe.recipe import Recipe
-from quorate.training.divided_layers import DividedLayers, Segment
-from quorate.training.divided_training import DividedTraining
+from quorate.training.splitting.divided_layers import DividedLayers, Segment
+from quorate.training.splitting.divided_training import DividedTraining
 
 _SHOWN = 3  # names
 

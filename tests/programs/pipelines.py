@@ -19,8 +19,8 @@ from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
 from quorate.tasks.units import Units
-from quorate.training.divided_training import DividedTraining
 from quorate.training.optimizer import Optimizer
+from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.training import Training
 from tests.tiny import FREE, randn
 

@@ -18,8 +18,8 @@ from quorate.programs.schedules.zbv import zbv
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
 from quorate.tasks.partitions.iid import iid
-from quorate.training.divided_training import DividedTraining
 from quorate.training.optimizer import Optimizer
+from quorate.training.splitting.divided_training import DividedTraining
 from tests.commands import write_recipe
 from tests.programs.pipelines import STEPS, deep, same, staged, transformer, whole
 from tests.programs.test_laws import Memory

@@ -20,13 +20,13 @@ from quorate.programs import make_plan
 from quorate.programs.sharded_sgd import sharded_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.tasks.partitions.by_size import by_size
-from quorate.training.divided_training import DividedTraining
 from quorate.training.optimizer import Optimizer
+from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.training import Training
 from tests.programs.pipelines import ADAM, deep, same, transformer
 from tests.programs.test_laws import Memory
 from tests.tiny import simulate
-from tests.training.test_model_graph import pictures
+from tests.training.splitting.test_model_graph import pictures
 
 SHARDS = ["states", "gradients", "parameters"]
 SGD = Optimizer("sgd", {"lr": 0.1, "momentum": 0.9})

@@ -25,7 +25,7 @@ from quorate.tasks import Task
 from quorate.tasks.partitions.iid import iid
 from quorate.training.distance_correlation import distance_correlation
 from quorate.training.optimizer import Optimizer
-from quorate.training.party_parts import merge_party_parameters
+from quorate.training.splitting.party_parts import merge_party_parameters
 from quorate.training.training import Training
 from tests.commands import has_checkpoint, kill, result, started, until, workers
 from tests.forked import as_torchrun

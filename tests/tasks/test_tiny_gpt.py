@@ -17,8 +17,8 @@ from quorate.tasks.partitions.iid import iid
 from quorate.tasks.shakespeare import shakespeare
 from quorate.tasks.tensor_parallel import require_summands
 from quorate.tasks.tiny_gpt import tiny_gpt
-from quorate.training.divided_training import DividedTraining
 from quorate.training.optimizer import Optimizer
+from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.training import Training
 from tests.tasks.learning import measures_after
 from tests.tasks.test_shakespeare import FILE, write

@@ -12,8 +12,8 @@ from quorate.core.prng import Rand
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
-from quorate.training.divided_training import DividedTraining
 from quorate.training.optimizer import Optimizer
+from quorate.training.splitting.divided_training import DividedTraining
 from tests.tiny import train, training
 
 DATA = Data(torch.ones(8, 1), torch.full((8, 1), 3.0))

@@ -15,8 +15,8 @@ from quorate.tasks import Data, Task, own_loss
 from quorate.tasks.partitions.iid import iid
 from quorate.training import loss_weights
 from quorate.training.batched_gradients import compute_vectorised
-from quorate.training.divided_training import DividedTraining
 from quorate.training.gradient import Batch, TaskError
+from quorate.training.splitting.divided_training import DividedTraining
 from tests.conformance.training import losses
 from tests.tiny import training
 

@@ -16,7 +16,7 @@ from quorate.analyses.advice.trial import Curve, Point, simulate
 from quorate.core.errors import RunError
 from quorate.runs.pipelines.planning import resolve_pipeline
 from quorate.runs.recipe.recipe import Recipe
-from quorate.training.divided_training import DividedTraining
+from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.training import Training
 
 Progress = Callable[[Mapping[str, float]], None]

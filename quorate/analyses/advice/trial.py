@@ -20,7 +20,7 @@ from quorate.runs.open_run import build_run_exchange
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import IntervalRecorder, committed_parameters, is_due
 from quorate.runs.returned_model import model_at_step
-from quorate.training.divided_training import DividedTraining
+from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.training import Training
 
 

@@ -33,7 +33,7 @@ from quorate.runs.engines.simulator import simulate_recipe
 from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.gradient import Batch
-from quorate.training.split_model import JoinedParts, ModelPart, find_layers, split_model
+from quorate.training.splitting.split_model import JoinedParts, ModelPart, find_layers, split_model
 from quorate.training.training import Training
 
 HOLDER = "client 0"

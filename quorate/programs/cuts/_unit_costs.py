@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from quorate.programs.cuts import UnitCosts
-from quorate.training.activations import activation_bytes
-from quorate.training.divided_training import DividedTraining
+from quorate.training.splitting.activations import activation_bytes
+from quorate.training.splitting.divided_training import DividedTraining
 
 
 def unit_costs(training: DividedTraining, work: Mapping[str, float] | None = None) -> list[UnitCosts]:

@@ -33,10 +33,10 @@ from quorate.runs.pipelines import is_pipeline
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.tables.machines import bytes_of_parameter
 from quorate.tasks import Task
-from quorate.training.divided_training import DividedTraining
 from quorate.training.model_size import SMALL, build_without_weights, count_weights, require_room
 from quorate.training.pass_memory import NotTraced, PassMemory, trace_evaluation, trace_gradient
 from quorate.training.prepared import PreparedTask
+from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.training import Training
 
 _NEGLIGIBLE = 1 << 23  # bytes of the parameters of all workers, below which their copies are not worth a simulation

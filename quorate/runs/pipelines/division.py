@@ -11,7 +11,7 @@ from quorate.programs.schedules import Action
 from quorate.programs.schedules._memory import peak_activations
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.tables.machines import bytes_of_parameter
-from quorate.training.divided_training import DividedTraining
+from quorate.training.splitting.divided_training import DividedTraining
 
 
 @dataclass(frozen=True)

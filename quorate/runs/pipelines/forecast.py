@@ -20,9 +20,9 @@ from quorate.runs.pipelines.division import Division, division
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.summary import collective_name
 from quorate.runs.recipe.tables.machines import machine_speeds, sent_bytes
-from quorate.training.activations import activation_bytes
-from quorate.training.divided_training import DividedTraining
-from quorate.training.pass_times import UnitTimes
+from quorate.training.splitting.activations import activation_bytes
+from quorate.training.splitting.divided_training import DividedTraining
+from quorate.training.splitting.pass_times import UnitTimes
 
 _STEPS = 4  # of which the first does not count: in it, the pipeline fills
 _SHARES = {Kind.FORWARD: 1 / 3, Kind.BACKWARD: 2 / 3, Kind.INPUT_GRADIENT: 1 / 3, Kind.WEIGHT_GRADIENT: 1 / 3}

@@ -12,7 +12,7 @@ from quorate.programs.cuts import TooLargeError
 from quorate.runs.pipelines import override_tables
 from quorate.runs.pipelines.division import division
 from quorate.runs.recipe.recipe import Recipe
-from quorate.training.divided_training import DividedTraining
+from quorate.training.splitting.divided_training import DividedTraining
 
 
 def require_memory(recipe: Recipe, size: int, training: DividedTraining) -> None:

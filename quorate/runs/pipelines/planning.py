@@ -20,8 +20,8 @@ from quorate.runs.pipelines.division import division
 from quorate.runs.pipelines.forecast import forecast
 from quorate.runs.pipelines.memory import require_memory
 from quorate.runs.recipe.recipe import Recipe
-from quorate.training.divided_training import DividedTraining
-from quorate.training.pass_times import PassTime, UnitTimes, measure_unit_times
+from quorate.training.splitting.divided_training import DividedTraining
+from quorate.training.splitting.pass_times import PassTime, UnitTimes, measure_unit_times
 
 KEY = "pipeline"
 """The key of the decisions in run.json."""

@@ -16,7 +16,7 @@ from quorate.runs.pipelines.division import Stage
 from quorate.runs.pipelines.forecast import Forecast, forecast
 from quorate.runs.pipelines.planning import recorded_times, resolve_pipeline
 from quorate.runs.recipe.recipe import Recipe
-from quorate.training.divided_training import DividedTraining
+from quorate.training.splitting.divided_training import DividedTraining
 
 _CLEARLY = 0.95  # of the time of a step: what is worth a hint
 _SHOWN = 6  # ranks

@@ -9,8 +9,8 @@ from quorate.runs.pipelines import is_pipeline
 from quorate.runs.pipelines.planning import recorded_times, resolve_pipeline
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast, early_stopping_assumption
-from quorate.training.divided_training import DividedTraining
 from quorate.training.prepared import PreparedTask
+from quorate.training.splitting.divided_training import DividedTraining
 
 
 def forecast_pipeline_run(recipe: Recipe, size: int, training: PreparedTask) -> Forecast | None:

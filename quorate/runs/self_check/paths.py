@@ -185,7 +185,7 @@ def step_program(trial: Trial, recipe: Recipe, size: int) -> Step:
     trainers, recorder = setup.trainers, _Losses()
     with trial.isolate():
         if plan.divided:
-            from quorate.training.divided_training import DividedTraining
+            from quorate.training.splitting.divided_training import DividedTraining
 
             training: Training = DividedTraining(trial.task, divide_evenly, trainers, trial.training.rand)
         else:

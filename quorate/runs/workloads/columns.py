@@ -18,8 +18,8 @@ from quorate.runs.recipe.builders import describe_parties
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.workloads.replicated import Replicated
 from quorate.tasks.vertical import PartyData
-from quorate.training.party_parts import merge_party_parameters, split_by_party
 from quorate.training.prepared import PreparedTask
+from quorate.training.splitting.party_parts import merge_party_parameters, split_by_party
 from quorate.training.training import Training
 
 

@@ -1,4 +1,4 @@
-"""A model whose layers, or their parameters, are divided among workers; see `quorate.training.divided_training`."""
+"""A model whose layers, or their parameters, are divided among workers; see `quorate.training.splitting.divided_training`."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.replicated import Replicated
-from quorate.training.divided_training import DividedTraining
 from quorate.training.prepared import PreparedTask
+from quorate.training.splitting.divided_training import DividedTraining
 
 
 class Divided(Replicated):

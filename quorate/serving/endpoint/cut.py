@@ -8,7 +8,7 @@ from typing import NamedTuple
 from quorate.core.errors import DataError, RecipeError
 from quorate.serving.placement import exits, plan
 from quorate.serving.tiers.tier import EarlyExit
-from quorate.training.inference_units import InferenceUnits
+from quorate.training.splitting.inference_units import InferenceUnits
 
 
 class Cut(NamedTuple):

@@ -22,7 +22,7 @@ from quorate.serving.tiers.latencies import Latencies, ServingStatistics
 from quorate.serving.tiers.tier import NextTier, Tier
 from quorate.tasks import logits
 from quorate.training.gradient import apply
-from quorate.training.inference_units import InferenceUnits
+from quorate.training.splitting.inference_units import InferenceUnits
 
 if TYPE_CHECKING:
     from quorate.serving.tiers.link import Link, LinkState  # need gRPC

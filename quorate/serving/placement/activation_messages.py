@@ -15,7 +15,7 @@ from quorate.core.prng import Rand, StepContext
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.serving.tiers.activation_codec import find_codec
-from quorate.training.activations import Activations, activation_tensors, map_activations
+from quorate.training.splitting.activations import Activations, activation_tensors, map_activations
 
 NONE = "none"
 """The codec name on the command line that means that activations are not encoded."""

@@ -18,8 +18,8 @@ from quorate.serving.placement.activation_messages import encode_and_decode
 from quorate.serving.placement.exits import ExitHead
 from quorate.serving.placement.model_units import ModelUnits
 from quorate.tasks import Data, class_dimension
-from quorate.training.activations import Activations
 from quorate.training.gradient import apply
+from quorate.training.splitting.activations import Activations
 
 _AT_ONCE = 250  # samples
 _CONFIDENT = 1.645  # standard errors

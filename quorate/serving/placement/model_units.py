@@ -1,6 +1,6 @@
 """The units of a run's trained model, and what each costs on a tier.
 
-Units are those of `quorate.training.divided_training`: layers in their order, of any model that can be cut.
+Units are those of `quorate.training.splitting.divided_training`: layers in their order, of any model that can be cut.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.core.tiers import Tier
 from quorate.runs.final_model import Final
-from quorate.training.activations import Activations, activation_tensors, map_activations
 from quorate.training.gradient import apply, describe_exception
-from quorate.training.inference_units import trained_units
+from quorate.training.splitting.activations import Activations, activation_tensors, map_activations
+from quorate.training.splitting.inference_units import trained_units
 
 _REPEATS = 5  # of which the shortest counts
 

@@ -33,8 +33,8 @@ from quorate.serving.placement.forecast import Costs
 from quorate.serving.placement.model_units import ModelUnits, Work, split_into_units, time_function
 from quorate.serving.placement.options import Option, Plan
 from quorate.serving.placement.plan import Objective
-from quorate.training.activations import activation_bytes, activation_tensors
 from quorate.training.gradient import apply
+from quorate.training.splitting.activations import activation_bytes, activation_tensors
 
 _SAMPLES = 2_000  # of the test data for the choice, and as many for the report, at most
 _TRAINING = 10_000  # samples by which exits are trained, at most

@@ -17,7 +17,7 @@ from quorate.core.prng import Rand, StepContext
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.training.activations import Activations
+from quorate.training.splitting.activations import Activations
 
 
 def find_codec(name: str | None) -> Codec:

@@ -42,7 +42,7 @@ from quorate.serving.tiers.protocol import (
     unpack,
 )
 from quorate.serving.tiers.tier import Tier
-from quorate.training.activations import Activations, activation_bytes
+from quorate.training.splitting.activations import Activations, activation_bytes
 
 _KEPT = 128  # answers
 _KEPT_BYTES = 1 << 26

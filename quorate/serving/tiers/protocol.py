@@ -17,8 +17,8 @@ from quorate.core.settings import FederationSettings
 from quorate.network import channels
 from quorate.network.frames import MAX_CHUNK, Digest, Id, MalformedMessage, MessageHeader, Name, Specs, frame
 from quorate.network.serialization import Blob, byte_ranges, describe_mismatch, deserialize
-from quorate.training.activations import activation_bytes
-from quorate.training.inference_units import InferenceUnits
+from quorate.training.splitting.activations import activation_bytes
+from quorate.training.splitting.inference_units import InferenceUnits
 
 SERVICE = "quorate.Serving"
 PREDICT, DESCRIBE = "Predict", "Describe"

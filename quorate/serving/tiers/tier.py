@@ -21,8 +21,8 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.serving.tiers.activation_codec import ActivationCodec
 from quorate.serving.tiers.answer import Answer
-from quorate.training.activations import Activations, activation_tensors
-from quorate.training.inference_units import InferenceUnits
+from quorate.training.splitting.activations import Activations, activation_tensors
+from quorate.training.splitting.inference_units import InferenceUnits
 
 if TYPE_CHECKING:
     from quorate.serving.tiers.link import Link  # needs gRPC

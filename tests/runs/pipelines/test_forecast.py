@@ -6,7 +6,7 @@ import pytest
 
 from quorate.runs import run as runs
 from quorate.runs.pipelines.forecast import forecast, forecast_energy, forecast_evaluation
-from quorate.training.pass_times import PassTime, UnitTimes
+from quorate.training.splitting.pass_times import PassTime, UnitTimes
 from tests.runs.pipelines.recipes import UNEQUAL, recipe, simulated_step
 
 pytestmark = pytest.mark.usefixtures("without_reports")

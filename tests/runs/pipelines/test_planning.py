@@ -8,7 +8,7 @@ from quorate.runs import run as runs
 from quorate.runs import run_folder
 from quorate.runs.pipelines import planning
 from quorate.runs.pipelines.planning import resolve_pipeline
-from quorate.training.pass_times import PassTime, UnitTimes
+from quorate.training.splitting.pass_times import PassTime, UnitTimes
 from tests.runs.pipelines.recipes import recipe
 
 FAST_LINKS = {"seconds_per_sample": 1e-3, "uplink": float("inf"), "downlink": float("inf"), "latency": 0.0}

@@ -14,7 +14,7 @@ from quorate.core.tiers import Tier
 from quorate.runs.final_model import Final
 from quorate.serving.placement.model_units import Work, split_into_units
 from quorate.tasks import Data, Task
-from quorate.training.activations import activation_tensors
+from quorate.training.splitting.activations import activation_tensors
 
 
 def final_of(build):

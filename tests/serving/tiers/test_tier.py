@@ -25,7 +25,7 @@ from quorate.serving.tiers.port import RecentAnswers, TierPort
 from quorate.serving.tiers.protocol import MAX_SAMPLES, activation_limit, channel_options
 from quorate.serving.tiers.tier import EarlyExit, NextTier, Tier
 from quorate.tasks import Data, Task
-from quorate.training.inference_units import InferenceUnits
+from quorate.training.splitting.inference_units import InferenceUnits
 from tests.commands import until
 from tests.serving.tiers.breakable_link import breakable_link
 

@@ -28,8 +28,8 @@ from quorate.runs import run_folder
 from quorate.tasks.language.pretrained import Lora, PretrainedModel
 from quorate.tasks.language.rows import Cache, Held, Part
 from quorate.tasks.partitions.iid import iid
-from quorate.training.divided_training import DividedTraining
 from quorate.training.optimizer import Optimizer
+from quorate.training.splitting.divided_training import DividedTraining
 from tests.conformance.architectures.comparison import LENGTH, TEXTS, make_task
 from tests.conformance.architectures.tiny import save_tiny
 

@@ -21,8 +21,8 @@ from quorate.core.layout import Layout, copy_to_buffer
 from quorate.tasks.data import to_device
 from quorate.training.distance_correlation import DistanceCorrelationLoss
 from quorate.training.gradient import Batch, Gradient, TaskError, apply, describe_exception, require_finite
-from quorate.training.model_graph import trace
 from quorate.training.multiplications import multiplications
+from quorate.training.splitting.model_graph import trace
 from quorate.training.training import Training
 
 

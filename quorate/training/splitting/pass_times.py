@@ -11,9 +11,9 @@ from torch import Tensor, nn
 
 from quorate.core.device_time import mark, seconds_between
 from quorate.core.errors import RecipeError
-from quorate.training.activations import Activations, activation_tensors, map_activations
-from quorate.training.divided_training import DividedTraining
 from quorate.training.gradient import apply, describe_exception
+from quorate.training.splitting.activations import Activations, activation_tensors, map_activations
+from quorate.training.splitting.divided_training import DividedTraining
 
 _REPEATS = 3  # of which the shortest counts; before them, one warms up
 

@@ -13,8 +13,8 @@ from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
-from quorate.training.divided_training import DividedTraining
-from quorate.training.pass_times import measure_unit_times
+from quorate.training.splitting.divided_training import DividedTraining
+from quorate.training.splitting.pass_times import measure_unit_times
 
 
 class Slow(nn.Linear):

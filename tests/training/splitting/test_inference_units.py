@@ -10,8 +10,8 @@ from torch.nn import functional
 from quorate.core.errors import RecipeError
 from quorate.tasks import Data, Task
 from quorate.tasks.units import Units
-from quorate.training.activations import activation_tensors
-from quorate.training.inference_units import InferenceUnits
+from quorate.training.splitting.activations import activation_tensors
+from quorate.training.splitting.inference_units import InferenceUnits
 
 
 class Residual(nn.Module):

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import torch
 
-from quorate.training.activations import activation_bytes, activation_tensors, differentiable, map_activations
+from quorate.training.splitting.activations import activation_bytes, activation_tensors, differentiable, map_activations
 
 ONE, FLAGS = torch.ones(2, 3), torch.ones(4, dtype=torch.bool)
 

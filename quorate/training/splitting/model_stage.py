@@ -21,7 +21,6 @@ from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, tie
-from quorate.training.activations import Activations, differentiable, map_activations
 from quorate.training.gradient import (
     Batch,
     Gradient,
@@ -32,6 +31,7 @@ from quorate.training.gradient import (
     require_scalar,
 )
 from quorate.training.loss_weights import Weighting
+from quorate.training.splitting.activations import Activations, differentiable, map_activations
 
 Call = tuple[nn.Module | nn.Parameter, GradientEdge]
 """A module with its own parameters and the autograd edge of its output; or a parameter used outside any called

@@ -17,7 +17,7 @@ from quorate.programs.schedules.zbv import zbv
 from quorate.programs.schedules.zero_bubble import zero_bubble
 from quorate.tasks import Data, Task
 from quorate.training.gradient import apply
-from quorate.training.model_graph import trace
+from quorate.training.splitting.model_graph import trace
 from tests.programs.pipelines import same, staged, whole
 from tests.tiny import randn
 

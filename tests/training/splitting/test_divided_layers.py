@@ -10,8 +10,8 @@ from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks.partitions.iid import iid
 from quorate.tasks.units import Units
-from quorate.training.divided_layers import DividedLayers, ShareOfModel
-from quorate.training.divided_training import DividedTraining
+from quorate.training.splitting.divided_layers import DividedLayers, ShareOfModel
+from quorate.training.splitting.divided_training import DividedTraining
 from tests.programs.pipelines import deep, transformer
 from tests.tiny import classes
 

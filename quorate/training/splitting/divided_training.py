@@ -2,7 +2,7 @@
 
 Units are the layers of a model in their order: those of `quorate.tasks.units.Units`, which are built one by one, the
 modules of a `nn.Sequential`, nested ones included, those of `quorate.tasks.language.pretrained_units`, or what
-`quorate.training.model_graph` finds in another model. The whole model exists on torch's device "meta" only: it has
+`quorate.training.splitting.model_graph` finds in another model. The whole model exists on torch's device "meta" only: it has
 shapes, but no memory.
 """
 
@@ -22,15 +22,15 @@ from quorate.core.global_generators import seed_temporarily
 from quorate.core.layout import Layout
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, FoundUnits, Units, build_chain
-from quorate.training.activations import Activations, map_activations
 from quorate.training.call_mode import find_tensors
 from quorate.training.frozen_state import UndoneWrites, frozen_parameters
 from quorate.training.gradient import Batch, Objective, apply, build_model, describe_exception, report_failure
 from quorate.training.initial_weights import load_weights
 from quorate.training.loss_weights import LossWeights, Observer, combine_counts
-from quorate.training.model_graph import trace
 from quorate.training.multiplications import multiplications
 from quorate.training.saved_activations import saved_bytes
+from quorate.training.splitting.activations import Activations, map_activations
+from quorate.training.splitting.model_graph import trace
 from quorate.training.training import Training
 
 META = "meta"

@@ -16,10 +16,10 @@ from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 
 from quorate.tasks.units import Chain
-from quorate.training.activations import Activations
-from quorate.training.divided_training import DividedTraining
 from quorate.training.gradient import Batch
-from quorate.training.model_stage import ForwardPass, GradientSum, ModelStage
+from quorate.training.splitting.activations import Activations
+from quorate.training.splitting.divided_training import DividedTraining
+from quorate.training.splitting.model_stage import ForwardPass, GradientSum, ModelStage
 
 
 class _Place(NamedTuple):

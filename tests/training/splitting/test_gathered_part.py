@@ -4,8 +4,8 @@ import torch
 
 from quorate.core.prng import Rand
 from quorate.tasks.partitions.iid import iid
-from quorate.training.divided_training import DividedTraining
-from quorate.training.gathered_part import GatheredPart
+from quorate.training.splitting.divided_training import DividedTraining
+from quorate.training.splitting.gathered_part import GatheredPart
 from tests.programs.pipelines import transformer
 from tests.tiny import randn
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.tasks.vertical import TOP, PartyModel
 from quorate.training.distance_correlation import DistanceCorrelationLoss
-from quorate.training.split_model import ModelPart, build_part, require_separable, with_shares
+from quorate.training.splitting.split_model import ModelPart, build_part, require_separable, with_shares
 from quorate.training.training import Training
 
 

@@ -19,8 +19,8 @@ from quorate.core.layout import Layout
 from quorate.tasks.tensor_parallel import Divisible, Entries, Share, keep_inputs, keep_outputs, shard_entries
 from quorate.tasks.tensor_parallel.layers import DropoutOfShare, OutputsOfLinear, RowsOfEmbedding
 from quorate.tasks.units import Chain, Units, build_chain, tie
-from quorate.training.divided_training import DividedTraining
 from quorate.training.gradient import Gradient, describe_exception
+from quorate.training.splitting.divided_training import DividedTraining
 
 Rule = Callable[[Any, Share], nn.Module]
 """A sharding rule: a function that returns a worker's shard of a unit, and may modify the unit."""

@@ -1,6 +1,6 @@
 """A trained model as a sequence of units (layers), so that inference can be split across machines.
 
-The units are the same as in a pipeline; see `quorate.training.divided_training`.
+The units are the same as in a pipeline; see `quorate.training.splitting.divided_training`.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from quorate.core.prng import Rand
 from quorate.core.settings import BufferSettings, TrainingSettings
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
-from quorate.training.activations import Activations, activation_tensors
-from quorate.training.divided_training import META, DividedTraining
 from quorate.training.gradient import apply, describe_exception
+from quorate.training.splitting.activations import Activations, activation_tensors
+from quorate.training.splitting.divided_training import META, DividedTraining
 
 
 def trained_units(task: Task) -> DividedTraining:
