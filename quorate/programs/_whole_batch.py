@@ -1,6 +1,6 @@
 """Loss normalisers across all workers' batches, so that the average gradient equals that of all their samples.
 
-This matters for losses whose normaliser is not the number of samples; see `quorate.training.loss_weights`. If the
+This matters for losses whose normaliser is not the number of samples; see `quorate.training.losses.loss_weights`. If the
 targets are in memory and determine the normaliser, each worker counts all batches itself. Otherwise the workers gather
 their counts, one for each term of the loss, before they compute the gradient.
 """
@@ -18,7 +18,7 @@ from quorate.core.node import Node
 from quorate.exchange.aggregators import required_visibility
 from quorate.exchange.exchange import Exchange
 from quorate.training.gradient import Batch
-from quorate.training.loss_weights import combine_counts
+from quorate.training.losses.loss_weights import combine_counts
 from quorate.training.training import Training
 
 _FORWARD = 1 / 3  # of the time of a gradient

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from quorate.tasks import logits
-from quorate.training.loss_calls import LossCall, LossCalls
+from quorate.training.losses.loss_calls import LossCall, LossCalls
 
 OF_CLASSES = (functional.cross_entropy, functional.nll_loss, functional.multi_margin_loss, functional.kl_div)
 """Torch's multi-class losses, which take one score per class."""

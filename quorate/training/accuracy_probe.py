@@ -23,7 +23,7 @@ from quorate.tasks.data import to_device
 from quorate.training.accuracy import OF_CLASSES, THRESHOLDS, Accuracy, find_counted_terms, select_class_calls
 from quorate.training.gradient import Objective, apply
 from quorate.training.joined_outputs import on_cpu
-from quorate.training.loss_calls import LossCall, LossCalls
+from quorate.training.losses.loss_calls import LossCall, LossCalls
 
 _PROBED = 4  # samples to which the model is applied
 _READ = 256  # samples whose targets are read, if they are not in memory

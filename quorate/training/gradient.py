@@ -28,12 +28,13 @@ from quorate.core.settings import TrainingSettings
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
-from quorate.training import call_mode, frozen_state, reductions
+from quorate.training import call_mode, frozen_state
 from quorate.training.backward import Backward
 from quorate.training.call_mode import find_tensors
 from quorate.training.distance_correlation import DistanceCorrelationLoss
 from quorate.training.frozen_state import FrozenSamples, UndoneWrites, frozen_parameters
-from quorate.training.loss_weights import LossWeights, Normalizers, Observer, Weighting, combine_counts
+from quorate.training.losses import reductions
+from quorate.training.losses.loss_weights import LossWeights, Normalizers, Observer, Weighting, combine_counts
 from quorate.training.model_size import SMALLER, limit_parameters
 
 if TYPE_CHECKING:

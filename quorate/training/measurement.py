@@ -22,7 +22,7 @@ from quorate.training.accuracy import Accuracy
 from quorate.training.evaluation import fits_in_memory
 from quorate.training.gradient import describe_exception
 from quorate.training.joined_outputs import concatenate_outputs, output_bytes, take_rows
-from quorate.training.loss_calls import LossCalls
+from quorate.training.losses.loss_calls import LossCalls
 
 LOSS = "test_loss"
 """The key of the loss among the metrics."""

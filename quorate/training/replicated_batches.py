@@ -21,7 +21,7 @@ from quorate.tasks import Data
 from quorate.tasks.partitions.iid import iid
 from quorate.training.data_shards import DataShards
 from quorate.training.gradient import Batch, Gradient
-from quorate.training.loss_weights import Normalizers
+from quorate.training.losses.loss_weights import Normalizers
 
 
 class ReplicatedBatches:

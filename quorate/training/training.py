@@ -35,7 +35,7 @@ from quorate.training.gradient import (
     describe_exception,
     smallest_batch,
 )
-from quorate.training.loss_weights import LossWeights, Normalizers, combine_counts
+from quorate.training.losses.loss_weights import LossWeights, Normalizers, combine_counts
 from quorate.training.measurement import LOSS, measure_pieces, measure_whole
 from quorate.training.modes import note_evaluation_mode
 from quorate.training.replicated_batches import ReplicatedBatches

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from quorate.core.normalizer import IGNORED, argument_names, resolve_reduction
 from quorate.training.call_mode import CallMode
-from quorate.training.reductions import DIVISIONS, MEANS, OF_CLASSES, attached_zero
+from quorate.training.losses.reductions import DIVISIONS, MEANS, OF_CLASSES, attached_zero
 
 
 class ExampleLoss(CallMode):

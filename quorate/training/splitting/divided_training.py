@@ -26,7 +26,7 @@ from quorate.training.call_mode import find_tensors
 from quorate.training.frozen_state import UndoneWrites, frozen_parameters
 from quorate.training.gradient import Batch, Objective, apply, build_model, describe_exception, report_failure
 from quorate.training.initial_weights import load_weights
-from quorate.training.loss_weights import LossWeights, Observer, combine_counts
+from quorate.training.losses.loss_weights import LossWeights, Observer, combine_counts
 from quorate.training.multiplications import multiplications
 from quorate.training.saved_activations import saved_bytes
 from quorate.training.splitting.activations import Activations, map_activations

@@ -30,7 +30,7 @@ from quorate.training.gradient import (
     require_finite,
     require_scalar,
 )
-from quorate.training.loss_weights import Weighting
+from quorate.training.losses.loss_weights import Weighting
 from quorate.training.splitting.activations import Activations, differentiable, map_activations
 
 Call = tuple[nn.Module | nn.Parameter, GradientEdge]

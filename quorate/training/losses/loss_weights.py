@@ -27,8 +27,8 @@ from quorate.core.errors import QuorateWarning
 from quorate.core.prng import Rand
 from quorate.tasks import Data
 from quorate.training.call_mode import find_tensors
-from quorate.training.loss_terms import Term, Trial, known_terms, observed_terms
-from quorate.training.reductions import Reduction, ReductionMode, attached_zero
+from quorate.training.losses.loss_terms import Term, Trial, known_terms, observed_terms
+from quorate.training.losses.reductions import Reduction, ReductionMode, attached_zero
 
 _TRIALS = ((0.0, 0.5), (0.25, 0.75, 0.999))  # places in the data of the samples of the two trial batches
 _ATTEMPTS, _SHIFT = 8, 0.382  # for each of them, and the distance between their places

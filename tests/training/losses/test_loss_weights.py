@@ -13,9 +13,9 @@ from quorate.runs.loss_notes import describe_loss
 from quorate.runs.recipe.given import build_recipe
 from quorate.tasks import Data, Task, own_loss
 from quorate.tasks.partitions.iid import iid
-from quorate.training import loss_weights
 from quorate.training.batched_gradients import compute_vectorised
 from quorate.training.gradient import Batch, TaskError
+from quorate.training.losses import loss_weights
 from quorate.training.splitting.divided_training import DividedTraining
 from tests.conformance.training import losses
 from tests.tiny import training

@@ -21,7 +21,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from quorate.core.normalizer import IGNORED, compute_normalizer, count_terms, resolve_reduction, unwrap_loss
 from quorate.training.call_mode import find_tensors
-from quorate.training.reductions import OF_CLASSES, SUMS, Reduction, ReductionMode, Site
+from quorate.training.losses.reductions import OF_CLASSES, SUMS, Reduction, ReductionMode, Site
 
 _COUNTING = SUMS | {torch.count_nonzero, Tensor.count_nonzero}
 _TO_NUMBERS = frozenset([Tensor.item, Tensor.__int__, Tensor.__float__, Tensor.tolist])
