@@ -24,9 +24,9 @@ from quorate.core.normalizer import compute_normalizer
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, own_loss
 from quorate.tasks.data.validation import choose_table_rows
-from quorate.training.evaluation import compute_output, outputs_on
 from quorate.training.gradient import TaskError
-from quorate.training.measurement import LOSS, measure_pieces
+from quorate.training.metrics.evaluation import compute_output, outputs_on
+from quorate.training.metrics.measurement import LOSS, measure_pieces
 from quorate.training.training import Training
 
 How = Literal["held out", "keys", "labels", "all"]

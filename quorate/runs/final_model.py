@@ -34,9 +34,9 @@ from quorate.runs.recipe.builders import VALIDATION
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task, class_dimension, logits
 from quorate.tasks.data.absent import without_data
-from quorate.training.evaluation import MOST_SAMPLES, outputs_on, samples_at_once
 from quorate.training.gradient import Objective
-from quorate.training.measurement import LOSS, measure_pieces
+from quorate.training.metrics.evaluation import MOST_SAMPLES, outputs_on, samples_at_once
+from quorate.training.metrics.measurement import LOSS, measure_pieces
 from quorate.training.training import Training
 from quorate.training.unfreezing import first_steps
 

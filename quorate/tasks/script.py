@@ -117,7 +117,7 @@ def script(
     )
     function, _ = unwrap_loss(of_batch) or (None, None)
     if measures.get("accuracy") is not accuracy or function not in map(_LOSSES.get, _OF_NUMBERS):
-        return task  # see `quorate.training.accuracy_probe`
+        return task  # see `quorate.training.metrics.accuracy_probe`
     others = {name: each for name, each in measures.items() if name != "accuracy"}
     return replace(task, metrics=others, notes=[*task.notes, "accuracy is left out: the loss is a regression loss"])
 

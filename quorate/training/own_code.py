@@ -27,7 +27,7 @@ from quorate.core.trees import Tree
 from quorate.tasks import RECORDED, Data, Task
 from quorate.tasks.own_training import FIT_ARGUMENTS, OwnTrainingTask, list_arguments
 from quorate.training.gradient import Gradient, TaskError, describe_exception, require_finite
-from quorate.training.measurement import LOSS
+from quorate.training.metrics.measurement import LOSS
 from quorate.training.optimizer import Optimizer
 from quorate.training.own_state import pack_state, unpack_state
 

@@ -27,8 +27,8 @@ from quorate.tasks import Data, Task
 from quorate.tasks.models.frozen_weights import FrozenWeight
 from quorate.training.allocations import Allocations
 from quorate.training.call_mode import find_tensors
-from quorate.training.evaluation import count_held_outputs, count_samples_at_once
 from quorate.training.gradient import Objective, apply, describe_exception
+from quorate.training.metrics.evaluation import count_held_outputs, count_samples_at_once
 from quorate.training.model_size import SMALL, count_bytes
 from quorate.training.unfreezing import first_steps
 

@@ -21,10 +21,8 @@ from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, logits
 from quorate.tasks.partitions import Partition, keep_groups, without_seed
 from quorate.tasks.partitions.iid import iid
-from quorate.training.accuracy_probe import resolve_accuracy
 from quorate.training.data_shards import DataShards
 from quorate.training.device_gradient import DeviceGradient, move_loss
-from quorate.training.evaluation import MOST_SAMPLES, compute_output, outputs_on, samples_at_once
 from quorate.training.gradient import (
     Batch,
     Gradient,
@@ -36,7 +34,9 @@ from quorate.training.gradient import (
     smallest_batch,
 )
 from quorate.training.losses.loss_weights import LossWeights, Normalizers, combine_counts
-from quorate.training.measurement import LOSS, measure_pieces, measure_whole
+from quorate.training.metrics.accuracy_probe import resolve_accuracy
+from quorate.training.metrics.evaluation import MOST_SAMPLES, compute_output, outputs_on, samples_at_once
+from quorate.training.metrics.measurement import LOSS, measure_pieces, measure_whole
 from quorate.training.modes import note_evaluation_mode
 from quorate.training.replicated_batches import ReplicatedBatches
 from quorate.training.unfreezing import first_steps

@@ -24,8 +24,8 @@ from quorate.tasks import Task, accuracy, own_loss
 from quorate.tasks.clicks import log_loss
 from quorate.tasks.columns import measures
 from quorate.tasks.movielens import root_mean_squared_error
-from quorate.training import evaluation
-from quorate.training.measurement import measure_pieces
+from quorate.training.metrics import evaluation
+from quorate.training.metrics.measurement import measure_pieces
 from tests.tiny import randn, training
 
 N = 60

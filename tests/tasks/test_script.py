@@ -8,7 +8,7 @@ import torch
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import accuracy
 from quorate.tasks.script import script
-from quorate.training.accuracy import Accuracy
+from quorate.training.metrics.accuracy import Accuracy
 from tests.tiny import training
 
 SCRIPT = """

@@ -16,7 +16,7 @@ from quorate.core.prng import Rand
 from quorate.statistics import Disclosure, Site
 from quorate.tasks import Data, logits
 from quorate.tasks.records import Floats, Records, Schema, TaskRecords, Variable
-from quorate.training.evaluation import compute_output, outputs_on
+from quorate.training.metrics.evaluation import compute_output, outputs_on
 from quorate.training.training import Training
 
 if TYPE_CHECKING:

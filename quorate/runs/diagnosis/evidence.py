@@ -17,7 +17,7 @@ from quorate.runs.diagnosis.tested import Tested
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import logits
 from quorate.tasks.data.rows import UnequalShapes
-from quorate.training.evaluation import compute_output
+from quorate.training.metrics.evaluation import compute_output
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 

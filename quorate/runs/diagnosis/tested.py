@@ -14,8 +14,8 @@ from torch.nn import functional
 from quorate.core.normalizer import IGNORED, unwrap_loss
 from quorate.tasks import Data, accuracy, class_dimension, logits
 from quorate.tasks.data.samples import subset
-from quorate.training.accuracy import Accuracy
-from quorate.training.evaluation import compute_output
+from quorate.training.metrics.accuracy import Accuracy
+from quorate.training.metrics.evaluation import compute_output
 from quorate.training.training import Training
 
 _MOST = 500

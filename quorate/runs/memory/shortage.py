@@ -17,7 +17,7 @@ from quorate.runs.memory import estimates
 from quorate.runs.memory.estimates import Estimate, MemoryForecast
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.call_mode import find_tensors
-from quorate.training.evaluation import MOST_SAMPLES
+from quorate.training.metrics.evaluation import MOST_SAMPLES
 from quorate.training.model_size import count_weights
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training

@@ -13,9 +13,9 @@ from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.tasks import Data, Task, accuracy, logits, own_loss
-from quorate.training import evaluation
 from quorate.training.gradient import Objective
-from quorate.training.joined_outputs import concatenate_outputs, on_cpu
+from quorate.training.metrics import evaluation
+from quorate.training.metrics.joined_outputs import concatenate_outputs, on_cpu
 from quorate.training.optimizer import Optimizer
 from tests.tiny import train, training
 

@@ -18,11 +18,11 @@ from torch import Tensor
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.normalizer import IGNORED, compute_normalizer, is_sum, unwrap_loss
 from quorate.tasks import Data, accuracy, accuracy_of_probabilities, count_correct, own_loss
-from quorate.training.accuracy import Accuracy
-from quorate.training.evaluation import fits_in_memory
 from quorate.training.gradient import describe_exception
-from quorate.training.joined_outputs import concatenate_outputs, output_bytes, take_rows
 from quorate.training.losses.loss_calls import LossCalls
+from quorate.training.metrics.accuracy import Accuracy
+from quorate.training.metrics.evaluation import fits_in_memory
+from quorate.training.metrics.joined_outputs import concatenate_outputs, output_bytes, take_rows
 
 LOSS = "test_loss"
 """The key of the loss among the metrics."""

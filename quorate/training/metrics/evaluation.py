@@ -15,8 +15,8 @@ from quorate.core.prng import Rand
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data import to_device
 from quorate.training.gradient import Objective, TaskError, apply, describe_exception
-from quorate.training.joined_outputs import concatenate_outputs, on_cpu, output_bytes, output_shapes
 from quorate.training.losses.loss_calls import LossCalls
+from quorate.training.metrics.joined_outputs import concatenate_outputs, on_cpu, output_bytes, output_shapes
 
 MOST_SAMPLES = 2_000
 """The maximum number of samples in an evaluation batch."""

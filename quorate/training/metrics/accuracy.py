@@ -1,4 +1,4 @@
-"""Accuracy for every form of outputs and labels; `quorate.training.accuracy_probe` finds the form of a task."""
+"""Accuracy for every form of outputs and labels; `quorate.training.metrics.accuracy_probe` finds the form of a task."""
 
 from __future__ import annotations
 

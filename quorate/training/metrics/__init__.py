@@ -1,0 +1,1 @@
+"""Evaluation of a model: its loss, its accuracy and the user's metrics."""
