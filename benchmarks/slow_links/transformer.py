@@ -44,7 +44,7 @@ from quorate.engines import NullRecorder
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
 from quorate.exchange.exchange import Exchange
-from quorate.programs._ways import CHOICE, Way
+from quorate.programs._auto.ways import CHOICE, Way
 from quorate.programs.auto import auto
 from quorate.tasks import Data
 from quorate.tasks.language_model import language_model

@@ -12,7 +12,7 @@ from quorate.core.trees import Tree, branch
 from quorate.engines import NullRecorder
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.exchange import Exchange
-from quorate.programs._ways import CHOICE, Way
+from quorate.programs._auto.ways import CHOICE, Way
 from quorate.runs.recorder import committed_parameters
 from quorate.runs.returned_model import model_at_step
 from quorate.training.training import Training

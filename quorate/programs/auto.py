@@ -30,12 +30,12 @@ from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, find_ending, with_ending, with_plan
-from quorate.programs._choice import Choice, Chooser
-from quorate.programs._handover import GroupTraining, HandoverNode, OwnDataTraining
+from quorate.programs._auto.choice import Choice, Chooser
+from quorate.programs._auto.handover import GroupTraining, HandoverNode, OwnDataTraining
+from quorate.programs._auto.timings import Timings
+from quorate.programs._auto.ways import CHOICE as CHOICE
+from quorate.programs._auto.ways import Way
 from quorate.programs._load_balancing import LOAD, initial_load_state
-from quorate.programs._timings import Timings
-from quorate.programs._ways import CHOICE as CHOICE
-from quorate.programs._ways import Way
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.lr_schedules import LearningRate

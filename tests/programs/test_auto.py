@@ -13,9 +13,9 @@ from quorate.engines.simulator.simulator import Simulator
 from quorate.engines.trace import Trace
 from quorate.exchange.aggregators.median import median
 from quorate.exchange.exchange import Exchange
-from quorate.programs._handover import HandoverNode
-from quorate.programs._timings import Forecaster, Timings
-from quorate.programs._ways import DIFFERENT_DATA, Way
+from quorate.programs._auto.handover import HandoverNode
+from quorate.programs._auto.timings import Forecaster, Timings
+from quorate.programs._auto.ways import DIFFERENT_DATA, Way
 from quorate.programs.auto import CHOICE, auto
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
@@ -171,7 +171,7 @@ def test_on_skewed_data_the_result_is_that_of_synchronous_sgd_and_the_reason_is_
 @pytest.mark.parametrize("period", [4, 1])
 def test_local_steps_are_tried_on_similar_data_and_given_up_if_they_are_unstable(monkeypatch, period):
     if period == 1:  # a training that is really unstable would differ from machine to machine
-        monkeypatch.setattr("quorate.programs._drift._MAX_GROWTH", 0.5)
+        monkeypatch.setattr("quorate.programs._auto.drift._MAX_GROWTH", 0.5)
     settings = {"made": on_digits(by_size, 3), "optimizer": Optimizer("sgd", {"lr": 0.05}), "batch": 8}
     _, _, ways = run(cluster(1e7, 20e-3, [1e-4] * 3), 40, **settings)
     assert ways[0].period == 1

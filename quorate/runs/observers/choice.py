@@ -11,7 +11,7 @@ from typing import Any
 
 from quorate.core.trees import Tree, branch
 from quorate.engines import Recorder
-from quorate.programs._ways import CHOICE, Way
+from quorate.programs._auto.ways import CHOICE, Way
 from quorate.runs import run_folder
 
 

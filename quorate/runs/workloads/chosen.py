@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 from quorate.core.trees import Tree, branch
 from quorate.engines import NullRecorder
-from quorate.programs._ways import CHOICE, Way
+from quorate.programs._auto.ways import CHOICE, Way
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.recipe.recipe_tables import cluster_table, codec_tables, minimal_tables, with_program
 from quorate.runs.recipe.slow_machines import cluster_without

@@ -15,10 +15,9 @@ import torch
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.exchange import Exchange
-from quorate.programs._drift import Drift, Limits, longest_period, needed_boost
-from quorate.programs._handover import HandoverNode
-from quorate.programs._load_balancing import LOAD, split_by_speed
-from quorate.programs._timings import (
+from quorate.programs._auto.drift import Drift, Limits, longest_period, needed_boost
+from quorate.programs._auto.handover import HandoverNode
+from quorate.programs._auto.timings import (
     Forecaster,
     Timings,
     find_slow_links,
@@ -27,7 +26,8 @@ from quorate.programs._timings import (
     measure_links,
     measure_speeds,
 )
-from quorate.programs._ways import CAUTION, COMPRESSION_ERROR, LOW_RANK, PERIODS, Way
+from quorate.programs._auto.ways import CAUTION, COMPRESSION_ERROR, LOW_RANK, PERIODS, Way
+from quorate.programs._load_balancing import LOAD, split_by_speed
 from quorate.training.training import Training
 
 _FEWEST, _SECONDS = 32, 10.0  # the steps, and the approximate time, after which steps are compared with the forecast

@@ -26,7 +26,7 @@ from torch import Tensor
 from quorate.core.node import Node
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, leaf
-from quorate.programs._ways import (
+from quorate.programs._auto.ways import (
     CAUTION,
     COMPRESSION_ERROR,
     DIFFERENT_DATA,

@@ -21,8 +21,8 @@ from quorate.core.trees import Tree, leaf
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
+from quorate.programs._auto.ways import Options, Way, candidate_exchanges
 from quorate.programs._load_balancing import split_by_speed
-from quorate.programs._ways import Options, Way, candidate_exchanges
 from quorate.training.training import Training
 
 _SLOW = 2.0  # seconds from which on an exchange is not timed

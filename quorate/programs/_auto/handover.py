@@ -11,9 +11,9 @@ from torch import Tensor
 
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, flatten, leaf, leaves, nest
-from quorate.programs._drift import DriftMonitor
+from quorate.programs._auto.drift import DriftMonitor
+from quorate.programs._auto.ways import CHOICE, LOW_RANK, Way
 from quorate.programs._load_balancing import LOAD, weights_at
-from quorate.programs._ways import CHOICE, LOW_RANK, Way
 from quorate.training.gradient import Batch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.optimizer import Optimizer

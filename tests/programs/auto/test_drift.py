@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from quorate.engines.simulator.simulator import Simulator
-from quorate.programs._drift import Drift, DriftMonitor, Limits
-from quorate.programs._ways import Way
+from quorate.programs._auto.drift import Drift, DriftMonitor, Limits
+from quorate.programs._auto.ways import Way
 
 D, WORKERS = 1000, 3
 
