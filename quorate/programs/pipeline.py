@@ -32,9 +32,9 @@ from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs import PlainStepSetup, Plan, with_plan
-from quorate.programs._activation_channel import ActivationChannel
 from quorate.programs._part_passes import GroupPasses, PartPasses
 from quorate.programs._pipeline_step import StageWorker
+from quorate.programs._split.activation_channel import ActivationChannel
 from quorate.programs._whole_batch import WholeBatch
 from quorate.programs.cuts import Cut
 from quorate.programs.cuts._checks import run_and_validate_cut as checked_cut

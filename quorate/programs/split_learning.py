@@ -31,8 +31,8 @@ from quorate.core.node import Departed, Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.programs import PlainStepSetup, Plan, with_model_check, with_plan
-from quorate.programs._activation_channel import ActivationChannel, require_activations_only
-from quorate.programs._split_batch import SplitBatch
+from quorate.programs._split.activation_channel import ActivationChannel, require_activations_only
+from quorate.programs._split.split_batch import SplitBatch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from quorate.core.node import Node
 from quorate.core.prng import Rand
-from quorate.programs._activation_channel import BACKWARD, FORWARD, ActivationChannel, with_noise
+from quorate.programs._split.activation_channel import BACKWARD, FORWARD, ActivationChannel, with_noise
 from quorate.tasks.vertical import TOP
 from quorate.tasks.vertical.binned import Inputs
 from quorate.training.gradient import Batch

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.node import Node
-from quorate.programs._activation_channel import BACKWARD, FORWARD, ActivationChannel, with_noise
+from quorate.programs._split.activation_channel import BACKWARD, FORWARD, ActivationChannel, with_noise
 from quorate.training.gradient import Batch
 from quorate.training.splitting.split_model import JoinedParts, ModelPart
 from quorate.training.training import Training
