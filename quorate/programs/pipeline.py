@@ -32,8 +32,8 @@ from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs import PlainStepSetup, Plan, with_plan
-from quorate.programs._part_passes import GroupPasses, PartPasses
-from quorate.programs._pipeline_step import StageWorker
+from quorate.programs._parallel.part_passes import GroupPasses, PartPasses
+from quorate.programs._parallel.pipeline_step import StageWorker
 from quorate.programs._split.activation_channel import ActivationChannel
 from quorate.programs._whole_batch import WholeBatch
 from quorate.programs.cuts import Cut

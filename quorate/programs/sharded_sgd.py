@@ -33,9 +33,9 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.collectives._halves import all_gather
 from quorate.exchange.exchange import Exchange
 from quorate.programs import PlainStepSetup, Plan, with_plan
-from quorate.programs._sharded_model import ShardedModel
-from quorate.programs._shared_gradients import average_gradient_shard, require_shareable
-from quorate.programs._shares import shard_boundaries, shard_sizes, whole_parameter_shard_sizes
+from quorate.programs._parallel.sharded_model import ShardedModel
+from quorate.programs._parallel.shared_gradients import average_gradient_shard, require_shareable
+from quorate.programs._parallel.shares import shard_boundaries, shard_sizes, whole_parameter_shard_sizes
 from quorate.programs._whole_batch import WholeBatch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant

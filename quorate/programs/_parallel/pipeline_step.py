@@ -15,7 +15,7 @@ from torch import Tensor
 
 from quorate.core.missing_gradients import mark
 from quorate.core.node import Node
-from quorate.programs._part_passes import PartPasses
+from quorate.programs._parallel.part_passes import PartPasses
 from quorate.programs._split.activation_channel import ActivationChannel
 from quorate.programs.schedules import Action, Kind
 from quorate.training.gradient import Batch

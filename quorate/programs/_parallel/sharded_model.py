@@ -19,7 +19,7 @@ from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.exchange.collectives._halves import all_gather, gather
 from quorate.exchange.exchange import Exchange
-from quorate.programs._shared_gradients import average_gradient_shard
+from quorate.programs._parallel.shared_gradients import average_gradient_shard
 from quorate.training.gradient import Batch
 from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.splitting.gathered_part import GatheredPart

@@ -1,0 +1,1 @@
+"""The steps of pipelines and of sharded models."""
