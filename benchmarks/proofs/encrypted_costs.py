@@ -31,7 +31,7 @@ from quorate.core.prng import Rand
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Request
 from quorate.federated.algorithms.fed_avg import FedAvg
-from quorate.federated.audits import Auditor
+from quorate.federated.auditing.audits import Auditor
 from quorate.federated.client import ClientTask, make_client
 from quorate.privacy.encrypted_proofs import key_holder, prover, verifier
 from quorate.privacy.encrypted_proofs.network import describe_network

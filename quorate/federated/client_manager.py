@@ -14,7 +14,7 @@ from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, NoClientsLeft, Reply, Request, Server
 from quorate.federated.algorithms import Algorithm
-from quorate.federated.audits import make_audits, make_upload_audits
+from quorate.federated.auditing.audits import make_audits, make_upload_audits
 from quorate.federated.client import Client
 from quorate.federated.participants import CONNECTIONS
 from quorate.federated.private_mean import OWN_LIMIT, Accounts

@@ -79,7 +79,7 @@ class Openings:
     """Attaches an opening to each upload of a client.
 
     Args:
-        tolerance: The recipe's audit tolerance; see `quorate.federated.audits.Auditor`.
+        tolerance: The recipe's audit tolerance; see `quorate.federated.auditing.audits.Auditor`.
         auditor: The public key of the client's auditor; None: that of the simulated one.
         task: The SHA-256 of the settings of the task that the server has announced, such as a table's columns.
     """

@@ -20,7 +20,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.trees import leaf
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, Reply, Request, Server
-from quorate.federated.audits import check_audits, planned_audits
+from quorate.federated.auditing.audits import check_audits, planned_audits
 from quorate.federated.client_manager import ClientManager, UnitTooSmall, require_averaging
 from quorate.federated.differential_privacy_checks import check_differential_privacy
 from quorate.federated.privacy_checks import check_privacy

@@ -20,7 +20,7 @@ from quorate.core.metrics import read_directions
 from quorate.core.trees import branch
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, Reply, Request, Server
-from quorate.federated.audits import check_audits, planned_audits
+from quorate.federated.auditing.audits import check_audits, planned_audits
 from quorate.federated.client_manager import ClientManager, require_averaging
 from quorate.federated.client_measures import METRIC, BestModel
 from quorate.federated.differential_privacy_checks import check_differential_privacy

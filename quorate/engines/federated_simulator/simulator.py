@@ -107,7 +107,7 @@ class FederationSimulator:
         self.backlog = Backlog()
         self._excluded: set[int] = set()
         if clients.openings is not None:
-            from quorate.federated.upload_auditor import SimulatedAuditors  # needs `cryptography`
+            from quorate.federated.auditing.upload_auditor import SimulatedAuditors  # needs `cryptography`
 
             self.auditors = SimulatedAuditors(clients)
 

@@ -48,7 +48,7 @@ from quorate.network.serialization import Blob
 from quorate.privacy.secure_aggregation import KINDS as SECURE_KINDS
 
 if TYPE_CHECKING:
-    from quorate.federated.upload_audits import Auditors
+    from quorate.federated.auditing.upload_audits import Auditors
 
 T = TypeVar("T")
 _RECONNECT_SECONDS = 2.0  # at the end of a run, for clients that have just been disconnected

@@ -21,8 +21,8 @@ from quorate.engines.grpc.auditor_client import AuditorClient, AuditorRuntime
 from quorate.engines.grpc.auditor_protocol import AuditorHello
 from quorate.engines.grpc.protocol import PROTOCOL, Hello, trim_facts
 from quorate.federated import Reply, Request
+from quorate.federated.auditing.upload_auditor import UploadAuditor
 from quorate.federated.client import make_client
-from quorate.federated.upload_auditor import UploadAuditor
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.agreement import (
     base_model_fingerprints,

@@ -10,7 +10,7 @@ from pathlib import Path
 from quorate.core.errors import RecipeError
 from quorate.core.keys import Unsealer
 from quorate.core.settings import AuditorSettings
-from quorate.federated.audits import assign_auditors
+from quorate.federated.auditing.audits import assign_auditors
 from quorate.federated.client import Client
 from quorate.privacy.secure_aggregation._vaults import load_private_key
 from quorate.runs.federation.common_task import agreed_task_settings

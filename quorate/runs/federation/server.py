@@ -26,7 +26,7 @@ from quorate.engines.grpc.server_storage import ServerStore
 from quorate.engines.grpc.servicer import grpc_server
 from quorate.engines.grpc.sessions import SessionRules
 from quorate.engines.trace import Trace
-from quorate.federated.audits import require_data
+from quorate.federated.auditing.audits import require_data
 from quorate.federated.comparison import COMPARING
 from quorate.federated.remote_evaluation import compare, send_model
 from quorate.federated.statistics.stored_answers import ANSWERS

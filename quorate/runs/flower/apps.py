@@ -28,7 +28,7 @@ from quorate.engines.grpc.client_runtime import ClientRuntime
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.engines.trace import Trace
 from quorate.federated import InMemoryReply, Request
-from quorate.federated.audits import require_data
+from quorate.federated.auditing.audits import require_data
 from quorate.federated.client import ClientTask, make_client
 from quorate.federated.remote_evaluation import compare
 from quorate.federated.statistics.catalog import trains_model

@@ -9,8 +9,8 @@ from quorate.core.prng import Rand
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Request
+from quorate.federated.auditing.gradient_audits import GradientAudits
 from quorate.federated.client import ClientTask, gradient_client
-from quorate.federated.gradient_audits import GradientAudits
 from quorate.training.optimizer import Optimizer
 from tests.tiny import classes, training
 

@@ -17,7 +17,7 @@ from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Request
 from quorate.federated.algorithms.fed_avg import FedAvg
-from quorate.federated.audits import Auditor, require_data, require_stateless
+from quorate.federated.auditing.audits import Auditor, require_data, require_stateless
 from quorate.federated.client import ClientTask
 from tests.federated.algorithms.laws import NAMES, examples
 from tests.federated.algorithms.world import Federation

@@ -17,7 +17,7 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.exchange.outlier_scores import scores_from_distances
 from quorate.federated import Reply, Request, Server
-from quorate.federated.audits import Auditor
+from quorate.federated.auditing.audits import Auditor
 from quorate.federated.client import Client
 
 _SERVER_TIME = 0.1  # share of its time in which the server recomputes later replies: clients may wait for it meanwhile

@@ -14,12 +14,12 @@ from quorate.core.log import Problem
 from quorate.core.prng import Rand, StepContext
 from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.federated import InMemoryReply
+from quorate.federated.auditing.upload_auditor import SimulatedAuditors, UploadAuditor
+from quorate.federated.auditing.upload_audits import FORGED, UploadAudits
 from quorate.federated.client import make_client
 from quorate.federated.openings import Openings, get_simulated_key
 from quorate.federated.protected_updates import NAME, OPENING
 from quorate.federated.round_log import RoundLog, excluded_clients, read_rounds
-from quorate.federated.upload_auditor import SimulatedAuditors, UploadAuditor
-from quorate.federated.upload_audits import FORGED, UploadAudits
 from quorate.privacy.secure_aggregation.key_holders import KeyHolders
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
 from quorate.runs import run as runs
@@ -34,7 +34,7 @@ SIZE, FORGER, KEY = 5, 4, "ab" * 32
 PROTOCOLS = {"key_holders": KeyHolders, "pairwise": Pairwise}
 WHOLE = {
     "workers": SIZE,
-    "task": {"name": "tests.federated.test_upload_audits:make_task"},
+    "task": {"name": "tests.federated.auditing.test_upload_audits:make_task"},
     "program": {"name": "federated", "rounds": 2, "cohort": SIZE, "batch": 4, "audits": SIZE},
     "optimizer": {"name": "sgd", "lr": 0.1},
     "privacy": {"secure_aggregation": True},

@@ -115,7 +115,7 @@ class UploadAuditor:
 
 
 class SimulatedAuditors:
-    """The auditor of all clients of a simulation; see `quorate.federated.upload_audits.Auditors`.
+    """The auditor of all clients of a simulation; see `quorate.federated.auditing.upload_audits.Auditors`.
 
     Args:
         clients: The function that the simulated clients run.

@@ -33,8 +33,8 @@ from quorate.federated.round_settings import RoundSettings
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
+    from quorate.federated.auditing.upload_audits import UploadAudits
     from quorate.federated.secure_rounds import SecureRounds
-    from quorate.federated.upload_audits import UploadAudits
 
 _AUDITABLE = tuple(f"quorate.privacy.secure_aggregation.{name}" for name in ("key_holders", "pairwise"))
 _EXACT = ("samples", "steps")  # reply values that rounding errors can't affect
@@ -153,7 +153,7 @@ def make_upload_audits(server: Server, clients: Client, share: float, secure: Se
     """
     if not share:
         return None
-    from quorate.federated.upload_audits import UploadAudits  # needs `cryptography`
+    from quorate.federated.auditing.upload_audits import UploadAudits  # needs `cryptography`
 
     training, auditors = clients.training, getattr(server, "auditors", None)
     if auditors is None:
