@@ -18,7 +18,7 @@ Files:
         `quorate.exchange.outlier_scores`.
     events.jsonl: the workers that joined and left, if any did; see `quorate.runs.elastic_coordinator`.
     rounds.jsonl: the clients of each round of a federation; see `quorate.federated.round_log`.
-    clients.json: each client's metrics at the end of a federation; see `quorate.federated.comparison`.
+    clients.json: each client's metrics at the end of a federation; see `quorate.federated.validation.comparison`.
     coefficients.csv: the terms of a regression, with estimate, standard error, 95 % interval and p-value.
     folds/: the parameters of the models that [study] has trained without a fold or a site; see
         `quorate.runs.validation.fold_files`.
@@ -130,7 +130,7 @@ def create(
         readers: what each party of a federation learns.
         encryption_library: the library of homomorphic encryption, "seal" or "openfhe", which a resumed run keeps;
             in the folder of a client, the one that it prefers.
-        comparison: a federation's model and its baselines; see `quorate.federated.comparison.summary`.
+        comparison: a federation's model and its baselines; see `quorate.federated.validation.comparison.summary`.
         evaluation: a federation's pooled metrics with intervals; see `quorate.runs.federation.study.record_study`.
         excluded: the numbers of the clients that were excluded for a forgery, in a federation that checks its clients.
         regression: a regression's coefficients and metrics; see
@@ -583,7 +583,7 @@ def build_result(
             the test metrics optimistic.
         costs: the costs per worker and server; see `quorate.runs.machine_costs.machine_costs`.
         energy: the energy of the whole run; see `quorate.runs.energy.Energy`.
-        comparison: a federation's comparison with its baselines; see `quorate.federated.comparison.summary`.
+        comparison: a federation's comparison with its baselines; see `quorate.federated.validation.comparison.summary`.
         evaluation: a federation's pooled metrics; see `quorate.runs.federation.study.record_study`.
         excluded: the numbers of the clients that were excluded for a forgery, in a federation that checks its clients;
             `rounds.jsonl` says when and why.

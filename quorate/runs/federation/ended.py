@@ -7,7 +7,7 @@ from typing import Any
 
 from quorate.core.jsonl import read_lines
 from quorate.engines.grpc.control_plane import Status
-from quorate.federated.comparison import participation_counts
+from quorate.federated.validation.comparison import participation_counts
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder

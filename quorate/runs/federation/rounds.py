@@ -19,8 +19,8 @@ from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.federated.client import Client, make_client
 from quorate.federated.client_measures import METRIC
-from quorate.federated.comparison import comparison_metrics
 from quorate.federated.round_log import RoundLog, excluded_clients
+from quorate.federated.validation.comparison import comparison_metrics
 from quorate.runs import run_folder
 from quorate.runs.open_run import OpenRun, Program, Records
 from quorate.runs.privacy_ledger import epsilons, record_end, with_budget

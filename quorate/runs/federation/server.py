@@ -27,9 +27,9 @@ from quorate.engines.grpc.servicer import grpc_server
 from quorate.engines.grpc.sessions import SessionRules
 from quorate.engines.trace import Trace
 from quorate.federated.auditing.audits import require_data
-from quorate.federated.comparison import COMPARING
-from quorate.federated.remote_evaluation import compare, send_model
 from quorate.federated.statistics.stored_answers import ANSWERS
+from quorate.federated.validation.comparison import COMPARING
+from quorate.federated.validation.remote_evaluation import compare, send_model
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder, workloads

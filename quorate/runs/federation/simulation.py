@@ -18,8 +18,8 @@ from quorate.engines.simulator.event_loop import collecting_less_garbage
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.federated.client import Client
-from quorate.federated.comparison import COMPARING, FOLDER, Comparison
 from quorate.federated.local import Train
+from quorate.federated.validation.comparison import COMPARING, FOLDER, Comparison
 from quorate.runs import run_folder
 from quorate.runs.federation.personal_models import save_personal_models
 from quorate.runs.federation.rounds import open_round_records

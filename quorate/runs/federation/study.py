@@ -15,10 +15,10 @@ from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Server
 from quorate.federated.client import Client
-from quorate.federated.comparison import sample_clients
 from quorate.federated.round_log import read_rounds
 from quorate.federated.statistics.messages import Sums
 from quorate.federated.statistics.rounds import StatisticsRounds
+from quorate.federated.validation.comparison import sample_clients
 from quorate.runs import run_folder
 from quorate.runs.federation.site_names import name_local_sites
 from quorate.runs.recipe.recipe import Recipe

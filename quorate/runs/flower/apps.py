@@ -30,8 +30,8 @@ from quorate.engines.trace import Trace
 from quorate.federated import InMemoryReply, Request
 from quorate.federated.auditing.audits import require_data
 from quorate.federated.client import ClientTask, make_client
-from quorate.federated.remote_evaluation import compare
 from quorate.federated.statistics.catalog import trains_model
+from quorate.federated.validation.remote_evaluation import compare
 from quorate.runs import run_folder
 from quorate.runs.federation.agreement import base_model_fingerprints, require_common_scale
 from quorate.runs.federation.client import load_client_secrets

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from quorate.federated import Server
-from quorate.federated.fold_server import FoldServer
 from quorate.federated.folds import Fold, list_designs
 from quorate.federated.round_log import read_rounds
 from quorate.federated.round_settings import least_samples
+from quorate.federated.validation.fold_server import FoldServer
 from quorate.runs.open_run import OpenRun, build_program
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.validation.checks import find_lack_of_sites

@@ -108,9 +108,9 @@ class Federated(Replicated):
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
         """Return lines on how the model compares with clients that train alone, and on excluded clients."""
-        from quorate.federated.comparison import summary_lines
         from quorate.federated.encrypted_proofs import FORGED
         from quorate.federated.round_log import excluded_clients
+        from quorate.federated.validation.comparison import summary_lines
 
         lines = [] if facts.get("comparison") is None else summary_lines(facts["comparison"])
         if facts.get("evaluation") is not None:

@@ -23,10 +23,10 @@ from quorate.federated.client import Client, ClientTask
 from quorate.federated.evaluation import ClientTestData
 from quorate.federated.protected_updates import NAME as PROTECTED
 from quorate.federated.protected_updates import OPENING
-from quorate.federated.remote_evaluation import WITHHELD
 from quorate.federated.statistics import MASKS, is_query
 from quorate.federated.statistics.messages import CLEAR, MASKED, OWN, REASONS, SITES, Reason, hash_query
 from quorate.federated.statistics.site import withhold
+from quorate.federated.validation.remote_evaluation import WITHHELD
 from quorate.privacy.differential.ledger import Charge
 from quorate.privacy.secure_aggregation import KINDS, Refused
 from quorate.runs.federation.common_task import is_counting

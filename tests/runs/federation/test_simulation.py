@@ -7,8 +7,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from quorate.core import checkpoint
 from quorate.core.errors import RecipeError
-from quorate.federated import comparison
 from quorate.federated.baselines import train_centrally
+from quorate.federated.validation import comparison
 from quorate.runs import run as runs
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import load

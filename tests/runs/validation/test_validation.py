@@ -14,8 +14,8 @@ import torch
 from quorate.core.errors import RecipeError, Stopped
 from quorate.federated import InMemoryReply
 from quorate.federated.client import Client
-from quorate.federated.fold_server import FoldServer
 from quorate.federated.folds import Fold, FoldRows
+from quorate.federated.validation.fold_server import FoldServer
 from quorate.runs import run_folder
 from quorate.runs.forecast import summary
 from quorate.runs.recipe.recipe import resolve

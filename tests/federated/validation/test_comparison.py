@@ -11,7 +11,8 @@ from quorate.core.settings import ComparisonSettings
 from quorate.federated import Request
 from quorate.federated.algorithms.local_only import LocalOnly
 from quorate.federated.client import ClientTask
-from quorate.federated.comparison import (
+from quorate.federated.round_log import RoundLog
+from quorate.federated.validation.comparison import (
     FOLDER,
     ClientMeasurements,
     Comparison,
@@ -21,7 +22,6 @@ from quorate.federated.comparison import (
     summary,
     summary_lines,
 )
-from quorate.federated.round_log import RoundLog
 from tests.federated.homes import clients, training
 from tests.tiny import randn
 
@@ -137,7 +137,7 @@ def test_an_interrupted_comparison_has_the_same_result(tmp_path, after, left, mo
     """Two times for each of two pairs of clients are two pieces that are kept; then there are two of pooled data."""
     made, calls = training(), 0
     home = clients(made)
-    monkeypatch.setattr("quorate.federated.comparison.AT_ONCE", 2)
+    monkeypatch.setattr("quorate.federated.validation.comparison.AT_ONCE", 2)
 
     def train(works):
         nonlocal calls

@@ -9,11 +9,11 @@ from quorate.core.cluster import Cluster
 from quorate.core.settings import ComparisonSettings
 from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.federated import ClientFailure, InMemoryReply
-from quorate.federated.comparison import Comparison
-from quorate.federated.remote_evaluation import POOLED, compare
 from quorate.federated.round_log import RoundLog
+from quorate.federated.validation.comparison import Comparison
+from quorate.federated.validation.remote_evaluation import POOLED, compare
 from tests.federated.homes import clients, training
-from tests.federated.test_comparison import nothing, write_rounds
+from tests.federated.validation.test_comparison import nothing, write_rounds
 
 
 class Scripted:

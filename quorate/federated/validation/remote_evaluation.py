@@ -16,8 +16,15 @@ from quorate.core.files import write_json
 from quorate.core.settings import ComparisonSettings
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.client import Client
-from quorate.federated.comparison import FILE, ClientMeasurements, Values, participation_counts, sample_clients, summary
 from quorate.federated.round_log import read_rounds
+from quorate.federated.validation.comparison import (
+    FILE,
+    ClientMeasurements,
+    Values,
+    participation_counts,
+    sample_clients,
+    summary,
+)
 
 _NAMES = ("loss", "accuracy")
 WITHHELD = "withheld"

@@ -1,0 +1,1 @@
+"""Evaluation of a federation's model on the clients' data."""
