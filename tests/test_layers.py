@@ -295,7 +295,7 @@ FEATURES = (
     ),
     *("engines.elastic", "engines.federated_simulator", "engines.flower", "engines.grpc"),
     "engines.simulator.membership_epochs",
-    *("runs.divided_resizing", "runs.elastic_coordinator", "runs.elastic_simulation", "runs.elastic_worker"),
+    *("runs.resuming.divided_resizing", "runs.elastic_coordinator", "runs.elastic_simulation", "runs.elastic_worker"),
     *("runs.federation", "runs.flower", "runs.layer_division", "runs.model_parts", "runs.pipelines"),
     *("runs.privacy_ledger", "runs.proofs", "runs.recipe.readers", "runs.recipe.untrusted_recipe"),
     *("runs.report.federation", "runs.report.rounds"),

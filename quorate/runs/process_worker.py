@@ -31,12 +31,13 @@ from quorate.engines.processes.process_group import join, torchrun_store
 from quorate.engines.processes.stop_agreement import StopAgreement
 from quorate.engines.processes.trace_gathering import collect_trace, gather_trace
 from quorate.engines.trace import Trace
-from quorate.runs import codec_selection, folder_copies, run_folder
-from quorate.runs.common_checkpoint import common_checkpoint, resize_together
+from quorate.runs import codec_selection, run_folder
 from quorate.runs.early_stopping import TrainingEnded
 from quorate.runs.energy_counters import EnergyCounters
 from quorate.runs.open_run import Log, OpenRun, Program, build_run_exchange
 from quorate.runs.recorder import Progress, merge
+from quorate.runs.resuming import folder_copies
+from quorate.runs.resuming.common_checkpoint import common_checkpoint, resize_together
 from quorate.runs.returned_model import collective_model_at_step
 from quorate.runs.stop_checkpoint import stop_checkpoint
 from quorate.training.training import Training

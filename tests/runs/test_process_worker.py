@@ -11,10 +11,11 @@ from torch.distributed import HashStore
 from quorate.core import checkpoint
 from quorate.core.errors import DataError, RunError
 from quorate.engines import PeerError
-from quorate.runs import folder_copies, process_worker, run_folder
+from quorate.runs import process_worker, run_folder
 from quorate.runs import run as runs
 from quorate.runs.process_worker import _announce_load_failure, _peer_errors, work
 from quorate.runs.recipe.recipe import load
+from quorate.runs.resuming import folder_copies
 from tests.commands import has_checkpoint, kill, metrics, output_of, result, started, stop_at, until, write_task
 from tests.forked import as_torchrun
 

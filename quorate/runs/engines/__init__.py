@@ -192,7 +192,7 @@ class Engine:
         Raises:
             RunError: if the run can't continue with `size` ranks.
         """
-        from quorate.runs.resizing import resize
+        from quorate.runs.resuming.resizing import resize
 
         for lost in resize(where, size, self.one_process):
             log(f"changing to {size} workers discards: {lost}")

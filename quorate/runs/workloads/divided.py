@@ -8,13 +8,13 @@ from typing import Any, ClassVar, cast
 
 from quorate.core.errors import RecipeError
 from quorate.runs import model_parts
-from quorate.runs.divided_resizing import resize_divided
 from quorate.runs.energy import Energy
 from quorate.runs.layer_division import layer_division
 from quorate.runs.pipelines import is_pipeline, planning
 from quorate.runs.pipelines.summary import slowest_links, summary
 from quorate.runs.pipelines.whole_runs import forecast_pipeline_run
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.resuming.divided_resizing import resize_divided
 from quorate.runs.trace_sums import Forecast
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.replicated import Replicated

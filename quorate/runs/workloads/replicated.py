@@ -49,7 +49,7 @@ class Replicated(Workload):
 
     def resize_run(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
         """Rewrite the run's last checkpoint for `size` workers."""
-        from quorate.runs.resizing import resize_replicated
+        from quorate.runs.resuming.resizing import resize_replicated
 
         return resize_replicated(where, recipe, size, one_process)
 

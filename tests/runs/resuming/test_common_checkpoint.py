@@ -7,8 +7,8 @@ from torch.distributed import HashStore
 
 from quorate.core import checkpoint
 from quorate.runs import run_folder
-from quorate.runs.common_checkpoint import common_checkpoint
 from quorate.runs.recipe.recipe import load
+from quorate.runs.resuming.common_checkpoint import common_checkpoint
 from tests.commands import write_task
 
 

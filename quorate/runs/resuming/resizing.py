@@ -17,8 +17,8 @@ from quorate.core.errors import RunError
 from quorate.core.trees import Tree, branch, leaves
 from quorate.engines.trace import resize_trace_state
 from quorate.runs import run_folder, workloads
-from quorate.runs.lost_checkpoints import lost_writers, missing_checkpoints_error
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.resuming.lost_checkpoints import lost_writers, missing_checkpoints_error
 
 
 def resize(where: Path, size: int, one_process: bool | None = None) -> list[str]:

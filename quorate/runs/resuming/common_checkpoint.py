@@ -22,9 +22,9 @@ from quorate.core.files import write_atomically
 from quorate.core.trees import Tree, flatten, nest
 from quorate.engines.processes.json_gathering import gather_json
 from quorate.runs import run_folder
-from quorate.runs.lost_checkpoints import last_complete_step, lost_writers, replace_lost
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.resizing import resize
+from quorate.runs.resuming.lost_checkpoints import last_complete_step, lost_writers, replace_lost
+from quorate.runs.resuming.resizing import resize
 
 _METRICS = "metrics.jsonl"
 _MAX_BYTES = 1 << 36  # of a file or of shared state, that a rank accepts from another one

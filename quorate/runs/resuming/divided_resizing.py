@@ -21,8 +21,8 @@ from quorate.core.trees import Tree
 from quorate.engines.trace import resize_trace_state
 from quorate.programs.pipeline import divide_model
 from quorate.runs import run_folder
-from quorate.runs.lost_checkpoints import lost_writers, missing_checkpoints_error
 from quorate.runs.recipe.recipe import Recipe, resolve
+from quorate.runs.resuming.lost_checkpoints import lost_writers, missing_checkpoints_error
 from quorate.training.splitting.divided_training import DividedTraining
 
 

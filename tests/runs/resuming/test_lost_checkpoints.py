@@ -6,8 +6,8 @@ import torch
 from quorate.core import checkpoint
 from quorate.core.errors import RunError
 from quorate.engines.trace import Trace
-from quorate.runs.lost_checkpoints import lost_writers, replace_lost
 from quorate.runs.recipe.recipe import load
+from quorate.runs.resuming.lost_checkpoints import lost_writers, replace_lost
 from tests.commands import write_task
 
 
