@@ -15,8 +15,8 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import DataError, QuorateError, RecipeError
 from quorate.core.log import Problem
 from quorate.runs import workloads
+from quorate.runs.costs.energy import format_energy
 from quorate.runs.early_stopping import describe_selection
-from quorate.runs.energy import format_energy
 from quorate.runs.loss_notes import describe_loss
 from quorate.runs.memory.estimates import MemoryForecast
 from quorate.runs.memory.forecast import forecast_loaded, forecast_unbuilt

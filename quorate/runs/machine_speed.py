@@ -19,8 +19,8 @@ from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.qsgd import Qsgd
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
-from quorate.runs.energy_counters import EnergyCounters
-from quorate.runs.gpu_energy import gpu_joules
+from quorate.runs.costs.energy_counters import EnergyCounters
+from quorate.runs.costs.gpu_energy import gpu_joules
 from quorate.training.prepared import PreparedTask
 
 _SECONDS, _AT_MOST = 1.0, 10.0  # of computing; after which two gradients are enough

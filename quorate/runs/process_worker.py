@@ -32,8 +32,8 @@ from quorate.engines.processes.stop_agreement import StopAgreement
 from quorate.engines.processes.trace_gathering import collect_trace, gather_trace
 from quorate.engines.trace import Trace
 from quorate.runs import codec_selection, run_folder
+from quorate.runs.costs.energy_counters import EnergyCounters
 from quorate.runs.early_stopping import TrainingEnded
-from quorate.runs.energy_counters import EnergyCounters
 from quorate.runs.open_run import Log, OpenRun, Program, build_run_exchange
 from quorate.runs.recorder import Progress, merge
 from quorate.runs.resuming import folder_copies

@@ -39,15 +39,15 @@ from quorate.engines import NullRecorder
 from quorate.engines.trace import Trace
 from quorate.exchange import outlier_scores
 from quorate.runs import run_folder
+from quorate.runs.costs.energy import energy, is_known
+from quorate.runs.costs.machine_costs import machine_costs
 from quorate.runs.early_stopping import BestModel, TrainingEnded
-from quorate.runs.energy import energy, is_known
-from quorate.runs.machine_costs import machine_costs
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.update_histogram import Histograms
 from quorate.training.prepared import PreparedTask
 
 if TYPE_CHECKING:
-    from quorate.runs.energy_counters import EnergyCounters
+    from quorate.runs.costs.energy_counters import EnergyCounters
     from quorate.runs.initial_parameters import InitialParameters
     from quorate.runs.stop_checkpoint import StopCheckpoint
 

@@ -498,8 +498,8 @@ def finish(
         parameters: a flat tensor, or the touched rows of an embedding table.
         layout: the parameters' layout, a `Layout` or `TableLayout`.
         not_measured: metrics that could not be computed, with the reasons.
-        costs: the costs per worker and server; see `quorate.runs.machine_costs`.
-        energy: the energy of the whole run; see `quorate.runs.energy`.
+        costs: the costs per worker and server; see `quorate.runs.costs.machine_costs`.
+        energy: the energy of the whole run; see `quorate.runs.costs.energy`.
 
     Returns:
         The result, as `--json` prints it.
@@ -581,8 +581,8 @@ def build_result(
         higher_is_better: the directions that the task's metrics declare, by name, if any does.
         selected_on: with early stopping, the data on which the model was selected: "validation"; or "test", which makes
             the test metrics optimistic.
-        costs: the costs per worker and server; see `quorate.runs.machine_costs.machine_costs`.
-        energy: the energy of the whole run; see `quorate.runs.energy.Energy`.
+        costs: the costs per worker and server; see `quorate.runs.costs.machine_costs.machine_costs`.
+        energy: the energy of the whole run; see `quorate.runs.costs.energy.Energy`.
         comparison: a federation's comparison with its baselines; see `quorate.federated.validation.comparison.summary`.
         evaluation: a federation's pooled metrics; see `quorate.runs.federation.study.record_study`.
         excluded: the numbers of the clients that were excluded for a forgery, in a federation that checks its clients;

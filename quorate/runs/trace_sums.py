@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from quorate.core.errors import RecipeError
-from quorate.runs.energy import Energy, energy
+from quorate.runs.costs.energy import Energy, energy
 from quorate.runs.recipe.recipe import Recipe
 
 _SUMS = ("computing_seconds", "sent_bytes", "away_seconds")

@@ -9,10 +9,10 @@ import torch
 from quorate.exchange.codec_choice import CodecCost
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.runs import machine_speed
-from quorate.runs.energy_counters import EnergyCounters
+from quorate.runs.costs.energy_counters import EnergyCounters
 from quorate.runs.machine_speed import PowerMeter, free_memory, make_gradient_step, power, seconds_per_sample
 from quorate.runs.recipe.recipe import load
-from tests.runs.test_energy_counters import write_zone
+from tests.runs.costs.test_energy_counters import write_zone
 
 CPU = torch.device("cpu")
 

@@ -15,12 +15,12 @@ from quorate.core.prng import Rand
 from quorate.core.settings import RecordSettings
 from quorate.core.trees import flatten
 from quorate.engines.trace import Trace
-from quorate.runs.energy_counters import EnergyCounters
+from quorate.runs.costs.energy_counters import EnergyCounters
 from quorate.runs.recorder import RunRecorder, merge, metrics_path, restore_rank_state
 from quorate.tasks.digits import digits
 from quorate.tasks.partitions.iid import iid
 from quorate.training.training import Training
-from tests.runs.test_energy_counters import write_zone
+from tests.runs.costs.test_energy_counters import write_zone
 
 
 def test_losses_are_averaged_and_bytes_summed_over_workers(tmp_path):

@@ -10,7 +10,7 @@ from quorate.core import units
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError, suggestion
 from quorate.engines.trace import Trace
-from quorate.runs.energy import energy
+from quorate.runs.costs.energy import energy
 from quorate.runs.forecast import forecast_step
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training

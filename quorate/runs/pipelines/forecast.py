@@ -15,7 +15,7 @@ from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.cost_model import EqualLinks, equal_links, message_cost, processor_seconds
 from quorate.programs.schedules import Action, Kind
 from quorate.programs.schedules._step_model import StepModel, Tie
-from quorate.runs.energy import Energy, energy
+from quorate.runs.costs.energy import Energy, energy
 from quorate.runs.pipelines.division import Division, division
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.summary import collective_name

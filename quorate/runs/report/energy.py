@@ -1,4 +1,4 @@
-"""The table of the energy of runs, its price and its CO2; see `quorate.runs.energy`."""
+"""The table of the energy of runs, its price and its CO2; see `quorate.runs.costs.energy`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of what runs cost each client and the server; see `quorate.runs.machine_costs`."""
+"""The table of what runs cost each client and the server; see `quorate.runs.costs.machine_costs`."""
 
 from __future__ import annotations
 

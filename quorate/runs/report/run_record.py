@@ -73,8 +73,8 @@ class Result:
     """The result of a run, or the progress of an unfinished one; None: unknown.
 
     Args:
-        costs: the known costs per "worker" and "server", by name; see `quorate.runs.machine_costs`.
-        energy: joules, money and grams of CO2, by name, where known; see `quorate.runs.energy`.
+        costs: the known costs per "worker" and "server", by name; see `quorate.runs.costs.machine_costs`.
+        energy: joules, money and grams of CO2, by name, where known; see `quorate.runs.costs.energy`.
         energy_source: "measured" or "modelled".
         currency: the currency of the money in `energy`.
     """

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, cast
 
 from quorate.core.errors import RecipeError
 from quorate.runs import model_parts
-from quorate.runs.energy import Energy
+from quorate.runs.costs.energy import Energy
 from quorate.runs.layer_division import layer_division
 from quorate.runs.pipelines import is_pipeline, planning
 from quorate.runs.pipelines.summary import slowest_links, summary

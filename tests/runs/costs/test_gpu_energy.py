@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import torch
 
-from quorate.runs.gpu_energy import gpu_joules
+from quorate.runs.costs.gpu_energy import gpu_joules
 
 
 class Driver:

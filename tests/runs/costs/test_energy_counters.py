@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.runs import energy_counters
-from quorate.runs.energy_counters import EnergyCounters
+from quorate.runs.costs import energy_counters
+from quorate.runs.costs.energy_counters import EnergyCounters
 
 RANGE = 262_143_328_850
 

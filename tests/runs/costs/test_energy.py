@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from quorate.core.cluster import Cluster
 from quorate.runs import run as runs
 from quorate.runs import run_folder
-from quorate.runs.energy import energy, format_energy, is_known
+from quorate.runs.costs.energy import energy, format_energy, is_known
 from quorate.runs.recipe.recipe import load
 from tests.commands import write_recipe
 
