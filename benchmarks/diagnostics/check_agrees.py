@@ -27,7 +27,7 @@ from quorate.cli.commands import main as quorate
 
 _IMPORTED = [
     *("quorate.cli.inspect", "quorate.cli.runs", "quorate.runs.engines.simulator", "quorate.runs.forecast"),
-    *("quorate.runs.federation.simulation", "quorate.runs.federation.forecast", "quorate.runs.report.page"),
+    *("quorate.runs.federation.simulation", "quorate.runs.federation.checks.forecast", "quorate.runs.report.page"),
     *("sklearn.datasets", "tensorboardX", "plotly.graph_objs._figure", "plotly.graph_objs._scatter", "plotly.subplots"),
 ]
 """Modules that most commands need: once, in place of once a command."""

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.runs.federation.forecast import ShortFederations
+from quorate.runs.federation.checks.forecast import ShortFederations
 from quorate.runs.pipelines import override_tables
 from quorate.runs.recipe.recipe import load
 from quorate.runs.short_simulations import ShortSimulations

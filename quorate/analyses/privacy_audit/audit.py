@@ -23,7 +23,7 @@ from quorate.analyses.privacy_audit.limits import compute_bounds, noise_guarante
 from quorate.analyses.privacy_audit.records import Record, findings_to_records
 from quorate.analyses.privacy_audit.run_views import PEER, SPLIT, RunViews, load, record_views
 from quorate.analyses.used_files import is_unchanged, record_files
-from quorate.runs.federation.description import expected_epsilon
+from quorate.runs.federation.checks.description import expected_epsilon
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 

@@ -11,7 +11,7 @@ from typing import Any
 import tomli_w
 
 from quorate.core.errors import QuorateError
-from quorate.runs.federation.expected_privacy import expected_epsilon, strength
+from quorate.runs.federation.checks.expected_privacy import expected_epsilon, strength
 from quorate.runs.recipe.recipe import Recipe, resolve
 
 SMALL = 20

@@ -44,8 +44,9 @@ from quorate.runs.federation.agreement import (
     require_common_scale,
 )
 from quorate.runs.federation.auditor_keys import has_auditors, list_auditors
+from quorate.runs.federation.checks.description import describe_weak_settings
+from quorate.runs.federation.checks.stopping_measure import require_client_measure
 from quorate.runs.federation.common_task import agree_as_server, agreed_task_settings, is_settled, make_settled_answer
-from quorate.runs.federation.description import describe_weak_settings
 from quorate.runs.federation.encryption_handshake import describe_library
 from quorate.runs.federation.encryption_library import require_library
 from quorate.runs.federation.handshake import (
@@ -58,7 +59,6 @@ from quorate.runs.federation.handshake import (
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.federation.rounds import open_round_records
 from quorate.runs.federation.site_names import name_sites_in_errors
-from quorate.runs.federation.stopping_measure import require_client_measure
 from quorate.runs.federation.study import conduct_study, has_study, record_study
 from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.memory.shortage import warn_of_shortage

@@ -15,10 +15,11 @@ from quorate.core.errors import RecipeError
 from quorate.core.files import quote_path
 from quorate.core.torchrun import under_torchrun
 from quorate.federated.client import make_client
-from quorate.runs.federation import description, live_table
+from quorate.runs.federation import live_table
+from quorate.runs.federation.checks import description
+from quorate.runs.federation.checks.privacy_scope import check_private_training, scope_of_result
+from quorate.runs.federation.checks.stopping_measure import require_client_measure
 from quorate.runs.federation.encryption_library import identify_library, require_library
-from quorate.runs.federation.privacy_scope import check_private_training, scope_of_result
-from quorate.runs.federation.stopping_measure import require_client_measure
 from quorate.runs.progress import Write, err_console, write_line
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
@@ -88,7 +89,7 @@ class Federated(Replicated):
 
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
         """Try the model on one sample and simulate one round with real training, to raise errors early."""
-        from quorate.runs.federation.forecast import ShortFederations
+        from quorate.runs.federation.checks.forecast import ShortFederations
         from quorate.runs.federation.study import is_evaluated
 
         assert isinstance(training, Training)
@@ -143,7 +144,7 @@ class Federated(Replicated):
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         """Forecast the costs of a federated run by simulating a few rounds and extrapolating."""
-        from quorate.runs.federation.forecast import forecast_federation
+        from quorate.runs.federation.checks.forecast import forecast_federation
 
         assert isinstance(training, Training)
         return forecast_federation(recipe, size, training)

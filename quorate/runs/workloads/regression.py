@@ -12,7 +12,7 @@ from quorate.core.terminal import escape_controls
 from quorate.engines.trace import Trace
 from quorate.federated.client import make_client
 from quorate.federated.statistics.catalog import build_statistics
-from quorate.runs.federation import description
+from quorate.runs.federation.checks import description
 from quorate.runs.federation.regression_results import describe_random_sites
 from quorate.runs.progress import Write, write_line
 from quorate.runs.recipe.recipe import Recipe

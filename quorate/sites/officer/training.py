@@ -8,7 +8,7 @@ from markupsafe import Markup
 
 from quorate.core import units
 from quorate.core.files import quote_path
-from quorate.runs.federation.expected_privacy import strength
+from quorate.runs.federation.checks.expected_privacy import strength
 from quorate.sites.officer import page
 from quorate.sites.officer.page import number
 from quorate.sites.officer.processing import AUDIT, Processing

@@ -23,7 +23,7 @@ from quorate.federated.round_log import RoundLog, excluded_clients, read_rounds
 from quorate.privacy.secure_aggregation.key_holders import KeyHolders
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
 from quorate.runs import run as runs
-from quorate.runs.federation.description import describe_expected_effects, describe_federation
+from quorate.runs.federation.checks.description import describe_expected_effects, describe_federation
 from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks import Data, Task

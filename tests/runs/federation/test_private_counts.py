@@ -11,7 +11,7 @@ import pytest
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.privacy.differential.accounting import epsilon, normalize_releases
-from quorate.runs.federation.expected_privacy import describe_example_epsilon
+from quorate.runs.federation.checks.expected_privacy import describe_example_epsilon
 from quorate.runs.federation.private_counts import (
     add_count_noise,
     count_noise_std,

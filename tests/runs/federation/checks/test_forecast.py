@@ -8,7 +8,7 @@ import pytest
 
 from quorate.federated import client
 from quorate.privacy.differential.budget import BudgetSpent
-from quorate.runs.federation.forecast import forecast_federation
+from quorate.runs.federation.checks.forecast import forecast_federation
 from quorate.runs.recipe.recipe import resolve
 
 

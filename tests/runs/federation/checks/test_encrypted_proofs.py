@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import DataError, RecipeError
+from quorate.runs.federation.checks.encrypted_proofs import check_task, describe_proofs
 from quorate.runs.federation.client import partitioned_training
-from quorate.runs.federation.encrypted_proofs import check_task, describe_proofs
 from tests.federated.encrypted_proofs.federation import make_recipe
 
 pytestmark = pytest.mark.integration

@@ -9,7 +9,7 @@ import torch
 
 from quorate.privacy.differential.accounting import Release, epsilon
 from quorate.privacy.differential.ledger import Charge, Ledger
-from quorate.runs.federation.expected_privacy import (
+from quorate.runs.federation.checks.expected_privacy import (
     describe_client_epsilon,
     describe_example_epsilon,
     expected_epsilon,

@@ -11,8 +11,8 @@ from quorate.federated.private_mean import private_mean
 from quorate.federated.protected_updates import protected_updates
 from quorate.federated.round_settings import FED_AVG
 from quorate.privacy.secure_aggregation import MAX_WEIGHT
-from quorate.runs.federation.encrypted_proofs import check_task
-from quorate.runs.federation.expected_privacy import LARGEST_DELTA, updates_per_round
+from quorate.runs.federation.checks.encrypted_proofs import check_task
+from quorate.runs.federation.checks.expected_privacy import LARGEST_DELTA, updates_per_round
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.data.repeats import find_identical
 from quorate.training.training import Training

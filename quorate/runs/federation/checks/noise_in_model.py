@@ -18,7 +18,7 @@ from quorate.federated.local import plain_lr
 from quorate.federated.private_updates import batch_size_and_steps
 from quorate.privacy.differential.accounting import Release, epsilon, noise_for
 from quorate.privacy.differential.tree_noise import nodes
-from quorate.runs.federation.expected_privacy import REASONABLE, expected_releases, updates_per_round
+from quorate.runs.federation.checks.expected_privacy import REASONABLE, expected_releases, updates_per_round
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 

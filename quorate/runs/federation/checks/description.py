@@ -7,13 +7,13 @@ from quorate.core.registry import component_name
 from quorate.exchange.codecs.identity import Identity
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.round_settings import FED_AVG, least_samples
-from quorate.runs.federation.deadlines import describe_late_clients
-from quorate.runs.federation.encrypted_proofs import describe_proofs
+from quorate.runs.federation.checks.deadlines import describe_late_clients
+from quorate.runs.federation.checks.encrypted_proofs import describe_proofs
+from quorate.runs.federation.checks.expected_privacy import describe_client_epsilon, describe_example_epsilon
+from quorate.runs.federation.checks.expected_privacy import expected_epsilon as expected_epsilon
+from quorate.runs.federation.checks.noise_in_model import effects_of_noise
+from quorate.runs.federation.checks.privacy_scope import collect_privacy_warnings, describe_scope
 from quorate.runs.federation.encryption_library import describe_fallback
-from quorate.runs.federation.expected_privacy import describe_client_epsilon, describe_example_epsilon
-from quorate.runs.federation.expected_privacy import expected_epsilon as expected_epsilon
-from quorate.runs.federation.noise_in_model import effects_of_noise
-from quorate.runs.federation.privacy_scope import collect_privacy_warnings, describe_scope
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from quorate.core.log import Problem
-from quorate.runs.federation.noise_in_model import effects_of_noise
+from quorate.runs.federation.checks.noise_in_model import effects_of_noise
 from quorate.runs.recipe.recipe import resolve
 
 D = 4_810  # parameters of the task `digits`

@@ -7,8 +7,12 @@ import torch
 
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
-from quorate.runs.federation.expected_privacy import describe_client_epsilon, describe_example_epsilon
-from quorate.runs.federation.privacy_scope import check_private_training, collect_privacy_warnings, describe_scope
+from quorate.runs.federation.checks.expected_privacy import describe_client_epsilon, describe_example_epsilon
+from quorate.runs.federation.checks.privacy_scope import (
+    check_private_training,
+    collect_privacy_warnings,
+    describe_scope,
+)
 from quorate.runs.recipe.recipe import resolve
 from quorate.runs.result import summary
 from quorate.tasks import Data, Task

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from quorate.core.prng import Rand
-from quorate.runs.federation.deadlines import describe_late_clients
-from quorate.runs.federation.description import describe_expected_effects, describe_weak_settings
+from quorate.runs.federation.checks.deadlines import describe_late_clients
+from quorate.runs.federation.checks.description import describe_expected_effects, describe_weak_settings
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import parse, resolve
 from quorate.training.training import Training
