@@ -11,9 +11,9 @@ from quorate.federated.validation.comparison import participation_counts
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
-from quorate.runs.federation import relayed_server
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import Ports
+from quorate.runs.federation.relayed import relayed_server
 from quorate.runs.federation.server import notify_absent_clients
 
 _STATES = {"finished": "over", "stopped": "stopped", "failed": "failed"}

@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from quorate.network.identity.credentials import ServerIdentity
-from quorate.runs.federation import client, relayed_client, relayed_server, server
+from quorate.runs.federation import client, server
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import Ports
+from quorate.runs.federation.relayed import relayed_client, relayed_server
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 

@@ -42,7 +42,7 @@ from quorate.programs.private_prediction.client_inputs import Encoder, RefusedIn
 from quorate.programs.private_prediction.roles import CLIENT, Offer, Outcome, private_prediction
 from quorate.programs.private_prediction.two_parties import two_party_prediction
 from quorate.runs.federation.handshake import Log, log_to_stderr
-from quorate.runs.federation.rank_recorders import NoRecorder
+from quorate.runs.federation.relayed.rank_recorders import NoRecorder
 from quorate.serving.prediction_protocols import PredictionProtocol
 
 ROLES = ("the client with the inputs", "the first server", "the second server", "the model's owner")

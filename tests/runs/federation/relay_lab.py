@@ -14,9 +14,9 @@ import pytest
 
 from quorate.engines.grpc.relay.server import RelayServer
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
-from quorate.runs.federation import ranks
-from quorate.runs.federation.relayed_client import run_rank
-from quorate.runs.federation.relayed_server import run_server
+from quorate.runs.federation.relayed import ranks
+from quorate.runs.federation.relayed.relayed_client import run_rank
+from quorate.runs.federation.relayed.relayed_server import run_server
 from quorate.runs.recipe.recipe import Recipe
 
 _BUILDING = threading.Lock()

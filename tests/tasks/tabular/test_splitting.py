@@ -10,7 +10,7 @@ from quorate.core.prng import Rand
 from quorate.federated.evaluation import ClientTestData, split_samples, split_validation_samples
 from quorate.federated.statistics.records import find_test_rows
 from quorate.proofs.procedure import make_job
-from quorate.runs.federation.ranks import select_client_shard
+from quorate.runs.federation.relayed.ranks import select_client_shard
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.stratified import Splitter

@@ -8,7 +8,7 @@ import torch
 from quorate.core.errors import RunError
 from quorate.engines.grpc.relay.members import Ranks
 from quorate.runs.federation.agreement import fingerprints
-from quorate.runs.federation.ranks import assign_ranks, select_client_shard, training_of_rank
+from quorate.runs.federation.relayed.ranks import assign_ranks, select_client_shard, training_of_rank
 from quorate.runs.recipe.recipe import parse
 
 RECIPE = """

@@ -36,8 +36,8 @@ from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.home import private_home
 from quorate.runs.federation.operators import ENGINE
-from quorate.runs.federation.rank_recorders import ClientRecorder
-from quorate.runs.federation.ranks import assign_ranks, select_client_shard, training_of_rank
+from quorate.runs.federation.relayed.rank_recorders import ClientRecorder
+from quorate.runs.federation.relayed.ranks import assign_ranks, select_client_shard, training_of_rank
 from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task

@@ -37,8 +37,8 @@ from quorate.runs.federation.agreement import (
 from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
-from quorate.runs.federation.rank_recorders import NoRecorder, ServerRecorder
-from quorate.runs.federation.ranks import assign_ranks, require_registered, training_of_rank
+from quorate.runs.federation.relayed.rank_recorders import NoRecorder, ServerRecorder
+from quorate.runs.federation.relayed.ranks import assign_ranks, require_registered, training_of_rank
 from quorate.runs.federation.server import metrics_for_clients, require_same_recipe
 from quorate.runs.open_run import OpenRun, build_program
 from quorate.runs.recipe.recipe import Recipe

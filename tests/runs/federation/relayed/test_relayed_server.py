@@ -18,8 +18,8 @@ from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.network.serialization import message_specs
 from quorate.runs import final_model, run_folder
 from quorate.runs import run as runs
-from quorate.runs.federation.relayed_client import run_rank
-from quorate.runs.federation.relayed_server import notify_waiting_clients, run_server
+from quorate.runs.federation.relayed.relayed_client import run_rank
+from quorate.runs.federation.relayed.relayed_server import notify_waiting_clients, run_server
 from quorate.runs.recipe.recipe import load
 from tests.commands import metrics
 from tests.engines.federation_lab import create_identities, run

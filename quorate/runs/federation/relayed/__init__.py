@@ -1,0 +1,1 @@
+"""Programs whose ranks are the clients of a federation, with a server that relays their messages."""
