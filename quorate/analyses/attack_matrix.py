@@ -240,8 +240,8 @@ def run_cells(
 ) -> Iterator[tuple[Cell, dict[str, Any]]]:
     """Run the uncached cells in parallel, and yield every cell with its outcome as soon as that is available.
 
-    Each outcome also has the cell's labels, its `seed`, and whether it is `reused`. `quorate.analyses.cache_key` decides
-    what is reused. Runs that can't be identified or could not start are not stored.
+    Each outcome also has the cell's labels, its `seed`, and whether it is `reused`. `quorate.analyses.cache_key`
+    decides what is reused. Runs that can't be identified or could not start are not stored.
 
     Args:
         folder: the cache folder, created if missing; outcomes of finished cells are appended to its `cells.jsonl`.

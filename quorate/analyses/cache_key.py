@@ -7,8 +7,8 @@ A result is stored under a key and with a record of files. The key is a digest o
 - the loaded task: its functions, all of its data, and its model with the initial parameters and buffers;
 - Quorate's code, the versions of Python and of all installed packages, and torch's numerical settings.
 
-The record lists the user's modules and the files that the run has read; see `quorate.analyses.used_files`. A study looks
-up `CacheKey.digest`, and reuses what it finds if `is_unchanged` accepts the record:
+The record lists the user's modules and the files that the run has read; see `quorate.analyses.used_files`. A study
+looks up `CacheKey.digest`, and reuses what it finds if `is_unchanged` accepts the record:
 
     keys = compute_keys(recipes, data, "my study")
     stored = [store.lines.get(key.digest) for key in keys]  # reusable if is_unchanged(line.get("files"))

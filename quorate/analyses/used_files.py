@@ -1,8 +1,8 @@
 """Records which of the user's files a computation reads, so that its result is reused only while they are unchanged.
 
 Files are noticed by Python's audit event `open` (PEP 578). Compiled libraries open files without this event;
-`quorate.analyses.cache_key` covers them by what was loaded from them. A record also has the folders that the user's code
-lists and the environment variables that it reads, named as in `quorate.core.user_inputs`.
+`quorate.analyses.cache_key` covers them by what was loaded from them. A record also has the folders that the user's
+code lists and the environment variables that it reads, named as in `quorate.core.user_inputs`.
 """
 
 from __future__ import annotations

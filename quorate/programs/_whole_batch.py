@@ -1,8 +1,8 @@
 """Loss normalisers across all workers' batches, so that the average gradient equals that of all their samples.
 
-This matters for losses whose normaliser is not the number of samples; see `quorate.training.losses.loss_weights`. If the
-targets are in memory and determine the normaliser, each worker counts all batches itself. Otherwise the workers gather
-their counts, one for each term of the loss, before they compute the gradient.
+This matters for losses whose normaliser is not the number of samples; see `quorate.training.losses.loss_weights`. If
+the targets are in memory and determine the normaliser, each worker counts all batches itself. Otherwise the workers
+gather their counts, one for each term of the loss, before they compute the gradient.
 """
 
 from __future__ import annotations

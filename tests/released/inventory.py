@@ -56,6 +56,8 @@ def names(body: Iterable[ast.stmt]) -> Iterator[str]:
             found = [one.id for target in targets for one in ast.walk(target) if isinstance(one, ast.Name)]
         elif isinstance(each, ast.ImportFrom):
             found = [alias.asname for alias in each.names if alias.asname == alias.name]
+        elif isinstance(each, ast.If) and ast.unparse(each.test) == "__name__ == '__main__'":
+            continue
         elif isinstance(each, ast.If | ast.Try):
             yield from names(each.body)
         yield from (name for name in found if name and not name.startswith("_"))

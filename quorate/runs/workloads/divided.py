@@ -1,4 +1,4 @@
-"""A model whose layers, or their parameters, are divided among workers; see `quorate.training.splitting.divided_training`."""
+"""A model whose layers, or their parameters, are divided among workers; see `quorate.training.splitting`."""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
 Units are the layers of a model in their order: those of `quorate.tasks.units.Units`, which are built one by one, the
 modules of a `nn.Sequential`, nested ones included, those of `quorate.tasks.language.pretrained_units`, or what
-`quorate.training.splitting.model_graph` finds in another model. The whole model exists on torch's device "meta" only: it has
-shapes, but no memory.
+`quorate.training.splitting.model_graph` finds in another model. The whole model exists on torch's device "meta" only:
+it has shapes, but no memory.
 """
 
 from __future__ import annotations
