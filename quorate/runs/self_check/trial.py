@@ -15,9 +15,10 @@ from torch import Tensor, nn
 from quorate.core.layout import Layout
 from quorate.core.memory import is_large, release_freed_memory
 from quorate.runs.self_check import hidden_state
-from quorate.runs.self_check.isolation import IndependentSamples, isolate
+from quorate.runs.self_check.isolation import IndependentSamples
 from quorate.runs.self_check.steps import PlainStep, project
 from quorate.tasks import Data
+from quorate.training._trial_pass import isolate
 from quorate.training.frozen_state import UndoneWrites
 from quorate.training.gradient import Batch, Objective, TaskError, require_finite
 from quorate.training.optimizer import Optimizer
