@@ -8,6 +8,7 @@ QuorateError
     RunError                a run has stopped
         Departed            a worker has failed (`quorate.core.node`)
         Stopped             it was stopped from outside
+    Diverged                a loss or an update is not finite
 """
 
 from __future__ import annotations
@@ -81,6 +82,17 @@ class Stopped(RunError):
 
 NOT_FINITE = "lower the learning rate, and look for NaN or huge values in the data"
 """The hint for errors about non-finite losses and updates."""
+
+
+class Diverged(QuorateError):
+    """A loss or an update is NaN or infinite. An error that adds the rank or the round has this one as its cause."""
+
+    def __init__(self, problem: str, hint: str | None = NOT_FINITE) -> None:
+        super().__init__(problem, hint)
+
+
+class _RunDiverged(Diverged, RunError):
+    """An update that is not finite has stopped the run."""
 
 
 def suggest_unquoted(key: str, value: object) -> str | None:
