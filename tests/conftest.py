@@ -21,6 +21,15 @@ if not torch.cuda.is_available():
 pytest_plugins = ["tests.tiers"]
 ROOT = Path(__file__).parents[1]
 
+# Failed assertions in these support modules show their values, as those in test files do.
+pytest.register_assert_rewrite(
+    "tests.engines.local_training.local_work",
+    "tests.engines.simulator.elastic_runs",
+    "tests.programs.catalog",
+    "tests.programs.recorders",
+    "tests.runs.device_runs",
+    "tests.runs.report.page_text",
+)
 copies.install()
 copies.collect_garbage_rarely()
 settings.register_profile("quorate", deadline=None, max_examples=25, derandomize=True)  # machines are busy at times

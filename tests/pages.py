@@ -24,11 +24,11 @@ from quorate.sites.officer import report as officer
 from quorate.sites.officer import withdrawal
 from quorate.volunteers import page as volunteers_page
 from tests.analyses.experiments.made import experiment
-from tests.analyses.privacy_audit.test_report import FACTS, FOUND
+from tests.analyses.privacy_audit.sample_findings import FACTS, FOUND
 from tests.runs.report.runs import write_run
+from tests.runs.report.sample_diagnosis import FOUND as DIAGNOSIS
+from tests.runs.report.sample_federation import write_federation
 from tests.runs.report.study.studies import make_study, write_study_run
-from tests.runs.report.test_diagnosis import FOUND as DIAGNOSIS
-from tests.runs.report.test_federation import write_federation
 from tests.sites.officer.homes import REFUSED, RULES, add, site_in
 
 

@@ -18,7 +18,7 @@ from quorate.core import files
 from quorate.core.global_generators import seed_temporarily
 from quorate.sites.site.processes import Processes
 from tests.engines.federation_lab import create_identities
-from tests.runs.test_devices import FEDERATED, SYNCHRONOUS, federate, make_recipe, simulate
+from tests.runs.device_runs import FEDERATED, SYNCHRONOUS, federate, make_recipe, simulate
 
 _MISSING = {
     os: "fdatasync memfd_create sched_getaffinity sched_setaffinity posix_fadvise posix_fallocate pipe2 pidfd_open"

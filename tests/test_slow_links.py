@@ -9,7 +9,7 @@ import pytest
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import parse
 from tests.commands import RECIPES
-from tests.tasks.test_shakespeare import write
+from tests.tasks.shakespeare_file import write
 
 READY = sorted((RECIPES / "slow_links").glob("*.toml"))
 

@@ -11,7 +11,7 @@ from quorate.proofs.loop import Loop
 from quorate.proofs.verification import SegmentResult, Tolerance, Verdict
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from tests.commands import RECIPES
-from tests.proofs.test_claim import CLAIM
+from tests.proofs.sample_claim import CLAIM
 
 EXAMPLE = RECIPES.parent / "examples" / "proof.py"
 

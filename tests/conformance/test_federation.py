@@ -22,11 +22,16 @@ from quorate.tasks.columns import ByName, shared
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.table import table
 from tests.engines.federation_lab import create_identities, lab
-from tests.tasks.data_gate.test_all_tasks import SETTINGS, data  # noqa: F401
+from tests.tasks.data_gate.task_files import SETTINGS, write_task_files
 
 ALL_CASES = os.environ.get("QUORATE_ALL_CASES") == "1"
 ROWS = (400, 300)
 """Of the sites; descending, which is the order in which `natural` gives files to simulated clients."""
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory):
+    return write_task_files(tmp_path_factory.mktemp("data"))
 
 
 def mostly(value, share, others):
@@ -343,7 +348,7 @@ OWN_DATA = ["images", "language_model", "script", "text"]
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", [*OWN_DATA, *sample(sorted(TASKS.keys() - {"table", *OWN_DATA, *NOT_FEDERATED}), 3)])
-def test_a_task_gives_the_bits_of_its_simulation(tmp_path, identities, data, name):  # noqa: F811
+def test_a_task_gives_the_bits_of_its_simulation(tmp_path, identities, data, name):
     (tmp_path / "conforming_script.py").write_text(SCRIPT)
     recipe = build_recipe(tmp_path, {"name": name, **TASKS[name]})
     result, _ = federate(tmp_path, identities, recipe, data)

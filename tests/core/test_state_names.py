@@ -16,7 +16,7 @@ from quorate.core.trees import flatten, leaves, nest
 from quorate.exchange.codecs import CollectiveCodec
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.top_k import TopK
-from tests.exchange.codecs.test_laws import of_name
+from tests.exchange.codecs.laws import of_name
 from tests.tiny import mlp, randn
 
 LAYOUT = Layout.from_module(mlp())

@@ -21,7 +21,7 @@ from quorate.core.prng import Rand, StepContext
 from quorate.engines.processes.packing import type_signature
 from quorate.exchange.exchange import Exchange
 from tests.engines.processes.connected import HEADER, a_worker_and_a_forger, two_workers
-from tests.exchange.codecs.test_laws import NAMES, of_name
+from tests.exchange.codecs.laws import NAMES, of_name
 
 TAG, SOON = 9, 30.0
 LIKE = Ragged((torch.empty(100_000, device="meta"), torch.empty(400_000, dtype=torch.uint8, device="meta")))

@@ -26,33 +26,9 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.sparse_collectives import find_sparse_cost_function, is_lossy
-from tests.exchange.codecs.test_laws import NAMES, of_name
+from tests.exchange.codecs.laws import NAMES, of_name
+from tests.exchange.shifted_codec import Shifted
 from tests.tiny import randn, simulate
-
-
-@dataclass(frozen=True)
-class Shifted(Plain):
-    """Add noise that the receiver takes off again: it must know who made the message, and counts its calls."""
-
-    summable: bool = False
-
-    def wire(self, before: MessageProperties) -> MessageProperties:
-        return replace(before, summable=self.summable)
-
-    def init(self, like: Tensor) -> State:
-        return {"calls": torch.zeros(())}
-
-    def emits(self, like: Tensor) -> tuple[Tensor, ...]:
-        return (like, like.new_empty(1))
-
-    def noise(self, like: Tensor, at: StepContext) -> Tensor:
-        return torch.randn(like.shape, generator=at.own.generator(), dtype=like.dtype)
-
-    def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
-        return x + self.noise(x, at), (x.new_zeros(1),), {"calls": state["calls"] + 1}
-
-    def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
-        return head - self.noise(like, at)
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from quorate.federated.cost_model import _transfer_times, rounds_table
 from quorate.programs.fed_buff import fed_buff
 from quorate.programs.federated import federated
 from tests.commands import call
-from tests.engines.federated_simulator.test_simulator import SGD
+from tests.engines.federated_simulator.simulations import SGD
 
 
 def text_of(program, exchange=None, cluster=None):

@@ -12,7 +12,7 @@ import pytest
 from quorate.core.log import Problem
 from quorate.network import background
 from quorate.serving.tiers.batching import Batcher, BatchSettings
-from tests.network.test_http_handler import ask, endpoint, metrics
+from tests.network.http_requests import ask, endpoint, metrics
 
 
 async def fail():

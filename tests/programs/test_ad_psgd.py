@@ -15,7 +15,7 @@ from quorate.exchange.topologies.star import star
 from quorate.programs import make_plan
 from quorate.programs.ad_psgd import ad_psgd, bipartition
 from quorate.training.optimizer import Optimizer
-from tests.programs.test_laws import Memory
+from tests.programs.recorders import Memory
 from tests.tiny import FREE, classes, simulate, train, training
 
 SGD = Optimizer("sgd", {"lr": 0.1})

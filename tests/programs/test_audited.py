@@ -24,7 +24,7 @@ from quorate.federated.round_log import RoundLog, excluded_clients, read_rounds
 from quorate.programs.federated import federated
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import parse
-from tests.engines.federated_simulator.test_simulator import (
+from tests.engines.federated_simulator.simulations import (
     MADE,
     ON_AND_OFF,
     PROGRAMS,

@@ -21,8 +21,9 @@ from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
 from quorate.training.sync_periods.every import every
 from tests.commands import RECIPES, metrics, write_recipe
-from tests.programs.test_coded_sgd import SGD, StepMetrics, attacked_by
-from tests.programs.test_laws import assert_same
+from tests.programs.catalog import assert_same
+from tests.programs.coded_runs import SGD, attacked_by
+from tests.programs.recorders import StepMetrics
 from tests.tiny import simulate, train, training
 
 STEPS, TAU = 11, 3

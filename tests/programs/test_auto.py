@@ -27,7 +27,7 @@ from quorate.tasks.partitions.shards import shards
 from quorate.training.optimizer import Optimizer
 from quorate.training.own_optimizer import OwnOptimizer
 from quorate.training.training import Training
-from tests.programs.test_laws import Memory
+from tests.programs.recorders import Memory
 from tests.tiny import classes, training
 
 ADAM, LARGE = Optimizer("adam", {"lr": 0.01}), 10_000  # parameters

@@ -8,14 +8,13 @@ from math import inf
 import pytest
 import torch
 
-from quorate.attacks import Adversary, Attack, poison
+from quorate.attacks import Attack
 from quorate.attacks.constant import Constant
 from quorate.attacks.crash import Crash
 from quorate.attacks.reversed_gradient import ReversedGradient
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.messages import Ragged
-from quorate.core.prng import Rand
 from quorate.exchange.aggregators.median import median
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
@@ -35,49 +34,17 @@ from quorate.runs.recipe.summary import summary
 from quorate.training.optimizer import Optimizer
 from tests.attacks.lab import NAMES, examples
 from tests.commands import write_recipe
-from tests.programs.test_coded_sgd import StepMetrics
-from tests.programs.test_laws import assert_same
+from tests.programs.blind_vote_runs import ADAM, ONE_PER_GROUP, SGD, STEPS, WORKERS, attacked_by, run
+from tests.programs.catalog import assert_same
+from tests.programs.recorders import StepMetrics
 from tests.tiny import classes, simulate, training
 
-SGD, ADAM = Optimizer("sgd", {"lr": 0.1}), Optimizer("adam", {"lr": 0.01})
-STEPS, WORKERS = 3, 15
 SERVER = WORKERS
-ONE_PER_GROUP = (0, 4, 8, 9, 14)
-
-
-def run(
-    workers=WORKERS,
-    *,
-    adversary=None,
-    memory=None,
-    judged=None,
-    wrap=None,
-    made=None,
-    unequal=False,
-    check_aliasing=False,
-    **more,
-):
-    """Return the parameters of all ranks; `wrap` replaces their nodes."""
-    made = made or training(size=workers, unequal=unequal)
-    if adversary is not None:
-        poison(made, adversary)
-    given = {"optimizer": SGD, "steps": STEPS, "batch": 2} | more
-    program = partial(blind_vote, training=made, exchange=Exchange(adversary=adversary, on_scores=judged), **given)
-    return simulate(
-        lambda node: program(node if wrap is None else wrap(node)),
-        workers + 1,
-        recorder=memory or StepMetrics(),
-        check_aliasing=check_aliasing,
-    )
 
 
 def wide():
     """A linear model with more parameters than a sketch has entries."""
     return classes(lambda: torch.nn.Linear(400, 3), n=90, shape=(400,))
-
-
-def attacked_by(attack, ranks=ONE_PER_GROUP, workers=WORKERS, **more):
-    return Adversary(attack, Rand(0), len(ranks), tuple(ranks), trainers=workers, **more)
 
 
 @pytest.mark.parametrize("unequal", [False, True])

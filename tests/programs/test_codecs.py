@@ -24,9 +24,10 @@ from quorate.programs.parameter_servers.shard import read_clock, with_clock
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.adaptive import Adaptive
 from quorate.training.sync_periods.every import every
-from tests.exchange.test_exchange import Shifted
+from tests.exchange.shifted_codec import Shifted
+from tests.programs.catalog import ASYNCHRONOUS, NAMES, STEPS, assert_same, bound
 from tests.programs.coding import CODED, Together
-from tests.programs.test_laws import ASYNCHRONOUS, NAMES, STEPS, Memory, assert_same, bound
+from tests.programs.recorders import Memory
 from tests.tiny import classes, randn, simulate, train, training
 
 SGD = Optimizer("sgd", {"lr": 0.1})

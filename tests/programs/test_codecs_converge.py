@@ -18,7 +18,7 @@ from quorate.programs.parameter_server import parameter_server
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.every import every
-from tests.programs.test_laws import Memory
+from tests.programs.recorders import Memory
 from tests.tiny import classes, randn, train, training
 
 RATIO, SIZE = 0.1, 4

@@ -28,8 +28,9 @@ from quorate.programs.coded_sgd import coded_sgd
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
 from tests.commands import metrics, write_recipe
-from tests.programs.test_coded_sgd import SGD, STEPS, StepMetrics, attacked_by, run
-from tests.programs.test_laws import assert_same
+from tests.programs.catalog import assert_same
+from tests.programs.coded_runs import SGD, STEPS, attacked_by, run
+from tests.programs.recorders import StepMetrics
 
 LONG = {"steps": 60, "batch": 4}
 FIVE = {"attack": {"name": "constant"}, "adversary": {"ranks": [1, 5, 6, 10, 14]}}

@@ -29,39 +29,14 @@ from quorate.exchange.redundancy_codes.repetition import Repetition
 from quorate.programs.coded_sgd import coded_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.optimizer import Optimizer
-from tests.programs.test_laws import Memory, assert_same
+from tests.programs.catalog import assert_same
+from tests.programs.coded_runs import ONE_PER_GROUP, SGD, STEPS, attacked_by, run
+from tests.programs.recorders import StepMetrics
 from tests.tiny import simulate, train, training
 
 ADAM = Optimizer("adam", {"lr": 0.01})
-SGD = Optimizer("sgd", {"lr": 0.1})
-STEPS = 6
 BLATANT = (ReversedGradient(), Constant(), Gaussian(), NotFinite(), Huge(), SignFlip())
 ATTACKS = (*BLATANT, Alie(), LabelFlip(), Crash(), Crash(probability=0.5))
-ONE_PER_GROUP = (1, 3, 8)
-
-
-class StepMetrics(Memory):
-    """Keeps the metrics that rank 0 commits at each step, and all committed states."""
-
-    def __init__(self, *given):
-        super().__init__(*given)
-        self.metrics = {}
-
-    def commit(self, rank, step, now, loss, shared, own, metrics=None):
-        super().commit(rank, step, now, loss, shared, own)
-        if rank == 0:
-            self.metrics[step] = metrics
-
-
-def run(size=9, *, adversary=None, memory=None, code=None, judged=None, check_aliasing=False, made=None, **more):
-    exchange = Exchange(adversary=adversary, on_scores=judged)
-    given = {"optimizer": SGD, "steps": STEPS, "batch": 3, "code": code or Repetition()} | more
-    program = partial(coded_sgd, training=made or training(size=size), exchange=exchange, **given)
-    return simulate(program, size, recorder=memory or Memory(), check_aliasing=check_aliasing)
-
-
-def attacked_by(attack, ranks=ONE_PER_GROUP, **more):
-    return Adversary(attack, Rand(0), len(ranks), tuple(ranks), **more)
 
 
 def test_with_one_worker_it_is_synchronous_sgd():

@@ -20,7 +20,8 @@ from quorate.training.outer_optimizers.sgd import Sgd
 from quorate.training.outer_optimizers.yogi import Yogi
 from quorate.training.sync_periods.adaptive import Adaptive
 from quorate.training.sync_periods.every import every
-from tests.programs.test_laws import ADAM, Memory, assert_same, bound
+from tests.programs.catalog import ADAM, assert_same, bound
+from tests.programs.recorders import Memory
 from tests.tiny import classes, simulate, train, training
 
 SGD = Optimizer("sgd", {"lr": 0.1})

@@ -14,7 +14,8 @@ from quorate.programs.easgd import easgd
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.adaptive import Adaptive
 from quorate.training.sync_periods.every import every
-from tests.programs.test_laws import Memory, assert_same
+from tests.programs.catalog import assert_same
+from tests.programs.recorders import Memory
 from tests.tiny import classes, simulate, train, training
 
 SGD = Optimizer("sgd", {"lr": 0.1})

@@ -14,7 +14,7 @@ from quorate.exchange.topologies.torus import torus
 from quorate.programs import make_plan
 from quorate.programs.gossip import gossip
 from quorate.training.optimizer import Optimizer
-from tests.programs.test_laws import Memory
+from tests.programs.recorders import Memory
 from tests.tiny import classes, train, training
 
 SGD = Optimizer("sgd", {"lr": 0.1})

@@ -6,19 +6,14 @@ Optimizer, period and topology are filled in by annotation, as recipes do; anyth
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
-from inspect import signature
-from typing import get_type_hints
 
 import pytest
 import torch
 
-from quorate.core import registry
 from quorate.core.cluster import Cluster
 from quorate.core.prng import Rand
 from quorate.core.settings import TrainingSettings
-from quorate.core.state_names import find_state_mismatch
-from quorate.core.trees import flatten, nest
+from quorate.core.trees import nest
 from quorate.engines.simulator.batching import Batching
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.codecs.chain import Chain
@@ -27,74 +22,19 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.codecs.sign import Sign
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
-from quorate.exchange.redundancy_codes import Code
-from quorate.exchange.redundancy_codes.repetition import Repetition
-from quorate.exchange.topologies import Topology
-from quorate.exchange.topologies.ring import ring
-from quorate.exchange.topologies.star import star
 from quorate.runs.recorder import committed_parameters
 from quorate.runs.returned_model import model_at_step
 from quorate.tasks import Data, Task
 from quorate.training.optimizer import Optimizer
-from quorate.training.sync_periods import Period
-from quorate.training.sync_periods.every import every
 from quorate.training.training import Training
-from tests.exchange.test_exchange import Shifted
+from tests.exchange.shifted_codec import Shifted
+from tests.programs.catalog import ADAM, ASYNCHRONOUS, NAMES, STEPS, assert_same, bound
+from tests.programs.recorders import Memory
 from tests.tiny import FREE, classes, randn, simulate, training
 
-STEPS = 7
-FOUND = {name: registry.find("program", name) for name in sorted(registry.names("program"))}
-# Not all ranks train the whole model: their own tests have their laws.
-WITH_SERVER = {"blind_vote", "pipeline", "sparse_server", "split_learning", "vertical_split_learning"}
-NAMES = [name for name, each in FOUND.items() if "node" in signature(each).parameters and name not in WITH_SERVER]
-ADAM = Optimizer("adam", {"lr": 0.05})
-PARTS = {Optimizer: ADAM, Period: partial(every, tau=3), Topology: ring, Code: Repetition(0)}
-OWN = {"ad_psgd": {"topology": star, "barrier": 1}, "downpour": {"barrier": 1}, "gossip": {"consensus_step": 1.0}}
-ASYNCHRONOUS = {"ad_psgd", "decoupled_diloco", "downpour"}  # the order of events, and so the result, follows the clock
 ONCE_MORE = {"decoupled_diloco", "downpour", "easgd"}  # which synchronise at their end
 WITHOUT_CODECS = {"ad_psgd", "coded_sgd", "reactive_sgd"}
 every_program = pytest.mark.parametrize("name", NAMES)
-
-
-class Memory:
-    """A recorder that keeps what every rank commits, and goes on from what another one has kept."""
-
-    def __init__(self, resumed=None, step=0):
-        self.resumed, self.step, self.kept, self.losses = resumed, step, {}, {}
-
-    def restore(self, rank, shared, own):
-        if self.resumed is None:
-            return 0, shared, own
-        held = [nest(each) for each in self.resumed.kept[rank, self.step]]
-        assert (find_state_mismatch(shared, held[0]), find_state_mismatch(own, held[1])) == (
-            None,
-            None,
-        )  # as a run checks its checkpoint
-        return self.step, *held
-
-    def should_checkpoint(self, step):
-        return True
-
-    def evaluates(self, step):
-        return False
-
-    def commit(self, rank, step, now, loss, shared, own, metrics=None):
-        copies = [{key: tensor.clone() for key, tensor in flatten(tree).items()} for tree in (shared, own)]
-        self.kept[rank, step], self.losses[rank, step] = copies, loss
-
-
-def bound(name, made, exchange=None, **settings):
-    """Return a program that needs a node only."""
-    program = registry.find("program", name)
-    hints = get_type_hints(program)
-    filled = {key: PARTS[hints[key]] for key in registry.settings(program) if hints[key] in PARTS}
-    filled |= {"steps": STEPS, "batch": 5} | OWN.get(name, {}) | settings
-    return partial(program, training=made, exchange=exchange or Exchange(), **filled)
-
-
-def assert_same(one, other):
-    assert len(one) == len(other)
-    assert all(torch.equal(a, b) for a, b in zip(one, other, strict=True))
 
 
 def test_the_folder_is_found():

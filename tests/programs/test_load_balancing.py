@@ -19,7 +19,7 @@ from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.elastic_sampler import ElasticTraining
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.every import every
-from tests.programs.test_laws import Memory
+from tests.programs.recorders import Memory
 from tests.tiny import FREE, classes, cnn, mlp, simulate, train, training
 
 ADAM = Optimizer("adam", {"lr": 0.01})

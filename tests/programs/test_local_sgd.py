@@ -18,7 +18,8 @@ from quorate.programs.local_sgd import local_sgd
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.adaptive import Adaptive
 from quorate.training.sync_periods.every import every
-from tests.programs.test_laws import Memory, assert_same, bound
+from tests.programs.catalog import assert_same, bound
+from tests.programs.recorders import Memory
 from tests.tiny import classes, simulate, train, training
 
 MOMENTUM = Optimizer("sgd", {"lr": 0.1, "momentum": 0.9})

@@ -12,16 +12,8 @@ from tests import emulated_gpu
 from tests.exchange.codecs.laws import NAMES
 from tests.forked import ranks
 from tests.programs.gpu_programs import EVERY, PROGRAMS, RANKS, TEXT
-from tests.tasks.vertical.parties import PARTIES, write_tables
-
-RUNS = {
-    "audited_local_sgd": {"workers": 4},
-    "blind_vote": {"workers": 4, "program": {"s": 0}},
-    "coded_sgd": {"workers": 3, "code": {"name": "repetition", "s": 1}},
-    "coded_sgd, cyclic": {"workers": 3, "code": {"name": "cyclic", "s": 1}},
-    "reactive_sgd": {"workers": 3},
-    "vertical_split_learning": PARTIES | {"program": {}},
-}
+from tests.programs.gpu_recipes import RUNS
+from tests.tasks.vertical.parties import write_tables
 
 
 def run(name, changes, folder, monkeypatch):

@@ -17,29 +17,13 @@ from quorate.programs import make_plan
 from quorate.programs.parameter_server import parameter_server, server_ranks, shard_ranges
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.optimizer import Optimizer
-from tests.programs.test_laws import Memory, assert_same
+from tests.programs.catalog import assert_same
+from tests.programs.recorders import Memory
+from tests.programs.staleness import STEADY, Noted
 from tests.tiny import classes, simulate, train, training
 
 ADAM = Optimizer("adam", {"lr": 0.01})
 SGD = Optimizer("sgd", {"lr": 0.1})
-STEADY = Cluster(seconds_per_sample=1e-3, latency=1e-4)
-
-
-class Noted(Memory):
-    """Keep every fifth step, and the staleness that workers report."""
-
-    def __init__(self, *given, every=5):
-        super().__init__(*given)
-        self.every, self.staleness, self.when = every, {}, {}
-
-    def should_checkpoint(self, step):
-        return bool(self.every) and step % self.every == 0
-
-    def commit(self, rank, step, now, loss, shared, own, metrics=None):
-        super().commit(rank, step, now, loss, shared, own)
-        self.when[rank, step] = now
-        if metrics is not None:
-            self.staleness[rank, step] = metrics["staleness"]
 
 
 def run(size, *, servers=1, colocated=True, memory=None, cluster=STEADY, steps=11, check_aliasing=False, **more):

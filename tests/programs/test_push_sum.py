@@ -15,7 +15,7 @@ from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
 from quorate.training.optimizer import Optimizer
 from tests.commands import write_recipe
-from tests.programs.test_laws import Memory
+from tests.programs.recorders import Memory
 from tests.tiny import classes, train, training
 
 SGD = Optimizer("sgd", {"lr": 0.1})

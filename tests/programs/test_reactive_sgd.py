@@ -33,9 +33,10 @@ from quorate.programs.reactive_sgd import reactive_sgd
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
 from tests.commands import metrics, write_recipe
-from tests.programs import test_coded_sgd as coded
-from tests.programs.test_coded_sgd import SGD, STEPS, StepMetrics, attacked_by
-from tests.programs.test_laws import assert_same
+from tests.programs import coded_runs
+from tests.programs.catalog import assert_same
+from tests.programs.coded_runs import SGD, STEPS, attacked_by
+from tests.programs.recorders import StepMetrics
 from tests.tiny import simulate, training
 
 ATTACKS = (SignFlip(), Constant(), Gaussian(), NotFinite(), Alie(), LabelFlip(), Crash(), Crash(probability=0.5))
@@ -54,7 +55,7 @@ def run(
 
 def honest(size=9, **more):
     """Return the parameters of plain training on the same batches."""
-    return coded.run(size, code=Repetition(0), **more)
+    return coded_runs.run(size, code=Repetition(0), **more)
 
 
 def gradients(recorder):

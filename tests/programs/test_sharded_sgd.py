@@ -24,9 +24,9 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.training import Training
 from tests.programs.pipelines import ADAM, deep, same, transformer
-from tests.programs.test_laws import Memory
+from tests.programs.recorders import Memory
 from tests.tiny import simulate
-from tests.training.splitting.test_model_graph import pictures
+from tests.training.splitting.residual_model import pictures
 
 SHARDS = ["states", "gradients", "parameters"]
 SGD = Optimizer("sgd", {"lr": 0.1, "momentum": 0.9})

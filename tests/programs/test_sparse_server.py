@@ -20,7 +20,7 @@ from quorate.programs import make_plan
 from quorate.programs.sparse_server import sparse_server
 from quorate.tasks.embeddings import Rows
 from quorate.training.optimizer import Optimizer
-from tests.programs.test_parameter_server import STEADY, Noted
+from tests.programs.staleness import STEADY, Noted
 from tests.tasks.embeddings.tables import gradient_of, in_a_plain_loop, table_task, table_training, whole
 
 SGD = Optimizer("sgd", {"lr": 0.5})

@@ -23,42 +23,14 @@ from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
 from quorate.training.optimizer import Optimizer
 from tests.commands import has_checkpoint, kill, result, started, until, workers, write_recipe
-from tests.programs.test_laws import Memory, assert_same
+from tests.programs.catalog import assert_same
+from tests.programs.recorders import Memory
+from tests.programs.split_tasks import TASK, deep
 from tests.tiny import classes, simulate, train, training
 
 STEPS = 7
-TASK = """
-import os
-import time
-
-import torch
-from torch import nn
-from torch.nn import functional
-
-from quorate.core.prng import Rand
-from quorate.tasks import Data, Task, accuracy
-
-
-def loss(output, y):
-    time.sleep(float(os.environ.get("SECONDS_PER_LOSS", 0)))
-    return functional.cross_entropy(output, y)
-
-
-def model():
-    return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
-
-
-def blobs():
-    y = torch.arange(120) % 3
-    x = 2 * y[:, None] + torch.randn(120, 4, generator=Rand(0).fold("x").generator())
-    return Task(model, loss, Data(x[:90], y[:90]), Data(x[90:], y[90:]), {"accuracy": accuracy})
-"""
 ADAM = Optimizer("adam", {"lr": 0.05})
 SGD = Optimizer("sgd", {"lr": 0.1, "momentum": 0.9})
-
-
-def deep():
-    return nn.Sequential(nn.Linear(6, 9), nn.Tanh(), nn.Linear(9, 7), nn.ReLU(inplace=True), nn.Linear(7, 3))
 
 
 def convolutions():

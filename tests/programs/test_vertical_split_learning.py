@@ -29,7 +29,8 @@ from quorate.training.splitting.party_parts import merge_party_parameters
 from quorate.training.training import Training
 from tests.commands import has_checkpoint, kill, result, started, until, workers
 from tests.forked import as_torchrun
-from tests.programs.test_laws import Memory, assert_same
+from tests.programs.catalog import assert_same
+from tests.programs.recorders import Memory
 from tests.tasks.vertical.parties import INPUTS, PARTIES, party_task, write_tables
 from tests.tiny import classes, simulate
 

@@ -31,7 +31,7 @@ from quorate.runs.recipe.recipe import load
 from quorate.training.gradient import Batch
 from quorate.training.optimizer import Optimizer
 from tests.commands import RECIPES
-from tests.engines.federated_simulator.test_simulator import ON_AND_OFF, Checkpoints
+from tests.engines.federated_simulator.simulations import ON_AND_OFF, Checkpoints
 from tests.tiny import FREE, classes, randn, training
 
 SIZE = 6

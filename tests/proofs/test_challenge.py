@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from quorate.cli.proof_arguments import detection_probability
 from quorate.core.errors import DataError
 from quorate.proofs.challenge import draw_challenge, required_segments
-from tests.proofs.test_claim import CLAIM
+from tests.proofs.sample_claim import CLAIM
 
 
 def test_44_segments_detect_a_tenth_and_459_a_hundredth_with_99_per_cent():

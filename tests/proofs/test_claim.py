@@ -9,14 +9,12 @@ from hypothesis import strategies as st
 from quorate.core.errors import DataError
 from quorate.proofs.calibration import Calibration
 from quorate.proofs.challenge import Challenge
-from quorate.proofs.claim import Claim, Job, Platform, differing_settings, parse_document, read_document, write_document
-from quorate.proofs.recorder import UnfinishedProof, signed_claim
+from quorate.proofs.claim import Claim, Job, differing_settings, parse_document, read_document, write_document
+from quorate.proofs.recorder import UnfinishedProof
 from quorate.proofs.response import Response
-from tests.proofs.loops import SIGNER, refused
+from tests.proofs.loops import refused
+from tests.proofs.sample_claim import CLAIM, JOB, PLATFORM
 
-JOB = Job(nonce="ab", declared={"lr": 0.1}, data="0" * 64, samples=3, steps=10, every=4)
-PLATFORM = Platform(torch="2", machine="x", vectors="AVX2", device="cpu", threads=1)
-CLAIM = signed_claim(JOB, PLATFORM, [bytes(32)] * 4, SIGNER)
 DOCUMENTS = {
     Claim: CLAIM,
     UnfinishedProof: UnfinishedProof(job=JOB, platform=PLATFORM),

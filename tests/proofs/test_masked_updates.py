@@ -6,7 +6,8 @@ from quorate.privacy.group_masks import Masks
 from quorate.programs import blind_vote as module
 from quorate.programs.blind_vote import assign_roles
 from quorate.proofs.masked_updates import is_honest_update
-from tests.programs.test_blind_vote import STEPS, StepMetrics, attacked_by, run
+from tests.programs.blind_vote_runs import STEPS, attacked_by, run
+from tests.programs.recorders import StepMetrics
 from tests.tiny import training
 
 MEMBERS = (3, 4, 5)

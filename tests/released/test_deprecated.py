@@ -19,7 +19,7 @@ from quorate.programs.gossip import gossip
 from quorate.programs.sparse_server import sparse_server
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import resolve
-from tests.engines.local_training.test_trainer import planned
+from tests.engines.local_training.local_work import planned
 from tests.tiny import classes, training
 
 SAMPLES = Path(__file__).parent / "v0_2"

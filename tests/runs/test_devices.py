@@ -4,10 +4,8 @@ A new task fails here until it has settings in `TASKS`. `QUORATE_ALL_CASES=1` ad
 """
 
 import asyncio
-import os
 import warnings
 from contextlib import suppress
-from functools import partial
 from importlib import import_module
 
 import pytest
@@ -22,19 +20,18 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs import run as runs
 from quorate.runs import run_folder
 from quorate.runs.federation.client import run_client
-from quorate.runs.recipe.recipe import resolve
 from tests import emulated_gpu
 from tests.commands import stop_at
-from tests.engines.federation_lab import create_identities, lab
+from tests.engines.federation_lab import create_identities
 from tests.programs.gpu_programs import PROGRAMS, TEXT
-from tests.programs.test_on_gpus import RUNS
-from tests.tasks.data_gate.test_all_tasks import SETTINGS, data  # noqa: F401
+from tests.programs.gpu_recipes import RUNS
+from tests.runs.device_runs import ALL_CASES, FEDERATED, ROUNDS, SYNCHRONOUS, federate, make_recipe, simulate
+from tests.tasks.data_gate.task_files import SETTINGS, write_task_files
 from tests.tasks.language.models import tiny
 from tests.tasks.vertical.parties import PARTIES, write_tables
 
 pytestmark = pytest.mark.integration
 
-ALL_CASES = os.environ.get("QUORATE_ALL_CASES") == "1"
 SCRIPT = """
 import torch
 from torch import nn
@@ -64,15 +61,11 @@ TASKS = {name: each[0] | _MORE.get(name, {}) for name, each in SETTINGS.items()}
 TASKS = _MORE | TASKS | {"vertical_table": PARTIES["task"]}
 OWN_PROGRAMS = {name: {"name": "sparse_server", "servers": 1} for name in ("sparse_clicks", "streamed_clicks")}
 """The tasks that no federation can train, with their programs."""
-QUICK = {"workers": 2, "optimizer": {"name": "sgd", "lr": 0.01}, "diagnosis": {"trials": 0}}
-QUICK |= {"self_check": {"enabled": ALL_CASES}, "task": {"name": "digits", "hidden": 4}}
-SYNCHRONOUS = {"name": "synchronous_sgd", "steps": 2, "batch": 4}
-ROUNDS = {"name": "federated", "rounds": 2, "cohort": 2, "batch": 400, "require": {"samples": 1}}
-FEDERATED = {"program": ROUNDS, "comparison": {"local_only": ALL_CASES, "pooled": False}}
 
 
 @pytest.fixture(scope="module")
-def folder(data):  # noqa: F811
+def folder(tmp_path_factory):
+    data = write_task_files(tmp_path_factory.mktemp("data"))
     (data / "gpu_script.py").write_text(SCRIPT)
     (data / "text.txt").write_text(TEXT)
     (data / "clicks.csv").write_text("label,site\n" + "".join(f"{n % 2},s{n % 3}\n" for n in range(60)))
@@ -90,20 +83,6 @@ def gpu(monkeypatch):
     emulated_gpu.install(monkeypatch)
 
 
-def make_recipe(folder, **tables):
-    return resolve(QUICK | tables, "devices", folder)
-
-
-def simulate(recipe, out, device=None, **more):
-    """Return the parameters of a simulation, and its number of backward passes on the GPU."""
-    emulated_gpu.BACKWARD_PASSES.clear()
-    runs.begin(recipe, "simulator", recipe.workers, out, recipe.folder, device=device, **more)
-    facts = run_folder.read(out)
-    assert not facts.get("not_measured")
-    assert "failed" not in facts.get("diagnosis", {}), facts["diagnosis"]
-    return load_file(out / "parameters.safetensors"), len(emulated_gpu.BACKWARD_PASSES)
-
-
 def compare_simulations(recipe, tmp_path, **tolerances):
     """Simulate on both devices, and return the CPU's parameters."""
     expected, on_cpu = simulate(recipe, tmp_path / "cpu")
@@ -112,24 +91,6 @@ def compare_simulations(recipe, tmp_path, **tolerances):
     torch.testing.assert_close(found, expected, **(tolerances or {"rtol": 0, "atol": 0}))
     assert [run_folder.read(tmp_path / each)["device"] for each in ("cpu", "gpu")] == ["cpu", "cuda:0"]
     return expected
-
-
-def federate(recipe, folder, identities, **options):
-    """Return the parameters of a real federation whose clients have some options, and their passes on the GPU."""
-
-    async def main():
-        async with lab(folder, recipe, identities, data=recipe.folder) as it:
-            join = partial(run_client, data=recipe.folder, give_up=15, log=it.log.append, **options)
-            count = recipe.workers
-            await asyncio.gather(
-                *(join(it.identity(n), recipe, folder / f"{n}", part=(n, count)) for n in range(count))
-            )
-            await it.server
-            assert not [line for line in it.log if "can't" in line or "failed" in line]
-
-    emulated_gpu.BACKWARD_PASSES.clear()
-    asyncio.run(asyncio.wait_for(main(), 120))
-    return load_file(folder / "run" / "parameters.safetensors"), len(emulated_gpu.BACKWARD_PASSES)
 
 
 def test_every_task_is_covered():

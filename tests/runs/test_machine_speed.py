@@ -12,7 +12,7 @@ from quorate.runs import machine_speed
 from quorate.runs.costs.energy_counters import EnergyCounters
 from quorate.runs.machine_speed import PowerMeter, free_memory, make_gradient_step, power, seconds_per_sample
 from quorate.runs.recipe.recipe import load
-from tests.runs.costs.test_energy_counters import write_zone
+from tests.runs.costs.powercap import write_zone
 
 CPU = torch.device("cpu")
 

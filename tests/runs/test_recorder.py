@@ -20,7 +20,7 @@ from quorate.runs.recorder import RunRecorder, merge, metrics_path, restore_rank
 from quorate.tasks.digits import digits
 from quorate.tasks.partitions.iid import iid
 from quorate.training.training import Training
-from tests.runs.costs.test_energy_counters import write_zone
+from tests.runs.costs.powercap import write_zone
 
 
 def test_losses_are_averaged_and_bytes_summed_over_workers(tmp_path):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import quorate
-from tests.programs.test_laws import NAMES
+from tests.programs.catalog import NAMES
 from tests.tiny import classes
 
 pytestmark = pytest.mark.usefixtures("without_reports")

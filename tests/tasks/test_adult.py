@@ -9,7 +9,7 @@ from quorate.tasks.adult import adult
 from quorate.tasks.partitions.natural import natural
 from quorate.tasks.readers.census import CATEGORIES, COLUMNS
 from tests.tasks.learning import measures_after, shuffled
-from tests.tasks.readers.test_census import ROW, UNKNOWN
+from tests.tasks.readers.census_rows import ROW, UNKNOWN
 
 FILES = ("adult/adult.data", "adult/adult.test")
 

@@ -7,19 +7,10 @@ from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks.movielens import MatrixFactorization, movielens, root_mean_squared_error
 from quorate.tasks.partitions.natural import natural
-from quorate.tasks.readers.ratings import HEADER
 from quorate.training.batched_gradients import compute_vectorised
 from quorate.training.training import Training
 from tests.tasks.learning import measures_after, shuffled
-
-FILE = "movielens/ratings.csv"
-
-
-def write(folder, *rows):
-    """Write ratings (user, movie, stars, time)."""
-    (folder / "movielens").mkdir(exist_ok=True)
-    (folder / FILE).write_text("\n".join([HEADER, *(",".join(map(str, row)) for row in rows)]) + "\n")
-    return folder
+from tests.tasks.movielens_file import FILE, write
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from quorate.tasks.movielens import movielens
 from quorate.tasks.movielens_user import SingleUserFactorization, movielens_user
 from quorate.tasks.partitions.natural import natural
 from quorate.training.training import Training
-from tests.tasks.test_movielens import FILE, write
+from tests.tasks.movielens_file import FILE, write
 
 
 @pytest.fixture

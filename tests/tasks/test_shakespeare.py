@@ -11,15 +11,9 @@ from quorate.tasks.shakespeare import NextCharacter, shakespeare
 from quorate.training.gradient import Objective
 from quorate.training.training import Training
 from tests.tasks.learning import measures_after, shuffled
+from tests.tasks.shakespeare_file import FILE, write
 
-FILE = "shakespeare/tiny_shakespeare.txt"
 SMALL = {"length": 10, "embedding": 4, "hidden": 8}
-
-
-def write(folder, **spoken: str):
-    (folder / "shakespeare").mkdir(exist_ok=True)
-    (folder / FILE).write_text("\n".join(f"{name}:\n{text}\n" for name, text in spoken.items()))
-    return folder
 
 
 @pytest.fixture

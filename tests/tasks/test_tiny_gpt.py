@@ -21,7 +21,7 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.training import Training
 from tests.tasks.learning import measures_after
-from tests.tasks.test_shakespeare import FILE, write
+from tests.tasks.shakespeare_file import FILE, write
 
 SMALL = {"length": 10, "width": 8, "heads": 2, "layers": 2}
 

@@ -11,20 +11,9 @@ import pytest
 from rich.console import Console
 
 from quorate.analyses.privacy_audit.report import Column, _png_data_url, conclusion, table, verdict, write
+from tests.analyses.privacy_audit.sample_findings import FACTS, FOUND
 
-FOUND = {
-    "party": "server",
-    "target": "an image of a client",
-    "attack": "closed form",
-    "measure": "PSNR, dB",
-    "value": 96.0,
-    "low": 62.0,
-    "high": 130.0,
-    "chance": 17.0,
-    "leaks": True,
-}
 HIDDEN = FOUND | {"target": "an image of 20 clients", "value": 10.2, "low": 9.4, "high": 11.0, "leaks": False}
-FACTS = {"rounds": 2, "of": 2, "accuracy": 0.9}
 COLUMNS = [
     Column("this recipe", [FOUND, FOUND | {"attack": "DLG", "value": 9.0}], FACTS),
     Column("changed", [HIDDEN], FACTS),

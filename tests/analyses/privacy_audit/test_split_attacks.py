@@ -8,7 +8,7 @@ import pytest
 
 from quorate.analyses.privacy_audit import comparison, split_attacks
 from quorate.analyses.privacy_audit.run_views import load, record_views
-from tests.analyses.privacy_audit.test_split_views import TASKS, played, recipe_of
+from tests.analyses.privacy_audit.split_runs import TASKS, played, recipe_of
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 
 from quorate.core.jsonl import read_lines
 from tests.engines.federation_lab import create_identities
-from tests.engines.grpc.test_server_crashes import PROCESSES, ROUNDS, chosen, join, lines, serve
+from tests.engines.grpc.federation_processes import PROCESSES, ROUNDS, chosen, join, lines, serve
 
 
 @pytest.mark.processes

@@ -10,7 +10,7 @@ from quorate.engines.local_training.one_by_one import OneByOne
 from quorate.engines.local_training.shared_memory import receive, send
 from quorate.federated.local import Trained
 from quorate.training.optimizer import Optimizer
-from tests.engines.local_training.test_trainer import planned
+from tests.engines.local_training.local_work import planned
 from tests.tiny import classes, training
 
 

@@ -15,25 +15,10 @@ from quorate.engines.local_training.shared_memory import SharedMessage, receive,
 from quorate.engines.local_training.trainer import CohortTrainer
 from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.local import Trained
-from tests.engines.local_training.test_trainer import planned, training
+from tests.engines.local_training.local_work import START, other_process, planned, started, training
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="further processes need Linux")
-START = 120.0  # seconds
 MODELS_AND_SIZES = {"large": [40] * 5, "wide": [8] * 150, "cnn": [20, 3, 0, 9], "mlp": [12, 12, 7]}
-
-
-def started(made) -> CohortTrainer:
-    """Return a trainer with a second process that is ready."""
-    together = CohortTrainer(made.gradient, processes=2)
-    together(planned(made, [8, 8]))
-    assert together.wait(START), together.lost
-    return together
-
-
-def other_process(together: CohortTrainer) -> int:
-    """Return the process ID of the second process."""
-    assert together._pool is not None
-    return together._pool.workers[0].pid
 
 
 def same(left, right) -> bool:
@@ -135,7 +120,7 @@ def test_a_loss_that_can_not_be_pickled_leaves_the_work_to_one_process():
 def test_a_process_ends_with_the_one_that_started_it():
     program = (
         "import os, signal, torch;"
-        "from tests.engines.local_training.test_process_pool import other_process, started, training;"
+        "from tests.engines.local_training.local_work import other_process, started, training;"
         "together = started(training('mlp', torch.float32));"
         "print(other_process(together), flush=True); os.kill(os.getpid(), signal.SIGKILL)"
     )

@@ -19,7 +19,7 @@ from quorate.federated.client import Client
 from quorate.federated.local import LocalSettings
 from quorate.programs.federated import federated
 from quorate.training.optimizer import Optimizer
-from tests.engines.local_training.test_trainer import MODELS
+from tests.engines.local_training.local_work import MODELS
 from tests.tiny import classes
 from tests.tiny import training as made_ready
 

@@ -8,10 +8,9 @@ import torch
 from quorate.core.errors import QuorateError
 from quorate.core.messages import RAGGED_BYTES, Ragged
 from quorate.core.node import Departed
-from quorate.engines.processes import framing, mailbox
-from quorate.engines.processes.mailbox import Mailbox, UnexpectedMessage
-
-LIKE = (torch.zeros(2),)
+from quorate.engines.processes import mailbox
+from quorate.engines.processes.mailbox import Mailbox
+from tests.engines.processes.messages import LIKE, unexpected
 
 
 def message(value):
@@ -20,15 +19,6 @@ def message(value):
 
 def ragged(rows, dtype=torch.float32):
     return Ragged((torch.empty(rows, dtype=dtype, device="meta"),))
-
-
-def unexpected(tag, signature, sent=LIKE, fetched=True):
-    """A message as it arrives when the program does not expect it."""
-    header = framing.Header()
-    encoded, payloads = framing.encode(sent, tag, signature)
-    header.tensor[: len(encoded.tensor)] = encoded.tensor
-    buffers = [torch.nn.functional.pad(content, (0, size - len(content))) for (_, _, size), content in payloads]
-    return UnexpectedMessage(header, buffers if fetched else None)
 
 
 def test_messages_are_taken_by_tag_and_sender_in_order():

@@ -8,7 +8,7 @@ from quorate.core.group_node import TAG_STEP
 from quorate.engines.processes import mailbox, standstill
 from quorate.engines.processes.mailbox import Mailbox
 from quorate.engines.processes.standstill import StandstillCheck
-from tests.engines.processes.test_mailbox import LIKE, unexpected
+from tests.engines.processes.messages import LIKE, unexpected
 
 
 class Waiting:

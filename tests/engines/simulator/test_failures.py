@@ -22,7 +22,7 @@ from quorate.programs.parameter_server import parameter_server
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.every import every
-from tests.engines.test_fault_schedule import changes, slow_work
+from tests.engines.speed_changes import changes, slow_work
 from tests.tiny import line_of, simulate, training
 
 BYTES = torch.zeros(25)  # 100 bytes

@@ -10,9 +10,9 @@ from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.programs.synchronous_sgd import synchronous_sgd
-from tests.engines.simulator import test_membership_epochs
-from tests.engines.simulator.test_membership_epochs import EACH, event, simulated
-from tests.engines.simulator.test_membership_epochs import Memory as Epochs
+from tests.engines.simulator import elastic_runs
+from tests.engines.simulator.elastic_runs import EACH, event, simulated
+from tests.engines.simulator.elastic_runs import Memory as Epochs
 
 CODEC = ErrorFeedback(TopK(0.1), momentum=0.5)
 
@@ -40,7 +40,7 @@ def sparse(node, training, _):
 @pytest.mark.parametrize("check_aliasing", [False, True])
 def test_members_that_stay_keep_their_residuals_and_new_ones_start_without(check_aliasing, monkeypatch):
     """The step that a crash interrupts has written to the residuals already."""
-    monkeypatch.setattr(test_membership_epochs, "Memory", Memory)
+    monkeypatch.setattr(elastic_runs, "Memory", Memory)
     events = event("crash", 0.33, 3), event("join", 1.1, 3)
     found, memory, _, _ = simulated(sparse, *events, check_aliasing=check_aliasing)
     assert bool(found.isfinite().all())

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 import torch
+from hypothesis import strategies as st
 from torch import Tensor
 
 from quorate.core import registry
@@ -85,3 +86,13 @@ def attacked_updates(kind: str, n: int, d: int, f: int, seed: int, dtype: torch.
     order = torch.randperm(n, generator=torch.Generator().manual_seed(seed))
     updates = torch.cat([honest, FORGERIES[kind](honest, f)])[order]
     return updates, [place for place, row in enumerate(order.tolist()) if row < n - f]
+
+
+def slow_scores(updates, nearest):
+    """Sum the squared distances to the nearest others, one pair at a time."""
+    rows = updates.tolist()
+    distances = [[sum((a - b) ** 2 for a, b in zip(x, y, strict=True)) for y in rows] for x in rows]
+    return [sum(sorted(row[:i] + row[i + 1 :])[:nearest]) for i, row in enumerate(distances)]
+
+
+few = st.integers(0, 5).flatmap(lambda f: st.tuples(st.just(f), st.integers(2 * f + 1, 2 * f + 9)))

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.exchange.aggregators.bulyan import bulyan, mean_around_median
-from tests.exchange.aggregators.test_krum import slow_scores
+from tests.exchange.aggregators.robust import slow_scores
 from tests.tiny import randn
 
 sizes = st.integers(0, 3).flatmap(lambda f: st.tuples(st.just(f), st.integers(4 * f + 3, 4 * f + 5)))

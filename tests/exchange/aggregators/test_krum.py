@@ -7,16 +7,10 @@ from hypothesis import strategies as st
 
 from quorate.exchange.aggregators.krum import krum, rank_by_score
 from quorate.exchange.aggregators.multi_krum import multi_krum
+from tests.exchange.aggregators.robust import slow_scores
 from tests.tiny import randn
 
 sizes = st.integers(0, 3).flatmap(lambda f: st.tuples(st.just(f), st.integers(2 * f + 3, 2 * f + 6)))
-
-
-def slow_scores(updates, nearest):
-    """Sum the squared distances to the nearest others, one pair at a time."""
-    rows = updates.tolist()
-    distances = [[sum((a - b) ** 2 for a, b in zip(x, y, strict=True)) for y in rows] for x in rows]
-    return [sum(sorted(row[:i] + row[i + 1 :])[:nearest]) for i, row in enumerate(distances)]
 
 
 @given(f_n=sizes, d=st.integers(2, 5), seed=st.integers(0, 9999), more=st.sampled_from([None, 1]))

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.exchange.aggregators.meamed import meamed
-from tests.exchange.aggregators.test_trimmed_mean import few
+from tests.exchange.aggregators.robust import few
 from tests.tiny import randn
 
 

@@ -7,9 +7,8 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import RunError
 from quorate.exchange.aggregators.trimmed_mean import trimmed_mean
+from tests.exchange.aggregators.robust import few
 from tests.tiny import randn
-
-few = st.integers(0, 5).flatmap(lambda f: st.tuples(st.just(f), st.integers(2 * f + 1, 2 * f + 9)))
 
 
 def slow_trimmed_mean(updates, f):

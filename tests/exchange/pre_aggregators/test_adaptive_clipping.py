@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.exchange.pre_aggregators.adaptive_clipping import adaptive_clipping
-from tests.exchange.aggregators.test_trimmed_mean import few
+from tests.exchange.aggregators.robust import few
 from tests.tiny import randn
 
 

@@ -7,27 +7,8 @@ from hypothesis import strategies as st
 from quorate.core.trees import branch, leaf
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.algorithms.fed_per import FedPer
+from tests.federated.algorithms.personal_layers import descend, double
 from tests.federated.algorithms.world import Federation, accuracies, far, quarrel
-from tests.tiny import classes, mlp, training
-
-
-def double(size: int, seed: int):
-    """The first layer has 35 parameters, the last 18; unequal clients."""
-    return training(classes(lambda: mlp(torch.float64), dtype=torch.float64), size, seed=seed, unequal=True)
-
-
-def descend(made, client: int, start: torch.Tensor, steps: int, lr: float, free: slice = slice(None)):
-    """Full steps of gradient descent on one client's samples, of some coordinates."""
-    w = start.clone()
-    for _ in range(steps):
-        model = made.task.model()
-        for parameter, view in zip(model.parameters(), made.layout.views(w).values(), strict=True):
-            parameter.data = view.clone()
-        shard = made.shards[client]
-        made.task.loss(model(made.train.x[shard]), made.train.y[shard]).backward()
-        slope = torch.cat([parameter.grad.reshape(-1) for parameter in model.parameters()])
-        w[free] -= lr * slope[free]
-    return w
 
 
 def by_the_book(made, rounds: list[list[int]], lr: float, epochs: int):

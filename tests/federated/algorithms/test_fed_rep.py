@@ -9,7 +9,7 @@ from quorate.core.errors import RecipeError
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.algorithms.fed_rep import FedRep
 from quorate.training.optimizer import Optimizer
-from tests.federated.algorithms.test_fed_per import descend, double
+from tests.federated.algorithms.personal_layers import descend, double
 from tests.federated.algorithms.world import Federation, accuracies, far, quarrel
 
 BODY, HEAD = slice(0, 35), slice(35, 53)

@@ -11,7 +11,6 @@ from quorate.core.settings import ComparisonSettings
 from quorate.federated import Request
 from quorate.federated.algorithms.local_only import LocalOnly
 from quorate.federated.client import ClientTask
-from quorate.federated.round_log import RoundLog
 from quorate.federated.validation.comparison import (
     FOLDER,
     ClientMeasurements,
@@ -23,19 +22,8 @@ from quorate.federated.validation.comparison import (
     summary_lines,
 )
 from tests.federated.homes import clients, training
+from tests.federated.validation.round_logs import nothing, write_rounds
 from tests.tiny import randn
-
-
-def write_rounds(where, rounds, size=4, without=()):
-    record = RoundLog(where)
-    for number in range(1, rounds + 1):
-        for client in set(range(size)) - set(without):
-            record.record_accepted(client)
-        record.finish_round(number, float(number))
-
-
-def nothing(client):
-    return {}
 
 
 def test_accepted_replies_are_counted(tmp_path):

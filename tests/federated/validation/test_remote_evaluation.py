@@ -13,7 +13,7 @@ from quorate.federated.round_log import RoundLog
 from quorate.federated.validation.comparison import Comparison
 from quorate.federated.validation.remote_evaluation import POOLED, compare
 from tests.federated.homes import clients, training
-from tests.federated.validation.test_comparison import nothing, write_rounds
+from tests.federated.validation.round_logs import nothing, write_rounds
 
 
 class Scripted:

@@ -9,11 +9,7 @@ from quorate.tasks import Task
 from quorate.tasks.logistic_regression import logistic_regression
 from quorate.tasks.svm import svm
 from quorate.tasks.table import table
-
-
-class Square(nn.Module):
-    def forward(self, x):
-        return x * x
+from tests.privacy.encrypted_proofs.activations import Square
 
 
 def make_task(model, loss=functional.cross_entropy, y=None):

@@ -15,7 +15,7 @@ from quorate.privacy.encrypted_proofs.statement import Statement
 from quorate.privacy.encrypted_proofs.verifier import make_query
 from quorate.tasks import Task
 from quorate.tasks.svm import hinge_loss, squared_hinge_loss
-from tests.privacy.encrypted_proofs.test_network import Square
+from tests.privacy.encrypted_proofs.activations import Square
 
 MODELS = {
     "linear": lambda outputs: nn.Linear(4, outputs),

@@ -8,7 +8,7 @@ from quorate.core.prng import Rand
 from quorate.privacy.leakage import View
 from quorate.privacy.leakage.federated_membership import attacks_on_updates
 from quorate.tasks import Data
-from tests.privacy.leakage.test_membership import DATA, KNOWLEDGE, MEMBERS, OTHERS, TRAINING, by_name, noisy, trained
+from tests.privacy.leakage.memorized_task import DATA, KNOWLEDGE, MEMBERS, OTHERS, TRAINING, by_name, noisy, trained
 
 
 def federation(clients, rounds):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import combinations, pairwise
 from math import inf
 
 import pytest
@@ -13,27 +12,7 @@ from quorate.core.errors import RecipeError
 from quorate.programs.cuts import Machine, Pipeline, UnitCosts
 from quorate.programs.cuts.balanced import balanced
 from quorate.programs.cuts.equal import equal
-
-units = st.lists(
-    st.builds(
-        UnitCosts,
-        st.just("unit"),
-        st.integers(0, 9).map(float),
-        st.integers(0, 9),
-        st.integers(0, 9).map(float),
-        st.integers(0, 9).map(float),
-    ),
-    min_size=1,
-    max_size=8,
-)
-machines = st.builds(
-    Machine,
-    st.sampled_from([1.0, 2.0, 3.5]),
-    st.sampled_from([0.5, 4.0, inf]),
-    st.sampled_from([60.0, 150.0, inf]),
-    st.just(4.0),
-    st.sampled_from([1.0, 3.0]),
-)
+from tests.programs.cuts.random_costs import all_cuts, machines, units
 
 
 def seconds(counts, costs, pipeline):
@@ -50,10 +29,6 @@ def seconds(counts, costs, pipeline):
         passing += computing + (enters + leaves) / machine.rate
         at += count
     return passing + (pipeline.micro_batches - 1) * max(taken)
-
-
-def all_cuts(n, parts):
-    return [[b - a for a, b in pairwise((0, *ends, n))] for ends in combinations(range(1, n), parts - 1)]
 
 
 @given(units, st.lists(machines, min_size=1, max_size=4), st.integers(1, 8))

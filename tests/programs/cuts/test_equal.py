@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from quorate.programs.cuts import UnitCosts
 from quorate.programs.cuts.equal import equal
-from tests.programs.cuts.test_balanced import all_cuts
+from tests.programs.cuts.random_costs import all_cuts
 
 
 def heaviest(work, counts):

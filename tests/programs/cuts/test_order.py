@@ -13,7 +13,7 @@ from quorate.programs.cuts import Machine, Pipeline, UnitCosts
 from quorate.programs.cuts._division import minimise_slowest_part
 from quorate.programs.cuts._order import best_order
 from quorate.programs.cuts.balanced import part_times
-from tests.programs.cuts.test_balanced import machines, units
+from tests.programs.cuts.random_costs import machines, units
 
 
 def slowest(costs, its, order):

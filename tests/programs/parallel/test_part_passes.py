@@ -22,7 +22,7 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.splitting.divided_training import DividedTraining
 from tests.commands import write_recipe
 from tests.programs.pipelines import STEPS, deep, same, staged, transformer, whole
-from tests.programs.test_laws import Memory
+from tests.programs.recorders import Memory
 from tests.tiny import FREE
 
 SGD = Optimizer("sgd", {"lr": 0.1, "momentum": 0.9})

@@ -6,14 +6,7 @@ import pytest
 
 from quorate.runs.costs import energy_counters
 from quorate.runs.costs.energy_counters import EnergyCounters
-
-RANGE = 262_143_328_850
-
-
-def write_zone(folder, zone, name, microjoules):
-    (folder / zone).mkdir(parents=True, exist_ok=True)
-    for file, value in {"name": name, "energy_uj": microjoules, "max_energy_range_uj": RANGE}.items():
-        (folder / zone / file).write_text(f"{value}\n")
+from tests.runs.costs.powercap import RANGE, write_zone
 
 
 def test_processors_and_memory_count_once(tmp_path):

@@ -13,7 +13,7 @@ from quorate.runs.recipe.recipe import parse
 from quorate.runs.result import summary
 from quorate.statistics.results import read_study
 from tests.engines.federation_lab import create_identities
-from tests.runs.federation.test_common_task import federated
+from tests.runs.federation.table_sites import federated
 
 pytestmark = pytest.mark.integration
 

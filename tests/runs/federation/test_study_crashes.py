@@ -15,7 +15,7 @@ from quorate.runs.recipe.recipe import parse
 from quorate.runs.run import simulate
 from quorate.statistics.results import read_study
 from tests.engines.federation_lab import create_identities, lab
-from tests.runs.federation.test_common_task import write_table
+from tests.runs.federation.table_sites import write_table
 
 RECIPE = """
 workers = 3

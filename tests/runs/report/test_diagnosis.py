@@ -3,17 +3,7 @@ from __future__ import annotations
 from quorate.runs.report.diagnosis import baselines, verdict
 from quorate.runs.report.run_record import load
 from tests.runs.report.runs import write_run
-
-FOUND = {
-    "sentence": "Accuracy is at chance: the learning rate is too small.",
-    "cause": "learning_rate",
-    "why": "With <lr> = 0.2, one machine reaches accuracy 0.9.",
-    "hint": "lr = 0.2 in [optimizer]",
-    "measure": "accuracy",
-    "values": {"this run": 0.1, "a constant guess": 0.1},
-    "classes": [[3, 0], [0, 4]],
-    "samples": 100,
-}
+from tests.runs.report.sample_diagnosis import FOUND
 
 
 def test_the_diagnosis_comes_first(tmp_path):

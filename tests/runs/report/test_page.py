@@ -11,16 +11,8 @@ from plotly.offline import get_plotlyjs
 
 from quorate.core.errors import QuorateError
 from quorate.runs.report.page import script_safe_json, write_report
+from tests.runs.report.page_text import HOSTILE, body
 from tests.runs.report.runs import DIGEST, write_run
-
-HOSTILE = "</script><script>alert(1)</script>"
-
-
-def body(page) -> str:
-    """Return the page without the library, which is full of everything that is looked for."""
-    text = page.read_text(encoding="utf-8")
-    assert get_plotlyjs() in text
-    return text.replace(get_plotlyjs(), "")
 
 
 def test_one_run_is_told_with_its_facts_and_pictures(tmp_path):

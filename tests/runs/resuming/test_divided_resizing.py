@@ -6,8 +6,7 @@ from quorate.core.errors import RunError
 from quorate.runs import final_model, run_folder
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
-from tests.commands import write_recipe
-from tests.runs.test_run import stop_at
+from tests.commands import stop_at, write_recipe
 
 PROGRAM = {"name": "pipeline", "steps": 12, "batch": 8, "micro_batches": 4}
 CHANGES = {"program": PROGRAM, "mesh": {"data": 2}}

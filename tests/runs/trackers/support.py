@@ -3,8 +3,15 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
+import pytest
+
+from quorate.runs import run as runs
+from quorate.runs.recipe.recipe import resolve
 from quorate.runs.trackers import Tracker
+from quorate.runs.trackers.selection import use_trackers
+from tests.commands import stop_at
 
 RECIPE = {
     "workers": 2,
@@ -49,3 +56,8 @@ def recorded(folder):
 def without_times(values):
     """Return sorted values with only the steps of `wall_seconds`, which differ when a resumed run repeats steps."""
     return sorted((name, step, 0 if name == "wall_seconds" else value) for name, step, value in values)
+
+
+def stop(tracker):
+    with pytest.raises(KeyboardInterrupt), use_trackers(tracker):
+        runs.simulate(resolve(RECIPE, "r", Path()), 2, Path("run"), progress=stop_at(14))

@@ -11,8 +11,7 @@ import quorate
 from quorate.core.errors import QuorateWarning
 from quorate.runs.trackers import TrackedRun
 from quorate.runs.trackers.mlflow import Mlflow
-from tests.runs.trackers.support import RECIPE, recorded, without_times
-from tests.runs.trackers.test_selection import stop
+from tests.runs.trackers.support import RECIPE, recorded, stop, without_times
 
 pytestmark = pytest.mark.integration
 

@@ -7,11 +7,9 @@ import tomli_w
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
-from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import resolve
-from quorate.runs.trackers.selection import use_trackers
-from tests.commands import call, refusal, stop_at
-from tests.runs.trackers.support import RECIPE, Memory, recorded, without_times
+from tests.commands import call, refusal
+from tests.runs.trackers.support import RECIPE, Memory, recorded, stop, without_times
 
 OWN = """
 import json
@@ -28,11 +26,6 @@ FEDERATED = {
     "record": {"metrics": 1},
     "comparison": {"local_only": False, "pooled": False},
 }
-
-
-def stop(tracker):
-    with pytest.raises(KeyboardInterrupt), use_trackers(tracker):
-        runs.simulate(resolve(RECIPE, "r", Path()), 2, Path("run"), progress=stop_at(14))
 
 
 @pytest.mark.integration

@@ -10,8 +10,7 @@ import pytest
 
 import quorate
 from quorate.core.errors import QuorateWarning
-from tests.runs.trackers.support import RECIPE, recorded, without_times
-from tests.runs.trackers.test_selection import stop
+from tests.runs.trackers.support import RECIPE, recorded, stop, without_times
 
 pytestmark = pytest.mark.processes
 BLOCK, HEADER = 32768, 7

@@ -18,8 +18,8 @@ from quorate.serving.language.completions import Completions
 from quorate.serving.language.endpoint import handler
 from quorate.serving.language.request import Request
 from tests.commands import until
-from tests.network.test_http_handler import ask
-from tests.tasks.language.test_generation import Says
+from tests.network.http_requests import ask
+from tests.tasks.language.scripted_model import Says
 
 HELLO = [{"role": "user", "content": "Hello"}]
 TOOLS = [{"type": "function", "function": {"name": "weather"}}]

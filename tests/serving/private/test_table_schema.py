@@ -15,7 +15,7 @@ from quorate.serving.private import federation
 from quorate.serving.private.table_schema import describe_table, read_table, require_labels
 from tests.commands import call
 from tests.engines.federation_lab import create_identities, run
-from tests.serving.private.test_federation import predicted
+from tests.serving.private.relayed_prediction import predicted
 
 pytestmark = pytest.mark.integration
 

@@ -17,18 +17,7 @@ from quorate.core.files import to_json
 from quorate.sites.officer import report as reports
 from quorate.sites.site.rules import Statements
 from tests.sites.officer.homes import RECIPE, REFUSED, RULES, add, site_in
-
-
-def text_of(path):
-    """Return what one reads on a page."""
-    found = []
-
-    class Reader(HTMLParser):
-        def handle_data(self, data):
-            found.append(data)
-
-    Reader().feed(path.read_text())
-    return re.sub(r"\s+", " ", " ".join(found))
+from tests.sites.officer.page_text import text_of
 
 
 def report(site, tmp_path, **arguments):

@@ -9,7 +9,7 @@ import pytest
 from quorate.core.errors import DataError, QuorateError
 from quorate.sites.officer import withdrawal
 from tests.sites.officer.homes import REFUSED, add, site_in
-from tests.sites.officer.test_report import text_of
+from tests.sites.officer.page_text import text_of
 
 TABLE = "patient,age\nS1,61\nS2,58\nS7,33\n"
 

@@ -21,7 +21,7 @@ from quorate.sites.protocol import Connection, Decision, Rejected, Report
 from quorate.sites.queue import board, offers, serve
 from quorate.sites.queue.entries import Queue
 from tests.network.conftest import healthy  # noqa: F401
-from tests.sites.queue.test_serve import RECIPE, when
+from tests.sites.queue.queued_training import RECIPE, when
 
 pytestmark = pytest.mark.integration
 

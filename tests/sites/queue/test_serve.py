@@ -26,24 +26,8 @@ from quorate.sites.site.processes import Processes
 from quorate.sites.site.site import Site
 from tests import emulated_gpu
 from tests.network.conftest import healthy  # noqa: F401
+from tests.sites.queue.queued_training import RECIPE, when
 
-RECIPE = """
-[task]
-name = "digits"
-[program]
-name = "federated"
-rounds = 2
-batch = 100
-quorum = 2
-[optimizer]
-name = "sgd"
-lr = 0.1
-[comparison]
-clients = 0
-[federation]
-reconnect = 0.02
-reconnect_most = 0.2
-"""
 RULES = 'tasks = ["digits"]\nsecure_aggregation = false\nmin_sites = 2\napprove = "rules"\n'
 
 
@@ -255,11 +239,6 @@ def test_a_process_that_was_killed_is_named_when_the_site_starts_again(lab):
     it.until(lambda: it.sites[0].connected)
     assert any("the previous process did not end properly" in line for line in it.log)
     assert it.sites[0].site.last_heartbeat() == ""
-
-
-async def when(condition):
-    while not condition():
-        await asyncio.sleep(0.02)
 
 
 @pytest.mark.integration

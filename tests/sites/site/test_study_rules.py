@@ -19,13 +19,13 @@ from quorate.sites.site import work
 from quorate.sites.site.site import now
 from quorate.sites.site.study_rules import PeopleBound
 from tests.federated.statistics.world import Parts
-from tests.sites.site.test_exit_gate import CENTRAL, FEATURES, bundle, make_rules, ward, write_table  # noqa: F401
+from tests.sites.site.ward_site import CENTRAL, FEATURES, make_rules, write_table
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def query(ward, monkeypatch):  # noqa: F811
+def query(ward, monkeypatch):
     """Return a function that sends a site queries for `Parts`, and returns the reason for each that it withholds."""
 
     def query(id, factors, sites=3.0, statistic=None, **rules):
@@ -125,7 +125,7 @@ MASKED = "[privacy]\nsecure_aggregation = true"
     ],
 )
 def test_a_regression_is_refused_when_it_is_offered(query, recipe, rules, why):
-    ward = query.ward  # noqa: F811
+    ward = query.ward
     write_table(ward.place.data, rows=11)
     id, town = ward.offer(), '{name = "town", kind = "category", categories = ["A", "City", "Tinyville"]},\n'
     features = FEATURES.replace("l2 = 0.01", "").replace("features = [\n", f"features = [\n{town}")
@@ -136,7 +136,7 @@ def test_a_regression_is_refused_when_it_is_offered(query, recipe, rules, why):
 
 @pytest.mark.parametrize("site_sums", [False, True])
 def test_unmasked_histograms_for_early_stopping_need_the_rule_for_own_sums(query, site_sums):
-    ward = query.ward  # noqa: F811
+    ward = query.ward
     (reply,) = ward.take_part(ward.offer('[early_stopping]\nmetric = "auc"'), [("train", 0, {})], site_sums=site_sums)
     sums = deserialize(reply.tensors, map_tensor(ward.place.home / ("a" * 32) / "reply", reply.bytes))["sums"][0]
     assert bool(sums.any()) == site_sums

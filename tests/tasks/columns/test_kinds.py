@@ -4,21 +4,7 @@ import pytest
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import files
-from quorate.tasks.columns.files import read
-from quorate.tasks.columns.kinds import parse_columns
-from quorate.tasks.columns.settings import ColumnSettings
-
-
-def columns(folder, cells, **settings):
-    """Read columns of a table whose cells are separated by semicolons."""
-    rows = [";".join(row) for row in zip(*cells.values(), strict=True)]
-    (folder / "table.csv").write_text("\n".join([";".join(cells), *rows]))
-    known = {name: ColumnSettings(**each) for name, each in settings.items()}
-    return parse_columns(read(folder / "table.csv"), known, "site.toml")
-
-
-def repeated(*cells, rows=60):
-    return [cells[row % len(cells)] for row in range(rows)]
+from tests.tasks.columns.sample_columns import columns, repeated
 
 
 def test_columns_are_read_as_what_they_hold(tmp_path):

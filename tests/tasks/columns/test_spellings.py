@@ -8,7 +8,7 @@ from quorate.tasks.columns.description import site_file
 from quorate.tasks.columns.spellings import find_similar
 from quorate.tasks.table import table
 from quorate.tasks.text import text
-from tests.tasks.columns.test_kinds import columns, repeated
+from tests.tasks.columns.sample_columns import columns, repeated
 
 
 def write(path, **cells):

@@ -21,34 +21,12 @@ from quorate.tasks import Data, Task
 from quorate.tasks.data import damaged, readable
 from quorate.tasks.data.damaged import apply_skip_setting, find
 from quorate.tasks.data.samples import Samples
-from tests.tiny import randn
+from tests.tasks.data.damaged_files import CUT, Files, X, Y
 
-X, Y = randn(60, 4), (torch.arange(60) % 2)
-
-
-class Files(Dataset):
-    """Images of which some are cut short, missing, empty or of another size."""
-
-    def __init__(self, wrong, targets=False):
-        self.wrong = wrong
-        if targets:
-            self.targets = Y
-
-    def __len__(self):
-        return len(X)
-
-    def __getitem__(self, index):
-        wrong = self.wrong.get(index)
-        if isinstance(wrong, Exception):
-            raise wrong
-        return (X[index], int(Y[index])) if index not in self.wrong else wrong
-
-
-CUT = OSError("image file is truncated")
 WRONG = {7: CUT, 20: None, 33: (torch.full((4,), torch.nan), 1), 41: (torch.zeros(1), 0)}
 SCRIPT = """
 import torch
-from tests.tasks.data.test_damaged import CUT, Files, X, Y
+from tests.tasks.data.damaged_files import CUT, Files, X, Y
 
 def model(): return torch.nn.Linear(4, 2)
 train_data, test_data = Files({3: CUT, 7: CUT, 50: CUT}, targets=True), Files({})

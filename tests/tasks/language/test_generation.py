@@ -5,6 +5,7 @@ from quorate.tasks.language.generation import Sampling, generate_text, generate_
 from quorate.tasks.language.model import Gpt
 from quorate.tasks.language.packing import unpack
 from tests.tasks.language.models import tiny
+from tests.tasks.language.scripted_model import Says
 
 
 @pytest.fixture
@@ -40,19 +41,6 @@ def test_long_prompts_are_seen_in_parts(model, monkeypatch):
 def test_one_seed_gives_one_text(model):
     texts = [[each.text for each in generate_text(model, [97], Sampling(16, seed=seed))] for seed in (1, 1, 2)]
     assert texts[0] == texts[1] != texts[2]
-
-
-class Says(Gpt):
-    """Writes the bytes of a text after each other."""
-
-    def __init__(self, text):
-        super().__init__(1, 4, 1, 64, 0.0)
-        self.text = [*text.encode(), self.tokens.end]
-
-    def compute(self, x, parts, begin=0, end=None):
-        for part in parts:
-            part.cache.past = (part.cache.past or 0) + 1
-        return torch.stack([torch.eye(257)[self.text[part.cache.past - 1]] for part in parts])
 
 
 def test_a_character_of_several_bytes_comes_whole():

@@ -7,12 +7,7 @@ from hypothesis import strategies as st
 from quorate.core.errors import DataError
 from quorate.tasks.readers import census
 from quorate.tasks.readers.census import CATEGORIES, COLUMNS, NUMBERS, read_census
-
-ROW = (
-    "39, State-gov, 77516, Bachelors, 13, Never-married, Adm-clerical, Not-in-family, White, Male, 2174, 0, 40,"
-    " United-States, <=50K"
-)
-UNKNOWN = "25, ?, 5, 11th, 7, Divorced, ?, Wife, Black, Female, 0, 7, 20, ?, >50K"
+from tests.tasks.readers.census_rows import ROW, UNKNOWN
 
 
 def test_every_column_is_a_number_or_a_category():

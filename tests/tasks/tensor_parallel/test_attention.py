@@ -7,7 +7,7 @@ from torch import nn
 from quorate.core.errors import RecipeError
 from quorate.tasks.tensor_parallel import Share
 from quorate.tasks.tensor_parallel.attention import HeadsOfAttention
-from tests.tasks.tensor_parallel.test_init import shares_of
+from tests.tasks.tensor_parallel.shares import shares_of
 
 CAUSAL = torch.ones(5, 5, dtype=torch.bool).triu(1)
 PADDING = torch.tensor([[False] * 5, [False] * 3 + [True] * 2])

@@ -16,6 +16,7 @@ from quorate.tasks.tensor_parallel import (
     require_summands,
     shard_entries,
 )
+from tests.tasks.tensor_parallel.shares import shares_of
 
 WEIGHTS = st.lists(st.floats(0.1, 10), min_size=1, max_size=5).map(tuple)
 
@@ -54,15 +55,6 @@ class FeedForward(nn.Module):
         keep_outputs(self.hidden, mine)
         keep_inputs(self.output, share, mine)
         self.residual = share.is_first
-
-
-def shares_of(make, weights=(3, 1, 2)):
-    """Return each worker's share of a unit that `make` builds, with equal parameters."""
-    found = []
-    for rank in range(len(weights)):
-        torch.manual_seed(0)
-        found.append(make(Share(rank, weights)))
-    return found
 
 
 def test_the_outputs_of_all_shares_of_a_unit_add_up():

@@ -6,7 +6,7 @@ from torch import nn
 
 from quorate.tasks.tensor_parallel import Share
 from quorate.tasks.tensor_parallel.layers import DropoutOfShare, OutputsOfLinear, RowsOfEmbedding
-from tests.tasks.tensor_parallel.test_init import shares_of
+from tests.tasks.tensor_parallel.shares import shares_of
 
 
 @pytest.mark.parametrize("bias", [True, False])

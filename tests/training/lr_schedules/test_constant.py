@@ -10,7 +10,7 @@ from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.lr_schedules.steps import steps
 from quorate.training.optimizer import Optimizer
-from tests.programs.test_laws import bound
+from tests.programs.catalog import bound
 from tests.tiny import simulate, training
 
 

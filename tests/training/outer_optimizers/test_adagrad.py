@@ -4,7 +4,7 @@ import torch
 from torch import nn
 
 from quorate.training.outer_optimizers.adagrad import Adagrad
-from tests.training.outer_optimizers.test_laws import draws, walk
+from tests.training.outer_optimizers.trajectories import draws, walk
 
 
 def test_without_momentum_it_is_the_step_of_torch():

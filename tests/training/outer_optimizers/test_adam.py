@@ -5,7 +5,7 @@ import torch
 
 from quorate.core.errors import RecipeError
 from quorate.training.outer_optimizers.adam import Adam
-from tests.training.outer_optimizers.test_laws import draws, walk
+from tests.training.outer_optimizers.trajectories import draws, walk
 
 
 @pytest.mark.parametrize(("beta1", "beta2", "tau"), [(0.9, 0.99, 1e-3), (0.0, 0.5, 0.1)])

@@ -9,6 +9,7 @@ from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.trees import flatten, leaves, nest
 from tests.tiny import randn
+from tests.training.outer_optimizers.trajectories import draws, walk
 
 NAMES = sorted(registry.names("outer_optimizer"))
 every_optimizer = pytest.mark.parametrize("name", NAMES)
@@ -16,20 +17,6 @@ every_optimizer = pytest.mark.parametrize("name", NAMES)
 
 def made(name, **settings):
     return registry.build("outer_optimizer", {"name": name} | settings)
-
-
-def walk(optimizer, gradients, dtype=torch.float64):
-    """Step once with each of some pseudo-gradients, from zero."""
-    parameters = torch.zeros(len(gradients[0]), dtype=dtype)
-    state, places = optimizer.init(parameters), []
-    for gradient in gradients:
-        parameters, state = optimizer.step(parameters, gradient, state)
-        places.append(parameters.clone())
-    return places
-
-
-def draws(count=6, d=7, dtype=torch.float64):
-    return [randn(d, seed=seed, dtype=dtype) for seed in range(count)]
 
 
 def test_the_folder_is_found():

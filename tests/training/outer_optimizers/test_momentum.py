@@ -6,7 +6,7 @@ from torch import nn
 
 from quorate.core.errors import RecipeError
 from quorate.training.outer_optimizers.momentum import Momentum
-from tests.training.outer_optimizers.test_laws import draws, walk
+from tests.training.outer_optimizers.trajectories import draws, walk
 
 
 @pytest.mark.parametrize("nesterov", [False, True])

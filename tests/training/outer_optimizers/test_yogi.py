@@ -3,7 +3,7 @@ from __future__ import annotations
 import torch
 
 from quorate.training.outer_optimizers.yogi import Yogi
-from tests.training.outer_optimizers.test_laws import draws, walk
+from tests.training.outer_optimizers.trajectories import draws, walk
 
 
 def test_agrees_with_the_definition():

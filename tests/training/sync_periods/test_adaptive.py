@@ -11,7 +11,7 @@ from quorate.programs.local_sgd import local_sgd
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods import Statistics
 from quorate.training.sync_periods.adaptive import Adaptive
-from tests.programs.test_laws import Memory
+from tests.programs.recorders import Memory
 from tests.tiny import train, training
 
 

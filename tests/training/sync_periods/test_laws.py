@@ -14,7 +14,8 @@ from quorate.core import registry
 from quorate.core.trees import flatten, leaves, nest
 from quorate.programs.local_sgd import local_sgd
 from quorate.training.sync_periods import FixedPeriod, StatefulPeriod, Statistics, stateful
-from tests.programs.test_laws import ADAM, Memory, assert_same, bound
+from tests.programs.catalog import ADAM, assert_same, bound
+from tests.programs.recorders import Memory
 from tests.tiny import simulate, train, training
 
 NAMES = sorted(registry.names("period"))

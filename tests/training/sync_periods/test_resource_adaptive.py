@@ -13,7 +13,8 @@ from quorate.programs.local_sgd import local_sgd
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods import Statistics
 from quorate.training.sync_periods.resource_adaptive import ResourceAdaptive, control_objective
-from tests.programs.test_laws import Memory, bound
+from tests.programs.catalog import bound
+from tests.programs.recorders import Memory
 from tests.tiny import simulate, train, training
 
 SGD = Optimizer("sgd", {"lr": 0.1})

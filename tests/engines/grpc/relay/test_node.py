@@ -9,8 +9,8 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs.split_learning import split_learning
 from tests.engines.grpc.relay.ranks import run
 from tests.engines.mesh import COLUMNS, ROWS, THREE_OF_FIVE, alone, in_groups
-from tests.programs.test_laws import ADAM, NAMES, assert_same, bound
-from tests.programs.test_split_learning import deep
+from tests.programs.catalog import ADAM, NAMES, assert_same, bound
+from tests.programs.split_tasks import deep
 from tests.tiny import classes, randn, simulate, training
 
 REPEATABLE = ("synchronous_sgd", "local_sgd", "gossip", "diloco")

@@ -23,7 +23,7 @@ from quorate.runs.federation.relayed.relayed_server import notify_waiting_client
 from quorate.runs.recipe.recipe import load
 from tests.commands import metrics
 from tests.engines.federation_lab import create_identities, run
-from tests.programs.test_split_learning import TASK
+from tests.programs.split_tasks import TASK
 from tests.runs.federation.relay_lab import one_at_a_time, relay_lab
 
 FAST = {"absence": 1.0, "keepalive": 0.5, "reconnect": 0.01, "chunk": 1024}
