@@ -298,7 +298,7 @@ FEATURES = (
     *("runs.resuming.divided_resizing", "runs.elastic_coordinator", "runs.elastic_simulation", "runs.elastic_worker"),
     *("runs.federation", "runs.flower", "runs.layer_division", "runs.model_parts", "runs.pipelines"),
     *("runs.privacy_ledger", "runs.proofs", "runs.recipe.readers", "runs.recipe.untrusted_recipe"),
-    *("runs.report.federation", "runs.report.rounds"),
+    *("runs.report.federation", "runs._elastic_task", "runs.report.rounds"),
 )
 """Modules of single features, below `quorate`."""
 COMPONENTS = (

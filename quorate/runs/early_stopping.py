@@ -87,10 +87,12 @@ def find_selection_data(task: Any) -> str:
 
 def describe_selection(recipe: Recipe, training: PreparedTask) -> list[str]:
     """Return how early stopping selects the model, for `check` and the start of a run; a `Problem` is a warning."""
-    settings, every = recipe.early_stopping, recipe.record.evaluate
+    settings = recipe.early_stopping
+    every = recipe.record.evaluate
     if settings.metric is None:
         return [Problem(_NO_METRIC)] if settings.model_fields_set else []
-    is_federated, steps = recipe.plan(recipe.workers).federated, recipe.with_steps(training).steps
+    is_federated = recipe.plan(recipe.workers).federated
+    steps = recipe.steps
     if not is_federated and (every == 0 or (steps is not None and every >= steps)):
         return [Problem(_NEVER_EVALUATED)]
     if find_selection_data(training.task) == "test":

@@ -17,7 +17,7 @@ from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.files import write_atomically
 from quorate.core.log import print_event
-from quorate.core.prng import Rand, StepContext
+from quorate.core.prng import StepContext
 from quorate.core.state_names import join_codec_state, split
 from quorate.core.stop_signals import handle_signals
 from quorate.core.trees import Tree
@@ -31,10 +31,11 @@ from quorate.engines.processes.trace_gathering import gather_trace
 from quorate.engines.trace import Trace
 from quorate.exchange.outlier_scores import OutlierScores
 from quorate.runs import run_folder
+from quorate.runs._elastic_task import load_elastic_training as load_elastic_training
+from quorate.runs._elastic_task import with_all_data as with_all_data
+from quorate.runs._finishing import FINISHING
 from quorate.runs.open_run import OpenRun, Records, build_program, build_run_exchange
 from quorate.runs.recipe.recipe import Recipe, parse
-from quorate.training.elastic_sampler import ElasticTraining
-from quorate.training.prepared import PreparedTask
 
 _MAX_STATE, _MAX_STATE_EXTRA = 64, 16 << 20  # the largest state of a member: a multiple of the parameters, plus bytes
 _STALL, _STATE, _SLOWEST = 5.0, 4, 1e6  # seconds; a usual state over the parameters; bytes per second of a slow link
@@ -61,18 +62,6 @@ def require_elastic(recipe: Recipe, size: int) -> None:
             f"program `{name}` needs point-to-point connections, which an elastic run does not support",
             "leave out --elastic",
         )
-
-
-def load_elastic_training(recipe: Recipe, data: Path | None) -> ElasticTraining:
-    """Load a recipe's task for elastic workers."""
-    return ElasticTraining(recipe.task(data), Rand(recipe.seed), recipe.tables["program"].get("batch", 32))
-
-
-def with_all_data(recipe: Recipe, training: PreparedTask) -> ElasticTraining:
-    """Convert a loaded task to an `ElasticTraining`, in which every worker has access to all data."""
-    if isinstance(training, ElasticTraining):
-        return training
-    return ElasticTraining(training.task, training.rand, recipe.tables["program"].get("batch", 32))
 
 
 class ElasticMember:
@@ -199,7 +188,9 @@ class ElasticMember:
         resumed = (
             Checkpoint(step, committed.shared, {0: committed.own}, [self._checkpoint_metadata()]) if step else None
         )
-        run = OpenRun(self.where, self.recipe, epoch.size, lambda: self.training, members_change=True)
+        run = OpenRun(
+            self.where, self.recipe, epoch.size, lambda: self.training, members_change=True, finishing=FINISHING
+        )
         with run.open_records(run.recorder(range(1), 1, trace, resumed, best=None), range(1)) as self._records:
             yield self._records.recorder
 

@@ -15,19 +15,17 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import DataError, QuorateError, RecipeError
 from quorate.core.log import Problem
 from quorate.runs import workloads
+from quorate.runs._preparation import Launcher, PreparedRun, Topic, prepare_run
+from quorate.runs._rehearsal import find_missing_data, rehearse
 from quorate.runs.costs.energy import format_energy
-from quorate.runs.early_stopping import describe_selection
-from quorate.runs.loss_notes import describe_loss
+from quorate.runs.engines.simulator import Simulator, _resolve_epochs
 from quorate.runs.memory.estimates import MemoryForecast
 from quorate.runs.memory.forecast import forecast_loaded, forecast_unbuilt
 from quorate.runs.memory.shortage import describe_forecast, list_shortages
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.sizes import require_transformer
-from quorate.runs.self_check import run_self_check
-from quorate.runs.special_parameters import check_parameters
 from quorate.runs.trace_sums import Forecast as Forecast
 from quorate.runs.trace_sums import NotForecast
-from quorate.runs.validation import check_study
 from quorate.tasks.data import readable
 from quorate.tasks.data.damaged import DamagedSamples, format_skipped, skipped_facts
 from quorate.tasks.data.samples import WrongType
@@ -47,7 +45,7 @@ def forecast(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
     Raises:
         QuorateError: if the recipe can't run, or its program has no setting for its length.
     """
-    recipe = recipe.with_steps(training)
+    recipe = _resolve_epochs(recipe, size, training)
     with _use_threads(recipe.simulator.threads):
         return workloads.workload_for_recipe(recipe, size).forecast(recipe, size, training)
 
@@ -127,8 +125,17 @@ def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
         if data is not None:
             raise
         return Checked([("forecast", f"not known, as the task can't be loaded: {error.problem}")])
-    lines = _check_training(recipe, training, data)
-    if (memory := memory or forecast_loaded(recipe, size, training)) is None:
+    with _use_threads(recipe.simulator.threads):
+        prepared, lines = _prepare(recipe, training, data)
+        try:
+            lines += _describe_costs(prepared.recipe, prepared.training, names_steps=recipe.epochs is not None)
+        except NotForecast as error:
+            lines.append(("forecast", f"not known: {error.problem}"))
+        except Exception as error:  # of the recipe, or of the user's task and program
+            lines.append(("forecast", f"not known: {_explain_failed_forecast(prepared, error)}"))
+        memory = memory or forecast_loaded(prepared.recipe, size, prepared.training)
+        lines += _try_first_step(prepared)
+    if memory is None:
         return Checked([*lines, ("memory", "not known: the forecast does not cover this kind of task")])
     return Checked(lines, memory, list_shortages(recipe, memory))
 
@@ -149,46 +156,72 @@ def _identify_weights(recipe: Recipe, task: Any) -> Any:
     return task
 
 
-def _check_training(recipe: Recipe, training: PreparedTask, data: Path | None) -> list[tuple[str, str]]:
-    """Check a loaded task as a run does, and return (label, text) lines with the forecast of time and energy."""
-    size, kind = recipe.workers, workloads.workload_for_recipe(recipe, recipe.workers)
-    kind.require_possible(recipe, training)
-    check_parameters(recipe, training)
-    trainings = check_study(recipe, training)
-    with _use_threads(recipe.simulator.threads):
-        recipe, findings, is_changed = run_self_check(recipe, size, training, simulated=True)
-    if is_changed:
-        training = recipe.training(size, data, divided=True)
-    notes = [("data", note) for note in training.task.notes]
-    notes += [("loss", note) for note in describe_loss(recipe, training)]
-    notes += [
-        ("warning" if isinstance(each, Problem) else "model", each) for each in describe_selection(recipe, training)
-    ]
-    notes += [("study", each) for each in trainings]
-    notes += [("" if number else "self-check", line) for number, line in enumerate(findings.describe())]
-    try:
-        found = forecast(recipe, size, training)
-    except NotForecast as error:
-        return [*notes, ("forecast", f"not known: {error.problem}")]
-    except Exception as error:  # of the recipe, or of the user's task and program
-        with _use_threads(recipe.simulator.threads):
-            kind.first_step(recipe, size, training)  # raises what the run would
-        if isinstance(error, QuorateError) and TaskError not in (type(error), type(error.__cause__)):
-            raise
-        reason = error.problem if isinstance(error, QuorateError) else describe_exception(error)
-        return [*notes, ("forecast", f"not known: {reason}")]
-    where = "machines with links of 1 Gbit/s" if recipe.cluster == Cluster() else "the machines of [cluster]"
-    assumed = "".join(f"; {each}" for each in found.assumptions)
-    steps = "" if recipe.epochs is None else f" for {recipe.with_steps(training).steps} steps"
-    alone = kind.faster_alone(found.seconds, found.computing_seconds, size)
-    return [
-        *notes,
-        ("forecast", f"{units.seconds(found.seconds)}{steps} on {where}, {units.size(found.bytes)} sent{assumed}"),
-        *([("", alone)] if alone else []),
-        ("energy", format_energy(found.energy)),
-        *kind.collect_warnings(recipe, training),
-        *_describe_skipped_samples(training),
-    ]
+def _prepare(recipe: Recipe, training: PreparedTask, data: Path | None) -> tuple[PreparedRun, list[tuple[str, str]]]:
+    """Prepare a loaded task as a simulated run does, and return it with the notes as (label, text) lines."""
+    size = recipe.workers
+    lines: list[tuple[str, str]] = []
+
+    def load(wanted: Recipe) -> PreparedTask:
+        if wanted is recipe:
+            return training
+        return wanted.training(size, data, divided=True)
+
+    def report(topic: Topic, note: str) -> None:
+        if topic == "model" and isinstance(note, Problem):
+            lines.append(("warning", note))
+        elif topic not in ("effects", "self-check"):  # `check` describes these two at greater length
+            lines.append((topic, note))
+
+    role = Launcher(simulated=True, members=Simulator().initial_member_count(recipe, size))
+    prepared = prepare_run(recipe, size, load, role, report)
+    label = "self-check"
+    for line in prepared.findings.describe():
+        lines.append((label, line))
+        label = ""
+    return prepared, lines
+
+
+def _describe_costs(recipe: Recipe, training: PreparedTask, *, names_steps: bool) -> list[tuple[str, str]]:
+    """Return (label, text) lines with the forecast of time and energy, and the workload's warnings."""
+    workload = workloads.workload_for_recipe(recipe, recipe.workers)
+    found = forecast(recipe, recipe.workers, training)
+    text = units.seconds(found.seconds)
+    if names_steps:
+        text += f" for {recipe.steps} steps"
+    if recipe.cluster == Cluster():
+        text += " on machines with links of 1 Gbit/s"
+    else:
+        text += " on the machines of [cluster]"
+    text += f", {units.size(found.bytes)} sent"
+    lines = [("forecast", "; ".join([text, *found.assumptions]))]
+    alone = workload.faster_alone(found.seconds, found.computing_seconds, recipe.workers)
+    if alone:
+        lines.append(("", alone))
+    lines.append(("energy", format_energy(found.energy)))
+    return lines + workload.collect_warnings(recipe, training) + _describe_skipped_samples(training)
+
+
+def _explain_failed_forecast(prepared: PreparedRun, error: Exception) -> str:
+    """Return why the forecast has failed, if that may be the fault of its stand-ins for real gradients.
+
+    Raises:
+        QuorateError: If the run would fail, too.
+    """
+    recipe = prepared.recipe
+    workloads.workload_for_recipe(recipe, recipe.workers).first_step(recipe, recipe.workers, prepared.training)
+    if not isinstance(error, QuorateError):
+        return describe_exception(error)
+    if isinstance(error, TaskError) or isinstance(error.__cause__, TaskError):
+        return error.problem
+    raise error
+
+
+def _try_first_step(prepared: PreparedRun) -> list[tuple[str, str]]:
+    """Rehearse the run if its data are here, and return (label, text) lines on what failed or was not tried."""
+    missing = find_missing_data(prepared.training)
+    if missing is not None:
+        return [("data", f"no training step was tried: {missing}")]
+    return [("warning", each) for each in rehearse(prepared)]
 
 
 def _describe_skipped_samples(training: PreparedTask) -> list[tuple[str, str]]:

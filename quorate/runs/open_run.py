@@ -12,13 +12,12 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from importlib import import_module
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorate.core.checkpoint import Checkpoint
-from quorate.core.errors import NOT_FINITE, QuorateError, RunError
+from quorate.core.errors import NOT_FINITE, Diverged, QuorateError, RecipeError, RunError, _RunDiverged
 from quorate.core.memory import release_freed_memory
 from quorate.core.metrics import read_directions
 from quorate.engines.trace import Trace
@@ -30,7 +29,6 @@ from quorate.runs.observers import attach_observers
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress, RunRecorder
 from quorate.runs.special_parameters import note_unused_parameters
-from quorate.runs.validation import has_study
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
@@ -55,8 +53,10 @@ class Program:
 
     def __call__(self, node: Any) -> Coroutine[Any, Any, Any]:
         """Return the program's coroutine for a node; on a simulated node, encoding time is charged to its clock."""
-        timed = getattr(node, "timed", None)
-        return self.function(node, self.training, self.exchange if timed is None else timed(self.exchange))
+        exchange = self.exchange
+        if hasattr(node, "timed"):
+            exchange = node.timed(exchange)
+        return self.function(node, self.training, exchange)
 
 
 def build_program(
@@ -78,9 +78,15 @@ def build_program(
         old_rules: whether the program continues a run of version 0.1 or 0.2; see `run_folder.has_old_rules`.
         callbacks: callbacks to set on the exchange.
     """
+    if recipe.epochs is not None and "steps" not in (settings or {}):
+        raise RecipeError(
+            "the recipe's `epochs` have not been converted to steps",
+            "call `with_steps` of the recipe with the loaded task",
+        )
     if old_rules and isinstance(training, Training):
         training.old_rules = True
-    exchange = build_run_exchange(recipe, size, training) if exchange is None else exchange
+    if exchange is None:
+        exchange = build_run_exchange(recipe, size, training)
     exchange = note_unused_parameters(training, recipe.tables["program"]["name"], exchange)
     return Program(partial(recipe.program, **(settings or {})), training, replace(exchange, **callbacks))
 
@@ -103,12 +109,26 @@ def build_run_exchange(
             facts = codec_selection.choose_for_cluster(recipe, size or recipe.workers, training)
         exchange = codec_selection.resolve_exchange(recipe, facts)
     exchange = exchange.laid_out(training.layout)
-    return exchange if size is None else recipe.attacked(exchange, size)
+    if size is None:
+        return exchange
+    return recipe.attacked(exchange, size)
 
 
 def is_divergence(error: QuorateError) -> bool:
-    """Return whether an error means that training hit NaN or infinity, also when a server quotes a client's error."""
-    return error.hint == NOT_FINITE or NOT_FINITE in error.problem
+    """Return whether an error, or one that has caused it, means that the training has hit NaN or infinity."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, Diverged):
+            return True
+        cause = cause.__cause__
+    return NOT_FINITE in error.problem  # a client's error arrives as text
+
+
+class _Finishing(NamedTuple):
+    """The functions that follow a run's training; see `quorate.runs._finishing`."""
+
+    conduct_study: Callable[[OpenRun], None]
+    diagnose: Callable[[OpenRun, Any, Mapping[str, float], Mapping[str, Any] | None], Mapping[str, Any]]
 
 
 @dataclass
@@ -139,6 +159,8 @@ class OpenRun:
     """Writes a checkpoint when a signal stops the run; None: a signal stops it at once."""
     poll: Callable[[], None] | None = None
     """A function that is called repeatedly while this process waits for the workers that it has started."""
+    finishing: _Finishing | None = None
+    """Carries out the [study] and the diagnosis; None for a run that has neither, such as a fold of another run."""
 
     @cached_property
     def facts(self) -> Mapping[str, Any]:
@@ -171,11 +193,17 @@ class OpenRun:
             writers: number of ranks that are recorded, here or by other processes.
             more: further arguments of `RunRecorder`.
         """
-        best = make_best_model(self.recipe, self.training) if "best" not in more and ranks[0] == 0 else None
-        last = self.recipe.program.keywords.get("rounds", self.recipe.steps)
-        settings = {"settings": self.recipe.record, "progress": self.progress, "best": best, "last": last, **more}
-        settings["stop"] = self.stop
-        return RunRecorder(self.where, ranks, writers, training=self.training, trace=trace, resumed=resumed, **settings)
+        options: dict[str, Any] = {
+            "settings": self.recipe.record,
+            "progress": self.progress,
+            "best": None,
+            "last": self.recipe.program.keywords.get("rounds", self.recipe.steps),
+            **more,
+            "stop": self.stop,
+        }
+        if ranks[0] == 0 and "best" not in more:
+            options["best"] = make_best_model(self.recipe, self.training)
+        return RunRecorder(self.where, ranks, writers, training=self.training, trace=trace, resumed=resumed, **options)
 
     def program(self, record: Any, exchange: Exchange | None = None) -> Program:
         """Build the run's program, with an exchange that reports to the callbacks of `record`.
@@ -228,18 +256,9 @@ class OpenRun:
                 trace.
             trace: the summary of all ranks.
         """
-        diagnosis = import_module("quorate.runs.diagnosis")  # by name, like the engines that it uses
-        if run_folder.read(self.where).get(run_folder.WITHOUT_REPORT):
+        if self.finishing is None:
             return {}
-        known = (self.where, self.recipe, self.size, self.training, parameters, measures, trace, self.baselines)
-        try:
-            entry = {diagnosis.ENTRY: diagnosis.diagnose(diagnosis.Evidence(*known), log=self.log)}
-        except Exception as error:
-            why = error.problem if isinstance(error, QuorateError) else f"{type(error).__name__}: {error}"
-            entry = {diagnosis.ENTRY: {"failed": why}}
-        run_folder.update(self.where, entry)
-        found: Mapping[str, Any] = entry[diagnosis.ENTRY]
-        return found
+        return self.finishing.diagnose(self, parameters, measures, trace)
 
     def _explain_divergence(self, error: QuorateError, is_whole: bool) -> QuorateError:
         """Return the error of a run whose loss was not finite, with the cause added if one is found.
@@ -249,18 +268,20 @@ class OpenRun:
         """
         from quorate.runs.recipe.attackers import too_many_attackers
 
-        found = self.diagnose() if is_whole else {}
-        if cause := too_many_attackers(self.recipe, self.size):
-            return RunError(f"{error.problem}: {cause}", _FEWER_ATTACKERS)
+        found: Mapping[str, Any] = {}
+        if is_whole:
+            found = self.diagnose()
+        cause = too_many_attackers(self.recipe, self.size)
+        if cause:
+            return _RunDiverged(f"{error.problem}: {cause}", _FEWER_ATTACKERS)
         return _add_cause(error, found)
 
 
 def _add_cause(error: QuorateError, found: Mapping[str, Any]) -> QuorateError:
     """Return the error of a diverged run with what its diagnosis has found, if anything."""
-    if not found.get("why") or found["sentence"].partition(": ")[0] != "The training diverged":
+    if not (found.get("diverged") and found["conclusion"] and found["why"]):
         return error
-    cause = found["sentence"].partition(": ")[2]
-    return RunError(f"{error.problem}: {cause} {found['why']}", found["hint"] or error.hint)
+    return _RunDiverged(f"{error.problem}: {found['conclusion']}. {found['why']}", found["hint"] or error.hint)
 
 
 @dataclass
@@ -308,19 +329,25 @@ class Records:
         Args:
             returned: the program's return value on each of these ranks; empty if early stopping ended it.
         """
-        if self.run.stop is not None:
-            self.run.stop.end_training(complete=bool(returned))
-        self.parameters = self.record.best(self._workload.combine_rank_results(returned) if returned else None)
-        trains = self.run.recipe.plan(self.run.size).trains
-        self.measures = self.record.finish(self.parameters) if trains else self.record.finish(self.parameters, False)
-        run, selected = self.run, self.record.has_selected
-        declared = read_directions(getattr(run.training.task, "metrics", {}))
-        facts = describe_result(run.recipe, run.training, selected) | (
-            {"higher_is_better": declared} if declared else {}
-        )
+        run = self.run
+        if run.stop is not None:
+            run.stop.end_training(complete=bool(returned))
+        last = None
+        if returned:
+            last = self._workload.combine_rank_results(returned)
+        self.parameters = self.record.best(last)
+        if run.recipe.plan(run.size).trains:
+            self.measures = self.record.finish(self.parameters)
+        else:
+            self.measures = self.record.finish(self.parameters, False)
+
+        facts: dict[str, Any] = {**describe_result(run.recipe, run.training, self.record.has_selected)}
+        directions = read_directions(getattr(run.training.task, "metrics", {}))
+        if directions:
+            facts["higher_is_better"] = directions
         if facts and 0 in self.ranks:
             run_folder.update(run.where, facts)
-        self._workload.save(self.run.where, self.ranks, returned, self.run.training, self._is_whole)
+        self._workload.save(run.where, self.ranks, returned, run.training, self._is_whole)
 
     def result(self, trace: Mapping[str, Any]) -> dict[str, Any]:
         """Write the result and the report of the run, and return the result; one process calls this.
@@ -335,8 +362,8 @@ class Records:
         self.record.close()  # the report reads its files
         if parameters is not self.parameters and not isinstance(parameters, str):
             self.record.measure_again(parameters, self.measures)
-        if has_study(run.recipe) and not run.recipe.plan(run.size).federated:
-            import_module("quorate.runs.validation.workers").conduct_study(run)  # by name, like the diagnosis
+        if run.finishing is not None:
+            run.finishing.conduct_study(run)
         found = run.diagnose(parameters, self.measures, trace)
         try:
             result: dict[str, Any] = self.record.write_result(run.recipe, parameters, self.measures, trace)

@@ -32,6 +32,7 @@ from quorate.engines.processes.stop_agreement import StopAgreement
 from quorate.engines.processes.trace_gathering import collect_trace, gather_trace
 from quorate.engines.trace import Trace
 from quorate.runs import codec_selection, run_folder
+from quorate.runs._finishing import FINISHING
 from quorate.runs.costs.energy_counters import EnergyCounters
 from quorate.runs.early_stopping import TrainingEnded
 from quorate.runs.open_run import Log, OpenRun, Program, build_run_exchange
@@ -90,7 +91,7 @@ def work(
             _limit_memory(training, rank, count_local_ranks(size))
         if rank == 0:
             run_folder.warn_if_data_changed(where, training, print_event)
-        _train_rank(OpenRun(where, recipe, size, lambda: training, progress), node_store, device)
+        _train_rank(OpenRun(where, recipe, size, lambda: training, progress, finishing=FINISHING), node_store, device)
     except BaseException:
         destroy_process_group(failed=True)
         raise

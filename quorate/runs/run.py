@@ -17,15 +17,15 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from quorate.core.devices import check_options, resolve_device
+from quorate.core.devices import check_options
 from quorate.core.errors import QuorateWarning, RecipeError, RunError
-from quorate.core.files import quote_path as quoted
 from quorate.core.memory import collecting_less_garbage, keep_freed_memory
 from quorate.core.registry import convert_value
 from quorate.core.settings import EarlyStoppingSettings
 from quorate.core.stop_signals import handle_signals
 from quorate.core.user_modules import track_imports
 from quorate.runs import engines, run_folder, workloads
+from quorate.runs._finishing import FINISHING
 from quorate.runs.devices import suggest_gpu, with_settings
 from quorate.runs.engines import Engine, Prepared
 from quorate.runs.open_run import Log, OpenRun
@@ -34,7 +34,6 @@ from quorate.runs.recipe.recipe import Recipe, Seed, load
 from quorate.runs.recorder import Progress
 from quorate.runs.result import Run
 from quorate.runs.trackers.selection import Track, send_run, track_run, use_trackers, warn_if_untracked
-from quorate.runs.validation import refuse_study
 from quorate.tasks import AnyData
 from quorate.training.prepared import PreparedTask
 
@@ -48,7 +47,6 @@ if TYPE_CHECKING:
 
 Tables = Mapping[str, Mapping[str, Any]]
 _HARDWARE = ("simulator", "processes")  # the tables with devices and threads
-_WITH_STUDIES = ("simulator", "processes", "federation")  # the engines that carry out a [study]
 
 
 @track_imports()
@@ -88,14 +86,9 @@ def begin(
     Raises:
         QuorateError: if the recipe, the data or the task has a mistake; the folder and its checkpoints are kept.
     """
-    asked = engine if isinstance(engine, str) else engine.name
-    fitting = workloads.workload_for_recipe(recipe, size).engine(recipe, asked)
-    chosen = engines.create_engine(fitting) if isinstance(engine, str) or fitting != asked else engine
+    chosen = _choose_engine(recipe, engine, size)
     check_options(device, threads)
-    if chosen.name not in _WITH_STUDIES:
-        refuse_study(recipe, f"on the engine `{chosen.name}`")
-    elif chosen.name == "processes" and engines.launcher_world_size() is not None:
-        refuse_study(recipe, "under torchrun")
+    chosen._require_study(recipe)
     if chosen.simulated and run_folder.PROOF in (more or {}):  # it is verified on the CPU
         device = device or "cpu"
     recipe, hardware = chosen.configure(recipe, device, threads, log)
@@ -104,12 +97,9 @@ def begin(
     def create() -> tuple[Path, Prepared]:
         """Prepare the run on the engine and create its folder; return both."""
         prepared = chosen.prepare(recipe, size, data, log)
-        facts = {
-            **(run_folder.INTERRUPTED if chosen.holds_folder else {}),
-            **hardware,
-            **prepared.facts,
-            **(more or {}),
-        }
+        facts = {**hardware, **prepared.facts, **(more or {})}
+        if chosen.holds_folder:
+            facts = run_folder.INTERRUPTED | facts
         return run_folder.create(out, prepared.recipe, chosen.name, size, data, facts), prepared
 
     result = chosen.run_remotely(recipe, out, data, progress, log)
@@ -119,14 +109,26 @@ def begin(
     if result is not None:
         return result
     with collecting_less_garbage():  # loading a task imports libraries
-        where, (settled, training, _) = create()
-    run = OpenRun(where, settled, size, partial(chosen.load, settled, size, data), progress, log, show)
-    run.training = training
-    del training
+        where, prepared = create()
+    load_again = partial(chosen.load, prepared.recipe, size, data)
+    run = OpenRun(where, prepared.recipe, size, load_again, progress, log, show, finishing=FINISHING)
+    run.training = prepared.training
+    del prepared  # so that the run can free the task
     with watch(run):
-        if chosen.name == "processes":  # each worker loads the task itself
+        if chosen.workers_load_task:
             run.unload()
         return _carry_out(chosen, run)
+
+
+def _choose_engine(recipe: Recipe, asked: str | Engine, size: int) -> Engine:
+    """Return the engine that was asked for, or the one that takes its place for the recipe's workload."""
+    workload = workloads.workload_for_recipe(recipe, size)
+    if isinstance(asked, str):
+        return engines.create_engine(workload.engine(recipe, asked))
+    fitting = workload.engine(recipe, asked.name)
+    if fitting == asked.name:
+        return asked
+    return engines.create_engine(fitting)
 
 
 def _carry_out(
@@ -230,7 +232,8 @@ def resume(
         from quorate.runs import process_worker
 
         return process_worker.resume_under_torchrun(where, progress, data, log)
-    if kept_by := hosts_to_resume(where, hosts):
+    kept_by = hosts_to_resume(where, hosts)
+    if kept_by:
         from quorate.runs.engines.hosts import Hosts
 
         if size is not None:
@@ -240,9 +243,11 @@ def resume(
     if run_folder.is_over(where):
         send_run(where)
         return run_folder.recorded_result(where)
-    if (note := read_note(where)) is not None:
+    note = read_note(where)
+    if note is not None:
         log(f"the run continues on this machine; {', '.join(note.hosts)} still keep its earlier state as `{note.name}`")
-    chosen, folder = engines.create_engine(facts["engine"]), data or (Path(facts["data"]) if facts["data"] else None)
+    chosen = engines.create_engine(facts["engine"])
+    folder = data or _optional_path(facts["data"])
     if run_folder.has_old_rules(facts) and facts.get("batching") == "vectorised":
         why = "this run began with version 0.1 or 0.2, whose vectorised simulations round differently than today's"
         warnings.warn(
@@ -253,7 +258,8 @@ def resume(
     hardware, tables = _configure_again(chosen, where, device, threads, log)
     if size is not None and size != facts["workers"]:
         chosen.resize(where, size, log)
-    workers, recipe = int(run_folder.read(where)["workers"]), run_folder.read_run_recipe(where)
+    workers = int(run_folder.read(where)["workers"])
+    recipe = run_folder.read_run_recipe(where)
     for table, values in tables.items():
         recipe = with_settings(recipe, table, **values)
 
@@ -263,7 +269,7 @@ def resume(
         run_folder.warn_if_data_changed(where, training, log)
         return training
 
-    run = OpenRun(where, recipe, workers, load_again, progress, log, show)
+    run = OpenRun(where, recipe, workers, load_again, progress, log, show, finishing=FINISHING)
     return _carry_out(chosen, run, {"data": str(folder) if folder else None, **hardware}, tables)
 
 
@@ -275,36 +281,20 @@ def _configure_again(
     Raises:
         RecipeError: if this machine lacks the device.
     """
-    facts, recipe = run_folder.read(where), run_folder.read_run_recipe(where)
-    is_federation = engine.name == "federation"
-    if is_federation and not facts.get("here"):
-        if device or threads:
-            raise RecipeError(
-                "the server of a federation computes on the CPU, and each site chooses for itself",
-                "give --device and --threads to `quorate federation join` or `attend`",
-            )
-        return {}, {}
-    before = {"device": facts.get("device"), "threads": facts.get("threads")}
-    if device is None and (engine.simulated or is_federation):  # whose device the recipe does not hold
-        device = before["device"] = before["device"] or "cpu"
-        try:
-            resolve_device(device)
-        except RecipeError:
-            raise RecipeError(
-                f"`{where}` has computed on {device}, which PyTorch does not find on this machine",
-                f"quorate resume {quoted(where)} --device cpu",
-            ) from None
-        if device == "cpu" and recipe.processes.device == "cuda":
-            log('the run continues on the CPU, as before, although its recipe has `device = "cuda"`')
-    changed, hardware = engine.configure(recipe, device, threads or (before["threads"] if is_federation else None), log)
+    facts: Mapping[str, Any] = run_folder.read(where)
+    recipe = run_folder.read_run_recipe(where)
+    changed, hardware = engine._configure_resumed(recipe, where, device, threads, log)
     for name, value in hardware.items():
-        if before[name] not in (None, value):
-            log(
-                f"`{name}` changes from {before[name]} to {value}: the last bits may differ from an uninterrupted run's"
-            )
-    old, new = ({name: getattr(each, name).model_dump() for name in _HARDWARE} for each in (recipe, changed))
-    tables = {name: {key: each for key, each in new[name].items() if each != old[name][key]} for name in _HARDWARE}
-    return hardware, {name: values for name, values in tables.items() if values}
+        before = facts.get(name)
+        if before not in (None, value):
+            log(f"`{name}` changes from {before} to {value}: the last bits may differ from an uninterrupted run's")
+    tables = {}
+    for name in _HARDWARE:
+        old = getattr(recipe, name).model_dump()
+        new = getattr(changed, name).model_dump()
+        if new != old:
+            tables[name] = {key: value for key, value in new.items() if value != old[key]}
+    return hardware, tables
 
 
 def hosts_to_resume(where: Path, hosts: str | None) -> str | None:
@@ -317,8 +307,12 @@ def hosts_to_resume(where: Path, hosts: str | None) -> str | None:
 
     if (where / "run.json").exists() and run_folder.is_over(where):
         return None
+    if hosts:
+        return hosts
     note = read_note(where)
-    return hosts or (",".join(note.hosts) if note is not None and not note.copied else None)
+    if note is None or note.copied:
+        return None
+    return ",".join(note.hosts)
 
 
 def load_recipe(path: Path, seed: int | None, workers: int | None, cluster: Path | None = None) -> Recipe:
@@ -334,7 +328,9 @@ def apply_overrides(recipe: Recipe, seed: int | None, workers: int | None, clust
     """Return a recipe with another seed, number of workers and cluster, where they are given."""
     if workers is not None and workers < 1:
         raise RunError(f"a run needs at least one worker, got {workers}", "--simulate 8")
-    chosen = replace(recipe, seed=recipe.seed if seed is None else convert_value("--seed", Seed, seed))
+    chosen = replace(recipe)
+    if seed is not None:
+        chosen = replace(chosen, seed=convert_value("--seed", Seed, seed))
     if workers is not None:
         chosen = chosen.with_workers(workers)
     workloads.workload_for_recipe(chosen, chosen.workers).require_device(chosen)
@@ -424,7 +420,8 @@ def start(
         if train_data is None and isfunction(what):
             recipe = load_task_once(recipe, files)
         pack_objects(recipe)  # refuses before there is a folder
-    engine, watch = "simulator" if workers is None else "processes", partial(_watch, on_evaluation, workers is None)
+    engine = "simulator" if workers is None else "processes"
+    watch = partial(_watch, on_evaluation, workers is None)
     named = None if device is None else str(device)
     for hint in suggest_gpu(recipe, named, 'device="{}"'):
         show_once(hint)
@@ -440,7 +437,8 @@ def separate_tables_and_paths(options: Mapping[str, Any]) -> tuple[dict[str, Any
         RecipeError: if `data` is not a path.
     """
     tables = dict(options)
-    cluster, data = tables.pop("cluster", None), tables.pop("data", None)
+    cluster = tables.pop("cluster", None)
+    data = tables.pop("data", None)
     if not isinstance(data, str | PathLike | None):
         raise RecipeError(
             f"`data` must be the folder of a recipe's data sets, but is a `{type(data).__name__}`",

@@ -42,6 +42,8 @@ def diagnose(
 
     Keys:
         sentence: the model's metric compared with its baselines, and the cause if one was found.
+        diverged: whether the loss has become NaN or infinite.
+        conclusion: the last clause of `sentence`, which gives the cause; "" if it has none.
         cause: the name of the cause; null if the experiments found no single cause, or were not run.
         why: the results of the experiments, or the reason why none were run.
         hint: the change that has helped; null without a cause.
@@ -85,6 +87,8 @@ def diagnose(
             evidence.tested.training.gradient.adopt(evidence.parameters[:])
     return {
         "sentence": f"{opening}: {ending}." if ending else f"{opening}.",
+        "diverged": evidence.diverged,
+        "conclusion": ending,
         **found,
         "skill": None if evidence.guess is None else skill,
         "measure": evidence.measure,

@@ -8,11 +8,12 @@ from typing import NamedTuple
 
 import torch
 
-from quorate.core.errors import NOT_FINITE, QuorateError
+from quorate.core.errors import QuorateError
 from quorate.core.trees import Tree
 from quorate.runs.diagnosis import Evidence, diagnose
 from quorate.runs.diagnosis.suspects import find_scale
 from quorate.runs.diagnosis.tested import Tested
+from quorate.runs.open_run import is_divergence
 from quorate.tasks import Data
 from quorate.training.gradient import Batch, Gradient
 from quorate.training.optimizer import Optimizer
@@ -91,7 +92,7 @@ class Trials:
                 parameters, state = update.at(step)(parameters, direction, state, factor * self.rate)
                 self.computed += self.batch
         except QuorateError as error:
-            if error.hint != NOT_FINITE:
+            if not is_divergence(error):
                 raise
             return {}
         return Tested(training, x, self.tested.y).measures(parameters)

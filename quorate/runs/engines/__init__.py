@@ -11,16 +11,15 @@ from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
 from quorate.core import registry
+from quorate.core.devices import resolve_device
 from quorate.core.errors import RecipeError, RunError, suggestion
+from quorate.core.files import quote_path
 from quorate.runs import run_folder, workloads
 from quorate.runs.devices import with_settings
-from quorate.runs.early_stopping import describe_selection
-from quorate.runs.loss_notes import describe_loss
 from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
-from quorate.runs.validation import check_study
-from quorate.tasks.data import readable
+from quorate.runs.validation import refuse_study
 from quorate.training.prepared import PreparedTask
 
 
@@ -45,6 +44,9 @@ class Engine:
     `holds_folder`: whether the executing process locks the run folder; otherwise a child process does.
     `one_process`: whether one process runs all ranks and writes each checkpoint; otherwise each rank writes its own.
     `on_gpus`: whether its workers can compute on GPUs.
+    `conducts_studies`: whether it carries out a recipe's [study].
+    `workers_load_task`: whether child processes load the task, so that the launching process can free its own.
+    `shares_device`: whether all ranks use one device, which `run.json` holds instead of the recipe.
     """
 
     simulated: ClassVar[bool] = False
@@ -52,6 +54,10 @@ class Engine:
     holds_folder: ClassVar[bool] = True
     one_process: ClassVar[bool] = False
     on_gpus: ClassVar[bool] = True
+    conducts_studies: ClassVar[bool] = False
+    workers_load_task: ClassVar[bool] = False
+    shares_device: ClassVar[bool] = False
+    _topics_of_children: ClassVar[tuple[str, ...]] = ()  # of notes that the engine's own processes log
     device = "cpu"
     """The device that `configure` has chosen for a new run."""
 
@@ -94,7 +100,8 @@ class Engine:
         Raises:
             RecipeError: if it has no such option.
         """
-        if chosen := [name for name, value in given.items() if value is not None]:
+        chosen = [name for name, value in given.items() if value is not None]
+        if chosen:
             raise RecipeError(f"--{chosen[0]} applies only to elastic runs", "--workers 4 --elastic")
         return self
 
@@ -126,6 +133,32 @@ class Engine:
         kind.require_device(recipe)
         return recipe, {"device": recipe.processes.device, "threads": recipe.processes.threads}
 
+    def _require_study(self, recipe: Recipe) -> None:
+        """Refuse a [study] that this engine would not carry out."""
+        if not self.conducts_studies:
+            refuse_study(recipe, f"on the engine `{self.name}`")
+
+    def _configure_resumed(
+        self, recipe: Recipe, where: Path, device: str | None, threads: int | None, log: Log
+    ) -> tuple[Recipe, dict[str, Any]]:
+        """Call `configure` for a stopped run; None keeps the device or the threads that it has used.
+
+        Raises:
+            RecipeError: if this machine lacks the device.
+        """
+        if device is None and self.shares_device:
+            device = run_folder.read(where).get("device") or "cpu"
+            try:
+                resolve_device(device)
+            except RecipeError:
+                raise RecipeError(
+                    f"`{where}` has computed on {device}, which PyTorch does not find on this machine",
+                    f"quorate resume {quote_path(where)} --device cpu",
+                ) from None
+            if device == "cpu" and recipe.processes.device == "cuda":
+                log('the run continues on the CPU, as before, although its recipe has `device = "cuda"`')
+        return self.configure(recipe, device, threads, log)
+
     def notify_finished(self, where: Path) -> None:
         """Notify participants that are still waiting that the run has finished."""
 
@@ -135,40 +168,33 @@ class Engine:
         Raises:
             QuorateError: if the recipe can't be run here.
         """
-        from quorate.runs.self_check import run_self_check
-        from quorate.runs.special_parameters import check_parameters
+        from quorate.runs._preparation import Launcher, prepare_run
 
-        kind = workloads.workload_for_recipe(recipe, size)
-        with readable():
-            training = self.load(recipe, size, data)
-        kind.require_possible(recipe, training)
-        check_parameters(recipe, training)
-        for note in (
-            *training.task.notes,
-            *kind.describe_expected_effects(recipe, training),
-            *describe_loss(recipe, training),
-        ):
-            log(note)
-        for note in (*describe_selection(recipe, training), *check_study(recipe, training)):
-            log(note)
-        recipe = recipe.with_steps(training, self.initial_member_count(recipe, size)).with_task(training.task.settled)
-        recipe, decisions = kind.resolve_open_settings(recipe, size, training, simulated=self.simulated)
-        self.warn_of_memory(recipe, size, training, log)
-        recipe, findings, is_changed = run_self_check(recipe, size, training, simulated=self.simulated)
-        if is_changed:
-            del training  # before the next one takes its memory
-            training = self.load(recipe, size, data)
-        findings.log(log)
-        facts = {"batching": None, "parameters": training.layout.numel, **run_folder.training_data_facts(training)}
-        facts |= run_folder.base_model_facts(training) | findings.as_facts()
-        facts |= run_folder.identify_test_data(training) if self.simulated else {}
-        return Prepared(recipe, training, facts | decisions | self.facts(recipe, size, training, log))
+        def report(topic: str, note: str) -> None:
+            if topic not in self._topics_of_children:
+                log(note)
+
+        prepared = prepare_run(
+            recipe,
+            size,
+            load=lambda recipe: self.load(recipe, size, data),
+            role=Launcher(self.simulated, self.initial_member_count(recipe, size)),
+            report=report,
+            warn_of_memory=lambda recipe, training: self.warn_of_memory(recipe, size, training, log),
+        )
+        facts = prepared.facts | self.facts(prepared.recipe, size, prepared.training, log)
+        return Prepared(prepared.recipe, prepared.training, facts)
 
     def warn_of_memory(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> None:
         """Log a warning if the run will not fit into the memory of this machine or of its GPU."""
         from quorate.runs.memory.shortage import warn_of_shortage
 
-        where = "simulation" if self.simulated else "one_machine" if launcher_world_size() is None else "worker"
+        if self.simulated:
+            where = "simulation"
+        elif launcher_world_size() is None:
+            where = "one_machine"
+        else:
+            where = "worker"
         for warning in warn_of_shortage(recipe, size, training, where, self.device):
             log(warning)
 

@@ -7,22 +7,24 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from quorate.core import extras
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.log import Problem, log_to_stderr
-from quorate.runs import run_folder, workloads
+from quorate.runs import run_folder
 from quorate.runs.devices import choose_shared_device, require_tolerance, with_settings
 from quorate.runs.engines import Engine, Prepared
 from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.self_check import run_self_check
-from quorate.runs.validation import check_study, has_study
-from quorate.tasks.data import readable
+from quorate.training.prepared import PreparedTask
 
 
 class Federation(Engine):
     """Begins a run with all clients on this machine, or resumes the server of any federation."""
 
     holds_folder: ClassVar[bool] = False
+    conducts_studies: ClassVar[bool] = True
+    workers_load_task: ClassVar[bool] = True
+    shares_device: ClassVar[bool] = True
+    _topics_of_children: ClassVar[tuple[str, ...]] = ("effects", "study")
 
     def configure(
         self, recipe: Recipe, device: str | None, threads: int | None, log: Log
@@ -32,32 +34,35 @@ class Federation(Engine):
         require_tolerance(recipe, chosen, threads or 1)
         return with_settings(recipe, "processes", device="cpu"), {"device": chosen, "threads": threads or 1}
 
+    def _configure_resumed(
+        self, recipe: Recipe, where: Path, device: str | None, threads: int | None, log: Log
+    ) -> tuple[Recipe, dict[str, Any]]:
+        """Configure the local clients of a stopped run; a server with clients elsewhere has nothing to configure."""
+        facts = run_folder.read(where)
+        if facts.get("here"):
+            return super()._configure_resumed(recipe, where, device, threads or facts.get("threads"), log)
+        if device or threads:
+            raise RecipeError(
+                "the server of a federation computes on the CPU, and each site chooses for itself",
+                "give --device and --threads to `quorate federation join` or `attend`",
+            )
+        return recipe, {}
+
     def prepare(self, recipe: Recipe, size: int, data: Path | None, log: Log) -> Prepared:
-        """Load the task as the server does; each client loads its own shard."""
+        """Prepare the run, if the recipe is a federation's and the packages for it are installed."""
         _require_installed()
-        from quorate.runs.federation.encryption_library import describe_fallback, require_library
-        from quorate.runs.federation.handshake import load_federated_training, require_federated
+        from quorate.runs.federation.handshake import require_federated
 
         require_federated(recipe)
-        require_library(recipe)
+        return super().prepare(recipe, size, data, log)
+
+    def facts(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
+        """Return the entries that say that all clients are processes of this machine."""
+        from quorate.runs.federation.encryption_library import describe_fallback
+
         for warning in describe_fallback(recipe):
             log(warning)
-        with readable():
-            training = load_federated_training(recipe, data, None if recipe.plan(size).trains else size)
-        if not recipe.plan(size).trains:  # no process is started for a study whose sites or columns don't fit
-            workloads.workload_for_recipe(recipe, size).require_possible(recipe, training)
-            for note in training.task.notes:
-                log(note)
-        if has_study(recipe):
-            check_study(recipe, recipe.training(size, data))
-        self.warn_of_memory(recipe, size, training, log)
-        recipe, findings, _ = run_self_check(recipe, size, training, simulated=False)
-        findings.log(log)
-        facts = {"batching": "exact", "parameters": training.layout.numel, "here": True}
-        facts |= run_folder.base_model_facts(training) | findings.as_facts()
-        return Prepared(
-            recipe.with_task(training.task.settled), training, facts | run_folder.skipped_sample_facts(training)
-        )
+        return {"batching": "exact", "here": True}
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
         """Launch the server and clients as local processes, or resume only the server; return the result."""

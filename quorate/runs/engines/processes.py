@@ -17,6 +17,7 @@ from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.recipe.given import pack_objects
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
+from quorate.runs.validation import refuse_study
 from quorate.training.prepared import PreparedTask
 
 
@@ -24,6 +25,8 @@ class Processes(Engine):
     """Starts a process for each rank, which `quorate.runs.process_worker` runs."""
 
     shows_progress: ClassVar[bool] = False
+    conducts_studies: ClassVar[bool] = True
+    workers_load_task: ClassVar[bool] = True
     own_folder: Path | None = None
     """Under a launcher, the run folder on this machine; None: the same path as on the first machine."""
 
@@ -45,6 +48,11 @@ class Processes(Engine):
         if device == "cuda" and not under_torchrun():
             resolve_device(device)
         return configured
+
+    def _require_study(self, recipe: Recipe) -> None:
+        """Refuse a [study] under a launcher, where a process may have the data of its own rank only."""
+        if under_torchrun():
+            refuse_study(recipe, "under torchrun")
 
     def load(self, recipe: Recipe, size: int, data: Path | None) -> PreparedTask:
         """Load the task; under a launcher, each process may have only the data of its own rank."""

@@ -10,7 +10,7 @@ import torch
 
 from quorate.core import checkpoint
 from quorate.core.cluster import Cluster, values_by_machine
-from quorate.core.errors import NOT_FINITE, QuorateError
+from quorate.core.errors import QuorateError
 from quorate.engines import NullRecorder, Recorder
 from quorate.engines.fault_schedule import FaultSchedule
 from quorate.engines.simulator import simulator as simulators
@@ -21,7 +21,7 @@ from quorate.programs import find_ending
 from quorate.runs import run_folder
 from quorate.runs.devices import choose_shared_device, move_training, with_settings
 from quorate.runs.engines import Engine
-from quorate.runs.open_run import Log, OpenRun, build_program, build_run_exchange
+from quorate.runs.open_run import Log, OpenRun, build_program, build_run_exchange, is_divergence
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.stop_checkpoint import stop_checkpoint
 from quorate.tasks.partitions.iid import iid
@@ -34,6 +34,8 @@ class Simulator(Engine):
 
     simulated: ClassVar[bool] = True
     one_process: ClassVar[bool] = True
+    conducts_studies: ClassVar[bool] = True
+    shares_device: ClassVar[bool] = True
 
     def configure(
         self, recipe: Recipe, device: str | None, threads: int | None, log: Log
@@ -46,42 +48,50 @@ class Simulator(Engine):
         """Load the task; if the program restarts on membership changes, every worker gets access to all data."""
         torch.set_num_threads(recipe.simulator.threads)
         if restarts_on_member_change(recipe, resolve_fault_schedule(recipe, size)):
-            from quorate.runs.elastic_worker import load_elastic_training
+            from quorate.runs._elastic_task import load_elastic_training
 
             return load_elastic_training(recipe, data)
-        training = super().load(recipe, size, data)
-        if isinstance(training, Training):
-            memory = enumerate(values_by_machine(recipe.cluster, size, "memory"))
-            training.memory = {rank: bytes for rank, bytes in memory if bytes is not None}
-        return training
+        return _fit_to_cluster(recipe, size, super().load(recipe, size, data))
 
     def initial_member_count(self, recipe: Recipe, size: int) -> int | None:
         """Return the number of workers present at time 0 if membership changes restart the program, else None."""
         schedule = resolve_fault_schedule(recipe, size)
-        return len(schedule.present(0.0)) if restarts_on_member_change(recipe, schedule) else None
+        if not restarts_on_member_change(recipe, schedule):
+            return None
+        return len(schedule.present(0.0))
 
     def facts(self, recipe: Recipe, size: int, training: PreparedTask, log: Log) -> dict[str, Any]:
         """Return the run's metadata: the batching mode, any fault schedule, and the adaptive codec choice."""
         found: dict[str, Any] = {"batching": "exact" if recipe.is_exact(size) else "vectorised"}
-        if (schedule := resolve_fault_schedule(recipe, size)).events:
+        schedule = resolve_fault_schedule(recipe, size)
+        if schedule.events:
             found["schedule"] = schedule.describe(len(schedule.events))
         return found | choose_adaptive_codec(recipe, size, training, log)
 
     def carry_out(self, run: OpenRun) -> dict[str, Any]:
         """Simulate the run with the federated, elastic or fixed-membership simulator, and return the result."""
-        recipe, size = run.recipe, run.size
+        recipe = run.recipe
+        size = run.size
         run.stop = stop_checkpoint(recipe, size, run.log)
         move_training(recipe, run.training, run_folder.read(run.where).get("device", "cpu"), run.log)
         if recipe.plan(size).federated:
             from quorate.runs.federation import simulation
 
             return simulation.simulate(run)
-        schedule, batching = resolve_fault_schedule(recipe, size), Batching(exact=recipe.is_exact(size))
+        schedule = resolve_fault_schedule(recipe, size)
+        batching = Batching(exact=recipe.is_exact(size))
         if restarts_on_member_change(recipe, schedule):
             from quorate.runs import elastic_simulation
 
             return elastic_simulation.simulate(run, schedule, batching)
-        trace, training = Trace(size), run.training
+        return self._simulate_fixed_ranks(run, schedule, batching)
+
+    def _simulate_fixed_ranks(self, run: OpenRun, schedule: FaultSchedule, batching: Batching) -> dict[str, Any]:
+        """Simulate a run whose program starts once, on all ranks, and return the result."""
+        recipe = run.recipe
+        size = run.size
+        trace = Trace(run.size)
+        training = run.training
         model = None
         if find_ending(recipe.program) is not None:  # most programs commit their model
             from quorate.runs.returned_model import model_at_step
@@ -135,12 +145,16 @@ def simulate_recipe(
         batching: how gradients are computed; None: as a run does.
         callbacks: callbacks that are passed to the exchange.
     """
-    schedule, batching = resolve_fault_schedule(recipe, size), batching or Batching(exact=recipe.is_exact(size))
-    trace, changing = trace or Trace(size), restarts_on_member_change(recipe, schedule)
+    schedule = resolve_fault_schedule(recipe, size)
+    batching = batching or Batching(exact=recipe.is_exact(size))
+    trace = trace or Trace(size)
+    changing = restarts_on_member_change(recipe, schedule)
     if program is None:
         training = adapt_to_membership(recipe, size, training)
         exchange = exchange or build_run_exchange(recipe, None if changing else size, training)
-        program = build_program(recipe, size, training, exchange, settings, **callbacks)
+        program = build_program(
+            _resolve_epochs(recipe, size, training), size, training, exchange, settings, **callbacks
+        )
     if changing:
         from quorate.runs import elastic_simulation
         from quorate.training.elastic_sampler import ElasticTraining
@@ -171,7 +185,7 @@ def train_iid_baseline(recipe: Recipe, size: int, training: PreparedTask) -> Map
     try:
         return mixed.evaluate(simulate_recipe(recipe, size, mixed)[0])
     except QuorateError as error:
-        if error.hint != NOT_FINITE:
+        if not is_divergence(error):
             raise
         return {}
 
@@ -180,9 +194,24 @@ def adapt_to_membership(recipe: Recipe, size: int, training: PreparedTask) -> Pr
     """Return the prepared task for a simulation, converted to an elastic one if membership changes restart it."""
     if not restarts_on_member_change(recipe, resolve_fault_schedule(recipe, size)):
         return training
-    from quorate.runs.elastic_worker import with_all_data
+    from quorate.runs._elastic_task import with_all_data
 
     return with_all_data(recipe, training)
+
+
+def _fit_to_cluster(recipe: Recipe, size: int, training: PreparedTask) -> PreparedTask:
+    """Return a loaded task as the simulated machines have it: with all data if they change, else with their memory."""
+    if restarts_on_member_change(recipe, resolve_fault_schedule(recipe, size)):
+        return adapt_to_membership(recipe, size, training)
+    if isinstance(training, Training):
+        memory = enumerate(values_by_machine(recipe.cluster, size, "memory"))
+        training.memory = {rank: bytes for rank, bytes in memory if bytes is not None}
+    return training
+
+
+def _resolve_epochs(recipe: Recipe, size: int, training: PreparedTask) -> Recipe:
+    """Return the recipe with the number of steps that a simulated run takes for its `epochs`."""
+    return recipe.with_steps(training, Simulator().initial_member_count(recipe, size))
 
 
 def resolve_fault_schedule(recipe: Recipe, size: int) -> FaultSchedule:

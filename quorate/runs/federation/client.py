@@ -30,6 +30,7 @@ from quorate.federated.statistics import STATISTICS, is_query
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.privacy.secure_aggregation import VERDICTS
+from quorate.runs._preparation import RemoteClient, prepare_party
 from quorate.runs.devices import move_training, require_mps_support, require_repeatable, require_tolerance
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
@@ -60,7 +61,6 @@ from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.memory.shortage import warn_of_shortage
 from quorate.runs.privacy_ledger import with_own_budget
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.self_check import run_self_check
 from quorate.tasks.data import readable
 from quorate.tasks.data.damaged import format_skipped, skipped_facts
 from quorate.tasks.data.finite import first_not_finite
@@ -217,14 +217,12 @@ async def run_client(
 
 
 def check_client(recipe: Recipe, training: Training, part: int, log: Log) -> None:
-    """Run the self-check on a client's own samples; no result is sent to the server.
+    """Check the recipe with a client's own samples; no result is sent to the server.
 
     Raises:
         SelfCheckError: if a local step differs from a plain loop's.
     """
-    shard = training.shards[part]
-    checked = run_self_check(recipe, recipe.workers, training, simulated=False, among=shard, may_change=False)
-    checked.findings.log(log)
+    prepare_party(recipe, training, RemoteClient(training.shards[part]), log)
 
 
 def partitioned_training(recipe: Recipe, data: Path | None, count: int) -> Training:

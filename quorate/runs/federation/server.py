@@ -32,7 +32,9 @@ from quorate.federated.validation.comparison import COMPARING
 from quorate.federated.validation.remote_evaluation import compare, send_model
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
-from quorate.runs import run_folder, workloads
+from quorate.runs import run_folder
+from quorate.runs._finishing import FINISHING
+from quorate.runs._preparation import RemoteServer, prepare_party
 from quorate.runs.federation.agreement import (
     WAITING,
     base_model_fingerprints,
@@ -65,8 +67,7 @@ from quorate.runs.memory.shortage import warn_of_shortage
 from quorate.runs.open_run import OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
-from quorate.runs.self_check import AT_CLIENTS, Findings
-from quorate.runs.validation import check_study, trains_folds
+from quorate.runs.validation import trains_folds
 
 Companion = Callable[[FederationServer], AbstractAsyncContextManager[object]]
 
@@ -238,22 +239,15 @@ async def run_server(
     training = load_federated_training(recipe, data, recipe.workers if partitioned and audited else None)
     require_common_scale(training.task, recipe)
     require_client_measure(recipe, training)
-    kind = workloads.workload_for_recipe(recipe, recipe.workers)
-    for line in (
-        *kind.describe_expected_effects(recipe, training),
-        *warn_of_shortage(recipe, recipe.workers, training, "server"),
-    ):
-        log(line)
-    for line in check_study(recipe, training, has_all_rows=False):
-        log(line)
+    facts = prepare_party(recipe, training, RemoteServer(), log)
+    for warning in warn_of_shortage(recipe, recipe.workers, training, "server"):
+        log(warning)
     if audited:
         require_data(training, recipe.workers)
     if not (where / "run.json").exists():
-        facts = {"batching": "exact", "parameters": training.layout.numel, **run_folder.base_model_facts(training)}
-        facts |= Findings(notes=[AT_CLIENTS]).as_facts()
-        run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts)
+        run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts | {"batching": "exact"})
     with run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None}):
-        run = OpenRun(where, recipe, recipe.workers, lambda: training, progress, log)
+        run = OpenRun(where, recipe, recipe.workers, lambda: training, progress, log, finishing=FINISHING)
         initial = InitialParameters(training, where)
         return await _serve(
             run, identity, address, companion, on_listening, answer or make_settled_answer(recipe), initial

@@ -33,6 +33,8 @@ from quorate.federated.client import ClientTask, make_client
 from quorate.federated.statistics.catalog import trains_model
 from quorate.federated.validation.remote_evaluation import compare
 from quorate.runs import run_folder
+from quorate.runs._finishing import FINISHING
+from quorate.runs._preparation import RemoteClient, RemoteServer, prepare_party
 from quorate.runs.federation.agreement import base_model_fingerprints, require_common_scale
 from quorate.runs.federation.client import load_client_secrets
 from quorate.runs.federation.common_task import require_settled
@@ -145,6 +147,7 @@ def build_flower_client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient
     require_common_scale(training.task, recipe)
     exchange = recipe.attacked(recipe.exchange, recipe.workers)
     home, shard = Path(str(node.get("home") or HOMES)).expanduser(), training.shards[place]
+    prepare_party(recipe, training, RemoteClient(shard), log_to_stderr)
     secrets = load_client_secrets(recipe, home / f"client-{number}")
     participants = None if secrets is None else secrets.participant
     clients = make_client(recipe.program, training, exchange, recipe.workers, participants)
@@ -196,6 +199,7 @@ def serve(
         log(warning)
     training = load_federated_training(recipe, data)
     require_common_scale(training.task, recipe)
+    facts = prepare_party(recipe, training, RemoteServer(), log)
     if recipe.program.keywords.get("audits") and not recipe.plan(recipe.workers).replicated_data:
         require_data(training, recipe.workers)
     if (where / "run.json").exists():
@@ -203,10 +207,11 @@ def serve(
         if run_folder.is_over(where):
             return dict(run_folder.read(where)["result"])
     else:
-        facts = {"batching": "exact", "parameters": training.layout.numel, **run_folder.base_model_facts(training)}
-        run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts)
+        run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts | {"batching": "exact"})
     with run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None}):
-        return _serve(OpenRun(where, recipe, recipe.workers, lambda: training, log=log), grid, poll)
+        return _serve(
+            OpenRun(where, recipe, recipe.workers, lambda: training, log=log, finishing=FINISHING), grid, poll
+        )
 
 
 def _require_same_recipe(where: Path, recipe: Recipe) -> None:

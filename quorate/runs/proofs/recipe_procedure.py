@@ -120,7 +120,7 @@ class RecipeProcedure:
         Raises:
             RecipeError: with the setting to change.
         """
-        from quorate.runs.self_check import run_self_check
+        from quorate.runs._preparation import Launcher, prepare_run
 
         recipe, name = replace(self._recipe, seed=rand.seed), self._recipe.tables["program"]["name"]
         is_measured = recipe.tables.get("cut", {}).get("costs") == "measured"
@@ -139,8 +139,7 @@ class RecipeProcedure:
             if applies:
                 raise RecipeError(f"this training can't be proven: {problem}", hint)
         training = self.training(rand)
-        workloads.workload_for_recipe(recipe, self._size).require_possible(recipe, training)
-        checked, _, _ = run_self_check(recipe, self._size, training, simulated=False)
+        checked = prepare_run(recipe, self._size, lambda recipe: training, Launcher(simulated=False)).recipe
         if set(checked.self_check.plain) - set(recipe.self_check.plain) - {"vectorising"}:
             raise RecipeError(
                 "this training can't be proven: the self-check changes its steps, which a verifier would not do",

@@ -11,7 +11,7 @@ from rich.text import Text
 from torch import Tensor
 
 from quorate.core import checkpoint
-from quorate.core.errors import RecipeError
+from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import quote_path
 from quorate.core.torchrun import under_torchrun
 from quorate.federated.client import make_client
@@ -26,6 +26,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.replicated import Replicated
+from quorate.training._trial_pass import isolate
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
@@ -96,6 +97,33 @@ class Federated(Replicated):
         clients = make_client(recipe.program, training, recipe.attacked(recipe.exchange, size), size)
         is_evaluated(recipe, clients, is_simulated=True)  # tries the model on one sample, as a run does first
         ShortFederations(recipe, size, training, trains=True).run(1)
+
+    def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> list[str]:
+        """Try the shortest last batch of any client, since that client may not be in the first round."""
+        assert isinstance(training, Training)
+        plan = recipe.plan(recipe.workers)
+        if training.own_code is not None or plan.replicated_data or not plan.trains:
+            return []
+        if recipe.privacy.example_clip_norm is not None:  # DP-SGD computes single examples
+            return []
+        clients = make_client(
+            recipe.program, training, recipe.attacked(recipe.exchange, recipe.workers), recipe.workers
+        )
+        one_of_each_size = {len(shard): client for client, shard in enumerate(training.shards)}
+        last_batches = {}
+        for client in one_of_each_size.values():
+            local = clients.local(client, 0, training.shards[client], {})
+            for batch in local.work(training.initial(), epochs=1).batches:
+                last_batches[client] = batch
+        if not last_batches:
+            return []
+        client, batch = min(last_batches.items(), key=lambda each: each[1].size)
+        try:
+            with isolate(training.gradient.objective, recipe.seed):
+                training.gradient(training.initial().clone(), batch)
+        except QuorateError as error:
+            return [f"client {client} will fail in its last batch, of size {batch.size}: {error.problem}"]
+        return []
 
     def progress(self, recipe: Recipe, show: bool, write: Write = write_line) -> AbstractContextManager[Any]:
         """Return a context manager that shows a live table of the federation's rounds."""

@@ -22,6 +22,7 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import last_run_hint
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
+from quorate.runs._preparation import RemoteClient, prepare_party
 from quorate.runs.devices import require_mps_support
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
@@ -118,7 +119,10 @@ async def run_rank(
     if not len(shard):
         raise RunError("this client has no samples to train on", "another --data or --part")
     known, compare = make_data_comparison(task, shard, recipe) if part is None else NOT_COMPARED
-    base = task.base_model or training_of_rank(recipe, task, [1]).base_model
+    training = training_of_rank(recipe, task, [len(shard)] * recipe.plan(recipe.workers).trainers, 0, shard)
+    prepare_party(recipe, training, RemoteClient(shard), log)
+    base = training.base_model
+    del training  # it is built again once the sizes of all shards are known
     known = known | base_model_fingerprints(base)
     work = partial(_run_rank_program, recipe, replace(task, base_model=base), shard, home, data, log, device, threads)
     facts = {"samples": float(len(shard)), **fingerprints(recipe), **column_fingerprints(task), **known}

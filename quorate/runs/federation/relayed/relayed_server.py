@@ -24,8 +24,8 @@ from quorate.engines.grpc.sessions import SessionRules
 from quorate.engines.trace import Trace
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
-from quorate.programs import require_trainable
 from quorate.runs import run_folder
+from quorate.runs._preparation import RemoteServer, prepare_party
 from quorate.runs.federation.agreement import (
     base_model_fingerprints,
     column_fingerprints,
@@ -144,7 +144,7 @@ async def run_server(
     task = recipe.task(data)
     require_common_scale(task, recipe)
     training = training_of_rank(recipe, task, [1] * ranks.clients)
-    require_trainable(recipe.program, training)
+    prepared = prepare_party(recipe, training, RemoteServer(), log)
     if (where / "run.json").exists():
         require_same_recipe(where, recipe)
         facts = run_folder.read(where)
@@ -153,8 +153,7 @@ async def run_server(
                 await notify_waiting_clients(where, recipe, identity, address, log, on_listening)
             return dict(facts["result"])
     else:
-        facts = {"id": token_hex(16), "batching": None, "parameters": training.layout.numel}
-        run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts | run_folder.base_model_facts(training))
+        run_folder.create(where, recipe, ENGINE, recipe.workers, data, prepared | {"id": token_hex(16)})
     with run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None}):
         name = run_folder.read(where)["id"]
         agreed = (
