@@ -8,7 +8,8 @@ A program reads top to bottom like its paper. It is an `async def` in a file of 
 `Period`, `Topology`, `Schedule`) are filled from the recipe's table of that part, the others from `[program]`. Programs
 use no engine, clock, thread or global random state.
 
-A program can declare a `Plan`: how it uses the ranks, known before the run starts.
+A program declares its properties, so a copy in a user's file is treated like the original. Its `Plan` says how it uses
+the ranks with given settings. Its `Traits` hold whatever the settings are.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from dataclasses import dataclass
 from functools import partial
 from inspect import signature
 from types import MappingProxyType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
+
+from quorate.core._program_traits import Traits as Traits
 
 P = TypeVar("P", bound=Callable[..., Any])
 
@@ -37,6 +40,25 @@ class PlainStepSetup(NamedTuple):
     trainers: int
     parts: int = 1
     settings: Mapping[str, Any] = MappingProxyType({})
+
+
+@dataclass(frozen=True)
+class Messages:
+    """What a program's first messages contain, and who can read them.
+
+    Args:
+        holds: "gradient"; "parameters" after local steps, or with a lossy codec their change; "update": the parameters
+            before minus those after local steps.
+        reader: the party that receives each worker's individual message, in addition to a network eavesdropper:
+            "parameter server" or "neighbour"; None if messages are summed in transit.
+        first: the first step, from 0, whose messages depend on data.
+        local: whether the message covers all local steps so far; otherwise it covers one step.
+    """
+
+    holds: Literal["gradient", "parameters", "update"]
+    reader: str | None = None
+    first: int = 0
+    local: bool = False
 
 
 @dataclass(frozen=True)
@@ -72,6 +94,26 @@ class Plan:
         updates_in_place: The shared state holds the only parameters and optimizer's state, and all ranks give them to
             the same update in each step. A run then keeps no copy of them, nor of the initial parameters, in memory.
         trains: Whether ranks train the model by steps; if not, the program only asks for statistics of their rows.
+        sends_gradients: Whether workers exchange only gradients of the whole model, and never their own parameters.
+            None: not declared, so a run allows for both.
+        recombines_gradients: The program forms sums of its own, or chooses a codec in the run. Both lose the marks of
+            `quorate.core.missing_gradients`.
+        joins_batches: With the aggregator `mean`, a step has the gradient of all workers' samples as one batch.
+        syncs_buffers_each_step: Running statistics travel with each gradient, so those of the first worker can
+            replace the others'.
+        takes_turns: A step has the batch of one trainer only, so an epoch has more steps.
+        dropped_batches: The number of the trainers' batches that each step leaves out.
+        ignores_shards: Batches are drawn from all training data, whatever the partition.
+        by_rows: Servers hold the rows of an embedding table, and no rank holds the whole model.
+        pipelined: The ranks are stages of a pipeline. The program has the settings of `pipeline`.
+        shards: What is sharded among the workers, as in `sharded_sgd`; None if nothing is.
+        client_layers: In split learning, the numbers of first and of last layers that the clients hold.
+        synchronous_rounds: A federation's server ends each round before it begins the next.
+        max_staleness: The number of rounds by which a reply to a federation's server may be late; None if the server
+            has other rules than `federated` and `fed_buff`, and can't be audited.
+        damps_stale_replies: Stale replies shorten the server's step, as their lower weights are not normalised.
+        messages: What an audit of privacy can read from the workers' messages; None if it can't interpret them.
+        replaceable: Whether `quorate advise` may propose other programs; it never does for a federation.
     """
 
     trainers: int
@@ -96,12 +138,36 @@ class Plan:
     secret_state: tuple[str, ...] = ()
     updates_in_place: bool = False
     trains: bool = True
+    sends_gradients: bool | None = None
+    recombines_gradients: bool = False
+    joins_batches: bool = False
+    syncs_buffers_each_step: bool = False
+    takes_turns: bool = False
+    dropped_batches: int = 0
+    ignores_shards: bool = False
+    by_rows: bool = False
+    pipelined: bool = False
+    shards: Literal["states", "gradients", "parameters"] | None = None
+    client_layers: tuple[int, int] | None = None
+    synchronous_rounds: bool = False
+    max_staleness: int | None = None
+    damps_stale_replies: bool = False
+    messages: Messages | None = None
+    replaceable: bool = True
 
     def __post_init__(self) -> None:
         """Derive `workload` from the plan's flags if it is not given; the default is "replicated"."""
-        kinds = {"federated": self.federated, "divided": self.divided, "columns": self.by_columns}
-        chosen = self.workload or next((name for name, holds in kinds.items() if holds), "replicated")
-        object.__setattr__(self, "workload", chosen)
+        if self.workload:
+            return
+        if self.federated:
+            workload = "federated"
+        elif self.divided:
+            workload = "divided"
+        elif self.by_columns:
+            workload = "columns"
+        else:
+            workload = "replicated"
+        object.__setattr__(self, "workload", workload)
 
     @property
     def fault_tolerant(self) -> bool:
@@ -119,6 +185,17 @@ def with_plan(plan: Callable[..., Plan]) -> Callable[[P], P]:
     def declare(program: P) -> P:
         """Store the planning function in the program's `plan` attribute."""
         program.plan = plan  # type: ignore[attr-defined]
+        return program
+
+    return declare
+
+
+def with_traits(traits: Traits) -> Callable[[P], P]:
+    """Return a decorator that attaches `Traits` to a program, as in `@with_traits(Traits(steps_locally=True))`."""
+
+    def declare(program: P) -> P:
+        """Store the traits in the program's `traits` attribute."""
+        program.traits = traits  # type: ignore[attr-defined]
         return program
 
     return declare
@@ -143,12 +220,15 @@ def with_ending(model: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[[P],
 def find_ending(program: Any) -> Callable[..., Coroutine[Any, Any, Any]] | None:
     """Return the coroutine function attached to a program by `with_ending`, with its settings bound; None if absent."""
     function, settings = _unwrap_settings(program)
-    found = getattr(function, "ending", None)
-    if found is None:
+    ending = getattr(function, "ending", None)
+    if ending is None:
         return None
-    settings = {**(function.__kwdefaults__ or {}), **settings}
-    taken = [name for name, each in signature(found).parameters.items() if each.kind is each.KEYWORD_ONLY]
-    return partial(found, **{name: settings[name] for name in taken})
+    settings = _add_defaults(function, settings)
+    taken = {}
+    for name, parameter in signature(ending).parameters.items():
+        if parameter.kind is parameter.KEYWORD_ONLY:
+            taken[name] = settings[name]
+    return partial(ending, **taken)
 
 
 def with_model_check(check: Callable[..., object]) -> Callable[[P], P]:
@@ -178,7 +258,13 @@ def require_trainable(program: Any, training: Any) -> None:
     function, settings = _unwrap_settings(program)
     check = getattr(function, "check_model", None)
     if check is not None:
-        check(training, **{**(function.__kwdefaults__ or {}), **settings})
+        check(training, **_add_defaults(function, settings))
+
+
+def _add_defaults(function: Any, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a program's settings together with the defaults of those that are not given."""
+    defaults = function.__kwdefaults__ or {}
+    return {**defaults, **settings}
 
 
 def _unwrap_settings(program: Any) -> tuple[Any, dict[str, Any]]:
@@ -199,6 +285,8 @@ def make_plan(program: Any, size: int, **more: Any) -> Plan:
     Raises:
         RecipeError: if the program can't run on so many ranks.
     """
-    program, settings = _unwrap_settings(program)
-    plan = getattr(program, "plan", None)
-    return Plan(trainers=size) if plan is None else plan(size, **settings, **more)
+    function, settings = _unwrap_settings(program)
+    plan: Callable[..., Plan] | None = getattr(function, "plan", None)
+    if plan is None:
+        return Plan(trainers=size)
+    return plan(size, **settings, **more)

@@ -21,7 +21,7 @@ from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Topology
-from quorate.programs import Plan, with_ending, with_plan
+from quorate.programs import Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._barrier import Barrier, is_barrier, serve_barriers, wait_for_all
 from quorate.programs._endings import mean_of_replicas
 from quorate.training.lr_schedules import LearningRate
@@ -76,10 +76,17 @@ def _plan(size: int, *, topology: Topology, barrier: int = 100, exchange: Exchan
         )
     summary = (("roles", f"{active} active workers, {size - active} passive"),)
     return Plan(
-        size, collective=False, uses_point_to_point=True, nondeterministic=True, barrier=barrier, summary=summary
+        size,
+        collective=False,
+        uses_point_to_point=True,
+        nondeterministic=True,
+        barrier=barrier,
+        summary=summary,
+        sends_gradients=False,
     )
 
 
+@with_traits(Traits(runs_in_loop=False))
 @with_plan(_plan)
 @with_ending(mean_of_replicas)
 async def ad_psgd(

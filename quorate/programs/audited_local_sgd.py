@@ -29,7 +29,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, with_ending, with_plan
+from quorate.programs import Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs.redundancy.reactive_exchange import (
     PRIMARY,
     Probability,
@@ -61,6 +61,8 @@ def _plan(
             ("checks", f"{s} more workers recompute periods of {tau} steps {when}, and {s} more if they disagree"),
             ("data", "every worker can read all of it"),
         ),
+        sends_gradients=False,
+        replaceable=False,
     )
 
 
@@ -75,6 +77,7 @@ async def _average(
     return average + await node.all_reduce(leaf(own, "local") - average, share)
 
 
+@with_traits(Traits(runs_in_loop=False))
 @with_plan(_plan)
 @with_ending(_average)
 async def audited_local_sgd(

@@ -29,7 +29,7 @@ from torch import Tensor
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, find_ending, with_ending, with_plan
+from quorate.programs import Plan, Traits, find_ending, with_ending, with_plan, with_traits
 from quorate.programs._auto.choice import Choice, Chooser
 from quorate.programs._auto.handover import GroupTraining, HandoverNode, OwnDataTraining
 from quorate.programs._auto.timings import Timings
@@ -70,7 +70,13 @@ async def _model(
     return averaged
 
 
-@with_plan(lambda size, **_: Plan(size, workload="chosen"))
+def _plan(size: int, **_: Any) -> Plan:
+    """Return a `Plan` that holds for every strategy and codec that the run may choose."""
+    return Plan(size, workload="chosen", sends_gradients=True, recombines_gradients=True)
+
+
+@with_traits(Traits(resumable_in_loop=True, predictable_writes=True, chooses_strategy=True))
+@with_plan(_plan)
 @with_ending(_model)
 async def auto(
     node: Node,

@@ -52,7 +52,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.exchange.outlier_scores import verdict
 from quorate.privacy.fixed_point import FixedPoint
 from quorate.privacy.projections import SKETCH
-from quorate.programs import Plan, with_plan
+from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.programs.redundancy.blind_exchange import blind_sum, require_sketches, verify_sum
 from quorate.programs.redundancy.coded_exchange import require_plain
 from quorate.programs.redundancy.group_keys import Roles, agree_on_keys
@@ -128,9 +128,13 @@ def _plan(
             ("data", "each group uses the shards of its members"),
             ("encoding", f"entries up to {largest:g}, in steps of {largest / encoding.levels:.2g}"),
         ),
+        sends_gradients=True,
+        recombines_gradients=True,
+        replaceable=False,
     )
 
 
+@with_traits(Traits(runs_in_loop=False))
 @with_plan(_plan)
 async def blind_vote(
     node: Node,

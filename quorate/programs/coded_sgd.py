@@ -33,7 +33,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.exchange.outlier_scores import verdict
 from quorate.exchange.redundancy_codes import Code
 from quorate.exchange.redundancy_codes.repetition import Repetition
-from quorate.programs import Plan, with_plan
+from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.programs.redundancy.adversary import Forges, forged_results
 from quorate.programs.redundancy.coded_exchange import (
     VotingCode,
@@ -76,6 +76,11 @@ def _plan(
             ("data", "every worker reads all of it, whatever the partition"),
             *([] if exchange is None else _outvoting_warning(code, exchange, size)),
         ),
+        sends_gradients=True,
+        recombines_gradients=True,
+        joins_batches=True,
+        ignores_shards=True,
+        replaceable=False,
     )
 
 
@@ -91,6 +96,7 @@ def _outvoting_warning(code: Code, exchange: Exchange, size: int) -> list[tuple[
     return []
 
 
+@with_traits(Traits(runs_in_loop=False))
 @with_plan(_plan)
 async def coded_sgd(
     node: Node,

@@ -25,7 +25,7 @@ from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.codecs import State
 from quorate.exchange.exchange import Exchange, Weights
-from quorate.programs import Plan, with_ending, with_plan
+from quorate.programs import Messages, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._delayed_average import require_valid_overlap
 from quorate.programs._load_balancing import LoadBalancer, weights_at
 from quorate.programs._outer_step import OuterStep
@@ -51,7 +51,7 @@ def _plan(size: int, *, period: Period, overlap: int = 0, keep: float = 0.5, fra
         raise RecipeError(f"`keep` is a fraction in [0, 1]; got {keep}", "keep = 0.5")
     if fragments < 1:
         raise RecipeError(f"`fragments` is a number of parts, at least 1; got {fragments}", "fragments = 1")
-    return Plan(trainers=size)
+    return Plan(trainers=size, sends_gradients=False, messages=Messages("update", local=True))
 
 
 async def _average(
@@ -94,6 +94,16 @@ def _split_into_fragments(
     return places, {name: exchange.laid_out(layout) for name, layout in layouts.items()}
 
 
+@with_traits(
+    Traits(
+        resumable_in_loop=True,
+        accepts_sharded_model=True,
+        predictable_writes=True,
+        reads_initial_once=True,
+        steps_locally=True,
+        has_outer_state=True,
+    )
+)
 @with_plan(_plan)
 @with_ending(_average)
 async def diloco(

@@ -68,6 +68,7 @@ def _plan(
         nondeterministic=asynchronous,
         barrier=barrier if asynchronous else 1,
         summary=(("center", f"moving rate {beta:g}, updated {when}{stable}"),),
+        sends_gradients=False,
     )
 
 

@@ -26,7 +26,7 @@ from quorate.federated.differential_privacy_checks import check_differential_pri
 from quorate.federated.privacy_checks import check_privacy
 from quorate.federated.round_settings import RoundSettings, with_round_settings
 from quorate.privacy.differential.budget import BudgetSpent
-from quorate.programs import Plan, with_plan
+from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.training.training import Training
 
 _POLL = 1.0  # seconds, at least, between two looks at the clients that are present
@@ -72,9 +72,13 @@ def _plan(
             *planned_audits(settings.audits, buffer),
             *private,
         ),
+        sends_gradients=False,
+        max_staleness=max_staleness,
+        damps_stale_replies=True,
     )
 
 
+@with_traits(Traits(accepts_own_training=True, runs_in_loop=False))
 @with_plan(_plan)
 @with_round_settings
 async def fed_buff(

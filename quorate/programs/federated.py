@@ -30,7 +30,7 @@ from quorate.federated.private_mean import selection_name
 from quorate.federated.round_settings import DAY, RoundSettings, with_round_settings
 from quorate.privacy.differential.budget import BudgetSpent
 from quorate.privacy.secure_aggregation import NotRecoverable
-from quorate.programs import Plan, with_plan
+from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.training.training import Training
 
 _BEST = "best"  # in the state of a training that may end early
@@ -92,9 +92,13 @@ def _plan(
             *planned_audits(settings.audits, cohort),
             *private,
         ),
+        sends_gradients=False,
+        synchronous_rounds=True,
+        max_staleness=max_staleness if late == "buffer" else 0,
     )
 
 
+@with_traits(Traits(accepts_own_training=True, runs_in_loop=False))
 @with_plan(_plan)
 @with_round_settings
 async def federated(

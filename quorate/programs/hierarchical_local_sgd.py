@@ -58,7 +58,13 @@ def _plan(size: int, *, exchange: Exchange, period: Period, site_period: Period,
     groups = sites.group_ranks(size)
     shown = "; ".join(f"workers {format_ranks(site)}" if len(site) > 1 else f"worker {site[0]}" for site in groups[:8])
     more = f"; and {len(groups) - 8} more" if len(groups) > 8 else ""
-    return Plan(trainers=size, fixed_size=True, summary=(("sites", f"{len(groups)}: {shown}{more}"),))
+    return Plan(
+        trainers=size,
+        fixed_size=True,
+        summary=(("sites", f"{len(groups)}: {shown}{more}"),),
+        sends_gradients=False,
+        replaceable=False,
+    )
 
 
 async def _average(

@@ -20,7 +20,7 @@ from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, with_ending, with_plan
+from quorate.programs import Messages, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._delayed_average import DelayedAverage, initial_average_state, require_valid_overlap
 from quorate.programs._deltas import is_lossless
 from quorate.programs._load_balancing import LoadBalancer, weights_at
@@ -39,7 +39,7 @@ def _plan(size: int, *, period: Period, overlap: int = 0, **_: object) -> Plan:
         raise RecipeError(
             "`overlap` needs a fixed period, not an adaptive one", 'overlap = 0, or [period] name = "every"'
         )
-    return Plan(size)
+    return Plan(size, sends_gradients=False, messages=Messages("parameters", local=True))
 
 
 async def _average(
@@ -62,6 +62,15 @@ async def _average(
     return average + (await exchange(node, parameters - average, codec_state, context, weights))[0]
 
 
+@with_traits(
+    Traits(
+        resumable_in_loop=True,
+        accepts_sharded_model=True,
+        predictable_writes=True,
+        reads_initial_once=True,
+        steps_locally=True,
+    )
+)
 @with_plan(_plan)
 @with_ending(_average)
 async def local_sgd(

@@ -26,7 +26,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.aggregators import aggregator_name, required_visibility
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, with_plan
+from quorate.programs import Messages, Plan, with_plan
 from quorate.programs._barrier import Barrier
 from quorate.programs._deltas import require_single_message
 from quorate.programs._whole_batch import WholeBatch
@@ -105,6 +105,11 @@ def server_plan(
         nondeterministic=bool(staleness or backup),
         barrier=barrier if staleness or backup else 1,
         summary=(("servers", f"{servers}, {where}"), ("staleness", f"{staleness:g}: workers are {mode}")),
+        sends_gradients=True,
+        joins_batches=not staleness,
+        syncs_buffers_each_step=True,
+        dropped_batches=backup,
+        messages=Messages("gradient", "parameter server"),
     )
 
 

@@ -31,7 +31,7 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.programs import PlainStepSetup, Plan, with_plan
+from quorate.programs import PlainStepSetup, Plan, Traits, with_plan, with_traits
 from quorate.programs._parallel.part_passes import GroupPasses, PartPasses
 from quorate.programs._parallel.pipeline_step import StageWorker
 from quorate.programs._split.activation_channel import ActivationChannel
@@ -64,6 +64,7 @@ def _plan(
     micro_batches: int | Literal["auto"] = 4,
     activation_codec: Codec | None = None,
     optimizer: Optimizer | None = None,
+    local_steps: int = 1,
     **_: Any,
 ) -> Plan:
     """Validate the mesh, optimizer, micro-batches, codec and schedule; return the pipeline's `Plan`."""
@@ -103,9 +104,13 @@ def _plan(
             ("batch", f"{batch} samples a copy, in {chosen or f'{micro_batches} micro-batches'}"),
         ),
         plain_step=PlainStepSetup(size, copies, micro_batches, unchanged),
+        sends_gradients=False,
+        pipelined=True,
+        joins_batches=local_steps == 1,
     )
 
 
+@with_traits(Traits(runs_in_loop=False))
 @with_plan(_plan)
 async def pipeline(
     node: Node,

@@ -38,7 +38,7 @@ def _plan(size: int, *, topology: Topology, exchange: Exchange | None = None, **
             " lose some of it for good",
             'the program "gossip" on an undirected topology, or leave out [[codec]]',
         )
-    return Plan(size, collective=False, summary=summarize(topology, size, push=True))
+    return Plan(size, collective=False, summary=summarize(topology, size, push=True), sends_gradients=False)
 
 
 async def _debiased_mean(

@@ -31,7 +31,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, with_plan
+from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.programs.redundancy.adversary import forged_gradients
 from quorate.programs.redundancy.reactive_exchange import (
     PRIMARY,
@@ -62,9 +62,14 @@ def _plan(size: int, *, s: int = 1, check: float = 1.0, exchange: Exchange | Non
             ("gradients", f"each is computed once; {s} more workers check it {when}, and {s} more if they disagree"),
             ("data", "every worker reads all of it, whatever the partition"),
         ),
+        sends_gradients=True,
+        joins_batches=True,
+        ignores_shards=True,
+        replaceable=False,
     )
 
 
+@with_traits(Traits(runs_in_loop=False))
 @with_plan(_plan)
 async def reactive_sgd(
     node: Node,

@@ -24,7 +24,7 @@ from quorate.federated import Server
 from quorate.federated.statistics.catalog import build_statistics
 from quorate.federated.statistics.checks import check_statistics
 from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnavailable
-from quorate.programs import Plan, with_plan
+from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.statistics import Procedure
 from quorate.statistics.cohort import Description, describe
 from quorate.statistics.regression.fit import Fit, FittedModel, fit_regression
@@ -71,9 +71,18 @@ def _plan(
         ("rounds", f"until the fit converges, at most {settings.max_rounds}, with {sites}"),
         ("validation", ", ".join(validations)),
     )
-    return Plan(trainers=size, collective=False, federated=True, trains=False, workload="regression", summary=summary)
+    return Plan(
+        trainers=size,
+        collective=False,
+        federated=True,
+        trains=False,
+        workload="regression",
+        summary=summary,
+        sends_gradients=False,
+    )
 
 
+@with_traits(Traits(fits_regression=True, runs_in_loop=False))
 @with_plan(_plan)
 async def regression(
     server: Server,

@@ -32,7 +32,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.collectives._halves import all_gather
 from quorate.exchange.exchange import Exchange
-from quorate.programs import PlainStepSetup, Plan, with_plan
+from quorate.programs import PlainStepSetup, Plan, Traits, with_plan, with_traits
 from quorate.programs._parallel.sharded_model import ShardedModel
 from quorate.programs._parallel.shared_gradients import average_gradient_shard, require_shareable
 from quorate.programs._parallel.shares import shard_boundaries, shard_sizes, whole_parameter_shard_sizes
@@ -71,9 +71,13 @@ def _plan(
         frees_parts=shards == "parameters",
         summary=(("shards", f"{_DIVIDED[shards]}; at most {largest:.0%} of them on a worker"),),
         plain_step=PlainStepSetup(min(size, 2), min(size, 2), settings={"shares": ()}),
+        sends_gradients=True,
+        joins_batches=True,
+        shards=shards,
     )
 
 
+@with_traits(Traits(runs_in_loop=False))
 @with_plan(_plan)
 async def sharded_sgd(
     node: Node,

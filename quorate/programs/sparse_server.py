@@ -30,7 +30,7 @@ from quorate.core.trees import Tree, branch
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, with_plan
+from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.programs._barrier import Barrier, is_barrier
 from quorate.programs.parameter_server import Staleness, server_plan, server_ranks
 from quorate.programs.parameter_servers.embedding_shard import (
@@ -66,9 +66,18 @@ def _plan(size: int, *, optimizer: Optimizer, exchange: Exchange | None = None, 
         raise RecipeError("`sparse_server` sends uncompressed rows and supports no codec", "leave out [[codec]]")
     if exchange is not None and exchange.aggregator is not mean:
         raise RecipeError("`sparse_server` sums gradients row by row", 'name = "mean" in [aggregator]')
-    return replace(plan, evaluates_at_barriers=True, workload="table")
+    return replace(
+        plan,
+        evaluates_at_barriers=True,
+        workload="table",
+        by_rows=True,
+        syncs_buffers_each_step=False,
+        messages=None,
+        replaceable=False,
+    )
 
 
+@with_traits(Traits(runs_in_loop=False))
 @with_plan(_plan)
 async def sparse_server(
     node: Node,

@@ -30,7 +30,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.node import Departed, Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.programs import PlainStepSetup, Plan, with_model_check, with_plan
+from quorate.programs import PlainStepSetup, Plan, Traits, with_model_check, with_plan, with_traits
 from quorate.programs._split.activation_channel import ActivationChannel, require_activations_only
 from quorate.programs._split.split_batch import SplitBatch
 from quorate.training.lr_schedules import LearningRate
@@ -43,7 +43,14 @@ PARAMETERS, GRADIENT, SERVER_PART, FINAL = 1, 2, 3, 4  # tags
 
 
 def _plan(
-    size: int, *, optimizer: Optimizer, parallel: bool, last: int, exchange: Exchange | None = None, **_: Any
+    size: int,
+    *,
+    optimizer: Optimizer,
+    parallel: bool,
+    last: int,
+    cut: int = 2,
+    exchange: Exchange | None = None,
+    **_: Any,
 ) -> Plan:
     """Validate the settings; return a `Plan` in which the last rank is the server and the rest are clients."""
     if size < 2:
@@ -61,6 +68,10 @@ def _plan(
             ("labels", "stay with the clients" if last else "are sent to the server"),
         ),
         plain_step=PlainStepSetup(together + 1, together, settings={"noise": 0.0}),
+        sends_gradients=False,
+        takes_turns=not parallel,
+        client_layers=(cut, last),
+        replaceable=False,
     )
 
 
@@ -69,6 +80,7 @@ def _require_divisible(training: Training, *, cut: int, last: int, **_: object) 
     split_model(training, cut, last)
 
 
+@with_traits(Traits(runs_in_loop=False))
 @with_plan(_plan)
 @with_model_check(_require_divisible)
 async def split_learning(

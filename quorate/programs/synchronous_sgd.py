@@ -16,7 +16,7 @@ from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.programs import PlainStepSetup, Plan, with_plan
+from quorate.programs import Messages, PlainStepSetup, Plan, Traits, with_plan, with_traits
 from quorate.programs._load_balancing import LoadBalancer
 from quorate.programs._whole_batch import WholeBatch
 from quorate.training.lr_schedules import LearningRate
@@ -27,10 +27,28 @@ from quorate.training.training import Training
 
 def _plan(size: int, **_: Any) -> Plan:
     """Return a `Plan` in which all `size` ranks train and update their parameters in place."""
-    plain_step = PlainStepSetup(min(size, 2), min(size, 2), settings={"load_balancing": False})
-    return Plan(size, plain_step=plain_step, updates_in_place=True)
+    ranks = min(size, 2)
+    plain_step = PlainStepSetup(ranks, trainers=ranks, settings={"load_balancing": False})
+    return Plan(
+        size,
+        plain_step=plain_step,
+        updates_in_place=True,
+        sends_gradients=True,
+        joins_batches=True,
+        syncs_buffers_each_step=True,
+        messages=Messages("gradient"),
+    )
 
 
+@with_traits(
+    Traits(
+        resumable_in_loop=True,
+        accepts_sharded_model=True,
+        predictable_writes=True,
+        reads_initial_once=True,
+        equal_replicas=True,
+    )
+)
 @with_plan(_plan)
 async def synchronous_sgd(
     node: Node,
@@ -54,26 +72,33 @@ async def synchronous_sgd(
     Returns:
         The parameters (d,), bitwise equal on all workers.
     """
-    update, initial = optimizer.update(training.layout), training.initial()
+    update = optimizer.update(training.layout)
+    initial = training.initial()
     start, shared, own = node.restore({"parameters": initial, "optimizer": {}}, {"exchange": exchange.init(initial)})
-    parameters, optimizer_state = leaf(shared, "parameters"), branch(shared, "optimizer")
+    parameters = leaf(shared, "parameters")
+    optimizer_state = branch(shared, "optimizer")
     codec_state = branch(own, "exchange")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
     whole = WholeBatch(node, training, exchange, batch)
+
     for step in range(start, steps):
-        samples = await whole.join(parameters, balancer.batch(step), balancer.weights, balancer.sizes)
+        samples = balancer.batch(step)
+        samples = await whole.join(parameters, samples, balancer.weights, balancer.sizes)
         began = node.now()
         loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
         balancer.add_step(node.now() - began)
         loss = whole.scale_loss(loss, samples, balancer.sizes)
+
         context = StepContext(step, node.rank, node.size, training.rand)
         aggregate, codec_state = await exchange(node, gradient, codec_state, context, balancer.weights)
-        del gradient  # each of these is as large as the model
+        del gradient  # it is as large as the model, like the aggregate
+
         factor = learning_rate(step, node.size)
         parameters, optimizer_state = await node.compute(
             update.at(step), parameters, aggregate, optimizer_state, factor, donate=True
         )
         del aggregate
+
         if balancer.due():
             await balancer.balance(step + 1)
         node.commit(

@@ -41,7 +41,7 @@ from quorate.core.prng import Rand
 from quorate.core.trees import branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.differential.randomness import keyed_stream, shuffle_entries
-from quorate.programs import Plan, with_plan
+from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.programs._split.activation_channel import ActivationChannel, require_activations_only
 from quorate.programs._split.key_matching import matched_rows
 from quorate.programs._split.party_batch import PartyBatch, PartyRows
@@ -84,9 +84,12 @@ def _plan(
             ("initial layers", "are a secret of each party" if secret_layers else traced),
         ),
         by_columns=True,
+        sends_gradients=False,
+        replaceable=False,
     )
 
 
+@with_traits(Traits(runs_in_loop=False))
 @with_plan(_plan)
 async def vertical_split_learning(
     node: Node,

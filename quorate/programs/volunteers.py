@@ -31,7 +31,7 @@ from quorate.federated.participants import Participants, clients_of_same_partici
 from quorate.federated.sample_gradient import FIRST, SAMPLES
 from quorate.federated.server_model import ServerModel
 from quorate.federated.server_optimizer import ServerOptimizer
-from quorate.programs import Plan, with_plan
+from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -101,9 +101,11 @@ def _plan(
             ("audits", f"the server recomputes the first reply of each client{later}; forgers are excluded"),
             ("result", "depends on the order in which replies arrive: only a simulation can be repeated bit by bit"),
         ),
+        sends_gradients=True,
     )
 
 
+@with_traits(Traits(runs_in_loop=False))
 @with_plan(_plan)
 async def volunteers(
     server: Server,

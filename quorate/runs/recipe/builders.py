@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_type_hints
 
 from quorate.core import registry
+from quorate.core._program_traits import get_traits
 from quorate.core.cluster import Cluster
 from quorate.core.errors import DataError, QuorateError, RecipeError
 from quorate.core.global_generators import after_import
@@ -164,26 +165,32 @@ def require_kind(kind: Any, task: Mapping[str, Any], program: Mapping[str, Any],
 
 
 OPTIMIZER = '[optimizer]\nname = "sgd"\nlr = 0.1'
-_OF_OWN_TRAINING = ("federated", "fed_buff")  # programs whose clients can train by the task's own code
 
 
-def leaves_training_to_task(tables: Mapping[str, Any]) -> bool:
+def _accepts_own_training(tables: Mapping[str, Any], folder: Path | None) -> bool:
+    """Return whether the clients of a recipe's program can train with the task's own code."""
+    program = registry.find("program", tables["program"].get("name"), folder)
+    return get_traits(program).accepts_own_training
+
+
+def leaves_training_to_task(tables: Mapping[str, Any], folder: Path | None = None) -> bool:
     """Return whether a recipe describes a federation whose clients train with the task's own code."""
     is_own = ":" in str(tables["task"].get("name"))
-    return is_own and "optimizer" not in tables and tables["program"].get("name") in _OF_OWN_TRAINING
+    return is_own and "optimizer" not in tables and _accepts_own_training(tables, folder)
 
 
-def require_matching_task(task: Any, tables: Mapping[str, Any]) -> None:
+def require_matching_task(task: Any, tables: Mapping[str, Any], folder: Path | None = None) -> None:
     """Reject a loaded task whose way of training, with its own code or with [optimizer], contradicts the recipe.
 
     Raises:
         RecipeError: With what to change in the recipe.
     """
-    name, program = tables["task"]["name"], tables["program"]["name"]
+    name = tables["task"]["name"]
+    program = tables["program"]["name"]
     if not (isinstance(task, Task) and task.trains_itself):
-        if leaves_training_to_task(tables):
+        if leaves_training_to_task(tables, folder):
             raise RecipeError(f"program `{program}` needs an [optimizer]", OPTIMIZER)
-    elif program not in _OF_OWN_TRAINING:
+    elif not _accepts_own_training(tables, folder):
         raise RecipeError(
             f"task `{name}` trains with its own code, in rounds, but `{program}` needs single gradients",
             'name = "federated" in [program]; or call `quorate.distributed` in your own loop',
@@ -226,10 +233,6 @@ def require_parties(task: Mapping[str, Any], folder: Path, size: int) -> None:
         )
 
 
-_STEPWISE = ("synchronous_sgd", "parameter_server")
-"""Programs whose workers hold the same parameters in each step."""
-
-
 def require_possible_rules(buffers: BufferSettings, stopping: EarlyStoppingSettings, program: str, plan: Plan) -> None:
     """Reject settings of [buffers] and [early_stopping] that the program does not support.
 
@@ -241,14 +244,14 @@ def require_possible_rules(buffers: BufferSettings, stopping: EarlyStoppingSetti
             f"[buffers] `local` is for clients of a federation; the workers of `{program}` end with one model",
             'name = "average" in [buffers]',
         )
-    if buffers.name == "first" and program not in _STEPWISE:
+    if buffers.name == "first" and not plan.syncs_buffers_each_step:
         raise RecipeError(
             f"[buffers] `first` needs workers with equal parameters in each step, unlike those of `{program}`",
             'name = "average" in [buffers]',
         )
-    if stopping.metric is not None and plan.federated and program != "federated":
+    if stopping.metric is not None and plan.federated and not plan.synchronous_rounds:
         raise RecipeError(f"[early_stopping] is not possible with `{program}`", 'name = "federated" in [program]')
-    if stopping.metric is not None and (plan.by_columns or plan.divided or program == "sparse_server"):
+    if stopping.metric is not None and (plan.by_columns or plan.divided or plan.by_rows):
         raise RecipeError(
             f"[early_stopping] keeps the best parameters of rank 0, but `{program}` holds part of the model on other"
             " ranks",
@@ -262,7 +265,7 @@ def require_unfreezing(program: str, plan: Plan) -> None:
     Raises:
         RecipeError: with a hint on how to get the same effect with two runs.
     """
-    if plan.federated or program == "sparse_server":
+    if plan.federated or plan.by_rows:
         why = "clients of a federation train in rounds" if plan.federated else "it trains one table"
         raise RecipeError(
             f"`{program}` can't unfreeze layers at a step, because {why}",

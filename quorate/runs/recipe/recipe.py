@@ -19,6 +19,7 @@ import tomli_w
 from pydantic import BaseModel, Field
 
 from quorate.core import bundled, files, limits, registry
+from quorate.core._program_traits import get_traits
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError, nearest_file, suggestion
 from quorate.core.prng import Rand
@@ -49,6 +50,7 @@ from quorate.exchange.aggregators import is_robust
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, make_plan
 from quorate.runs.recipe import builders, regression_recipe, sizes
+from quorate.runs.recipe._epochs import count_steps
 from quorate.runs.recipe.schema import (
     DEFAULTS,
     OF_LISTS,
@@ -158,10 +160,15 @@ class Recipe:
     old_splits: bool = field(default=False, compare=False)
     is_proven: bool = field(default=False, compare=False)
 
+    @property
+    def _fits_regression(self) -> bool:
+        """Whether the program declares that it fits a regression."""
+        return _declares_regression(self.tables["program"], self.folder)
+
     def with_workers(self, workers: int) -> Recipe:
         """Return the recipe for another number of workers; a default cohort is capped at that number."""
         program = self.tables["program"]
-        is_of_all = program["name"] == "regression"
+        is_of_all = self._fits_regression
         if self.has_default_cohort and (is_of_all or program.get("cohort", 0) > workers):
             return replace(self, workers=workers, tables={**self.tables, "program": {**program, "cohort": workers}})
         return replace(self, workers=workers)
@@ -234,7 +241,7 @@ class Recipe:
 
                 stack.enter_context(use_old_reading(True))
             task = builders.load_task(self.tables["task"], self.tables["program"], self.folder, data, self.base_model)
-        builders.require_matching_task(task, self.tables)
+        builders.require_matching_task(task, self.tables, self.folder)
         task = registry.load_component("quorate.runs.workloads", self.plan(self.workers).workload)().adapt(self, task)
         task, stopping = self._with_validation_data(task)
         if isinstance(task, Task):
@@ -283,9 +290,9 @@ class Recipe:
         """
         if self.epochs is None:
             return self
-        program, trainers = dict(self.tables["program"]), trainers or training.size
-        batch, samples = program.get("batch", 32), len(training.task.train)
-        program["steps"] = self.epochs if batch == "full" else -(-self.epochs * samples // (batch * trainers))
+        program = dict(self.tables["program"])
+        batch = program.get("batch", 32)
+        program["steps"] = count_steps(self.epochs, batch, self.plan(self.workers), training, trainers)
         return replace(self, tables={**self.tables, "program": program}, epochs=None)
 
     def with_task(self, settled: Mapping[str, Any]) -> Recipe:
@@ -303,7 +310,7 @@ class Recipe:
             else registry.convert_value("[partition] `seed`", Seed, table.pop("seed"))
         )
         found: Partition = registry.build("partition", table, folder=self.folder)
-        if table["name"] == "natural" and self.tables["program"]["name"] == "regression":
+        if table["name"] == "natural" and self._fits_regression:
             found = partial(regression_recipe.divide_into_sites, found, self.tables["task"]["owner"])
         return found if seed is None else with_seed(found, seed)
 
@@ -355,7 +362,7 @@ class Recipe:
         """The program with its settings filled in: (node, training, exchange) -> coroutine."""
         part = registry.find("program", self.tables["program"]["name"], self.folder)
         table = self.tables["program"]
-        if builders.leaves_training_to_task(self.tables):
+        if builders.leaves_training_to_task(self.tables, self.folder):
             table = {**table, "batch": "full"}  # a call of the training function counts as one step
         given = {name: self._build_program_argument(kind) for name, kind in component_arguments(part).items()}
         given |= {"study": self.study} if "study" in getattr(part, "given", ()) else {}
@@ -367,7 +374,7 @@ class Recipe:
 
     def _build_program_argument(self, kind: str) -> Any:
         """Build the component of one kind that the program takes as an argument, from its table."""
-        if kind not in self.tables and builders.leaves_training_to_task(self.tables):
+        if kind not in self.tables and builders.leaves_training_to_task(self.tables, self.folder):
             from quorate.training.lr_schedules.constant import constant
             from quorate.training.own_code import NoOptimizer
 
@@ -550,7 +557,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     sizes.require_sizes(whole)
     if "program" not in whole:
         raise RecipeError(f"recipe `{name}` has no [program]", suggestion("", registry.names("program")))
-    is_regression = isinstance(whole["program"], Mapping) and whole["program"].get("name") == "regression"
+    is_regression = isinstance(whole["program"], Mapping) and _declares_regression(whole["program"], folder)
     whole = regression_recipe.add_defaults(whole) if is_regression else whole
     tables: dict[str, Any] = {}
     for kind in PARTS:
@@ -582,7 +589,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
         if kind in whole:
             raise RecipeError(f"program `{tables['program']['name']}` has no use for [{kind}]", f"leave out [{kind}]")
         tables.pop(kind, None)
-    has_own_training = builders.leaves_training_to_task(tables)
+    has_own_training = builders.leaves_training_to_task(tables, folder)
     if "optimizer" in used and "optimizer" not in tables and not has_own_training:
         raise RecipeError(f"program `{tables['program']['name']}` needs an [optimizer]", builders.OPTIMIZER)
     written = {key: table_name(whole, key) for key in SETTINGS}
@@ -618,6 +625,11 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
                 f"leave out [{key}]",
             )
     return recipe
+
+
+def _declares_regression(program: Mapping[str, Any], folder: Path) -> bool:
+    """Return whether the program that a [program] table names fits a regression."""
+    return get_traits(registry.find("program", program.get("name"), folder)).fits_regression
 
 
 def _adjust_record_intervals(recipe: Recipe) -> Recipe:
