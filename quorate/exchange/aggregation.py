@@ -46,13 +46,17 @@ class PreAggregatedRule:
 
     def __post_init__(self) -> None:
         """Reject a pre-aggregator that mixes updates if the aggregator trusts one worker's own update."""
-        mixing = next((aggregator_name(each) for each in self.before if rows_after(each, 1) is not None), None)
-        require(
-            mixing is None or trusted_argument(self.aggregator) is None,
-            f"{aggregator_name(self.aggregator)} trusts one worker's own update, which {mixing} mixes with those of"
-            " others",
-            f'name = "multi_krum" in [aggregator], which trusts nobody, or leave out `{mixing}`',
-        )
+        if trusted_argument(self.aggregator) is None:
+            return
+        for each in self.before:
+            name = aggregator_name(each)
+            keeps_rows = rows_after(each, 1) is None
+            require(
+                keeps_rows,
+                f"{aggregator_name(self.aggregator)} trusts one worker's own update, which {name} mixes with those of"
+                " others",
+                f'name = "multi_krum" in [aggregator], which trusts nobody, or leave out `{name}`',
+            )
 
     @property
     def __name__(self) -> str:
@@ -73,7 +77,8 @@ class PreAggregatedRule:
         """Return how many of n updates may be Byzantine; each can corrupt one row of the aggregator's input."""
         for each in self.before:
             rows = rows_after(each, n)
-            n = n if rows is None else rows
+            if rows is not None:
+                n = rows
         return max_byzantine(self.aggregator, n)
 
     @property
@@ -90,7 +95,8 @@ class PreAggregatedRule:
         """Aggregate updates (n, d) into (d,); see `quorate.exchange.aggregators.Aggregator`."""
         for each in self.before:
             updates = each(updates, **_select_runtime_arguments(each, given))
-        weights = weights if weights is not None and len(weights) == len(updates) else None
+        if weights is not None and len(weights) != len(updates):
+            weights = None  # the rows no longer belong to single workers
         trusted = {name: given[name] for name in (self.trusts, *self.as_peer) if name in given}
         return self.aggregator(updates, weights, **_select_runtime_arguments(self.aggregator, given), **trusted)
 
@@ -125,16 +131,37 @@ def combine(
     if peer is not None and peer in ranks:
         aggregator = trusting(aggregator, ranks.index(peer))
     if adversary is not None:
-        center = last if peer is not None else None  # peers send parameters: what is forged is their difference
-        moved = updates if center is None else [each - center for each in updates]
-        forged, present = adversary.inject(moved, ranks, at, aggregator, None if peer is not None else last, peer)
-        updates = forged if center is None else [each + center for each in forged]
+        updates, present = _inject_forgeries(adversary, aggregator, updates, at, ranks, last, peer)
         ranks = [ranks[place] for place in present]
-        weights = None if weights is None else [weights[place] for place in present]
+        if weights is not None:
+            weights = [weights[place] for place in present]
     stacked = torch.stack(list(updates))
-    by_row: Any = None if weights is None else torch.tensor(weights, dtype=torch.float64)
-    known = {"last": last, "rand": at.shared.fold("aggregation") if peer is None else at.own.fold("aggregation")}
+    by_row = None
+    if weights is not None:
+        by_row = torch.tensor(weights, dtype=torch.float64)
+    rand = at.shared
+    if peer is not None:
+        rand = at.own
+    known = {"last": last, "rand": rand.fold("aggregation")}
     combined = aggregator(stacked, by_row, **_select_runtime_arguments(aggregator, known))
     if on_scores is not None:
         on_scores(OutlierScores(at, tuple(ranks), lambda: scores(stacked, combined), peer_to_peer=peer is not None))
     return combined
+
+
+def _inject_forgeries(
+    adversary: Adversary,
+    aggregator: Aggregator,
+    updates: Sequence[Tensor],
+    at: StepContext,
+    ranks: Sequence[int],
+    last: Tensor | None,
+    peer: int | None,
+) -> tuple[list[Tensor], list[int]]:
+    """Return the updates with forged ones among them, and the positions of those that were sent; see `combine`."""
+    if peer is None or last is None:
+        return adversary.inject(updates, ranks, at, aggregator, last, peer)
+    # Peers send parameters. What is forged is their difference from those of the aggregating worker.
+    differences = [each - last for each in updates]
+    forged, present = adversary.inject(differences, ranks, at, aggregator, None, peer)
+    return [each + last for each in forged], present

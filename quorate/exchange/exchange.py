@@ -140,7 +140,9 @@ class Exchange:
     def init(self, like: Tensor) -> State:
         """Return the state before the first step: the codec's, and the last aggregate if the aggregator needs it."""
         state = self.codec.init(self.encoded_entries(like))
-        return {"codec": state, "last": torch.full_like(like, torch.nan)} if self._is_stateful else state
+        if not self._is_stateful:
+            return state
+        return {"codec": state, "last": torch.full_like(like, torch.nan)}
 
     def __call__(
         self,
@@ -170,21 +172,27 @@ class Exchange:
             return self._exchange_with_coding_time(node, update, state, at, weights, weighted)
         if isinstance(node, GroupNode):
             at = at._replace(rank=node.rank, size=node.size)
-        share = 1.0 if weighted else 1 / node.size if weights is None else weights[node.rank]
         if self.layout is not None and self.layout.often_unused and len(update) == self.layout.numel:
             return self._exchange_with_marks(node, update, state, at, weights, weighted)
-        if frozen := self.frozen_entries(at):
+        share = 1.0
+        if not weighted:
+            share = _get_weight(weights, node.rank, node.size)
+        frozen = self.frozen_entries(at)
+        if frozen:
             return self._exchange_with_frozen(node, update, state, at, share, weights, frozen)
-        return self._select_method(update)(self, node, update, state, at, share, weights)
+        method = self._select_method(update)
+        return method(self, node, update, state, at, share, weights)
 
     async def _exchange_with_marks(
         self, node: Node, update: Tensor, state: State, at: StepContext, weights: Weights, weighted: bool
     ) -> tuple[Tensor, State]:
         """Exchange gradients, then all-reduce a flag per parameter to mark those for which no worker has a gradient."""
         assert self.layout is not None
-        own, names = find_marked(self.layout, update), list(self.layout.entries)
+        marked = find_marked(self.layout, update)
+        names = list(self.layout.entries)
         total, state = await self._without_marks(node, update, state, at, weights, weighted=weighted)
-        users = await node.all_reduce(torch.tensor([float(name not in own) for name in names], device=total.device))
+        has_gradient = torch.tensor([float(name not in marked) for name in names], device=total.device)
+        users = await node.all_reduce(has_gradient)
         missing = [name for name, count in zip(names, users.tolist(), strict=True) if not count]
         return set_marks(self.layout, total.clone(), missing), state
 
@@ -199,8 +207,9 @@ class Exchange:
     ) -> tuple[Tensor, State]:
         """Exchange the updates if all workers' are finite; otherwise return infinity, with 0 for a model's buffers."""
         encoded = self.encoded_entries(update)
-        overflows = torch.isfinite(encoded).all().logical_not().to(torch.float32).reshape(1)
-        if not await node.all_reduce(overflows):
+        has_overflow = torch.isfinite(encoded).all().logical_not()
+        overflows = await node.all_reduce(has_overflow.to(torch.float32).reshape(1))
+        if not overflows:
             return await self._without_scaling(node, update, state, at, weights, weighted=weighted)
         total = torch.zeros_like(update)
         self.encoded_entries(total).fill_(torch.inf)
@@ -216,7 +225,10 @@ class Exchange:
     ) -> tuple[Tensor, State]:
         """Exchange updates, and report the modelled time of encoding and of decoding all messages to `on_coding`."""
         assert self.on_coding is not None
-        entries, messages = len(self.encoded_entries(update)), 1 if self.uses_all_reduce else node.size
+        entries = len(self.encoded_entries(update))
+        messages = node.size
+        if self.uses_all_reduce:
+            messages = 1  # only the sum is decoded
         self.on_coding(encoding_seconds(self.codec, entries))
         result = await self._without_coding_time(node, update, state, at, weights, weighted=weighted)
         self.on_coding(messages * decoding_seconds(self.codec, entries))
@@ -240,11 +252,15 @@ class Exchange:
             return Exchange._gather_and_aggregate
         if not self.uses_all_reduce:
             return Exchange._decode_and_sum
-        return Exchange._run_codec_collective if self.runs_own_collective else Exchange._all_reduce
+        if self.runs_own_collective:
+            return Exchange._run_codec_collective
+        return Exchange._all_reduce
 
     def frozen_entries(self, at: StepContext) -> Sequence[slice]:
         """Return the slices of the parameters that are still frozen in a step."""
-        return self.layout.at(at.step).frozen_entries if self.layout is not None and self.layout.first_steps else ()
+        if self.layout is None or not self.layout.first_steps:
+            return ()
+        return self.layout.at(at.step).frozen_entries
 
     async def _exchange_with_frozen(
         self,
@@ -261,7 +277,8 @@ class Exchange:
         They would otherwise be changed by rounding, by codecs that don't preserve 0, and by Byzantine workers.
         """
         own = [update[place].clone() for place in frozen]
-        total, state = await self._select_method(update)(self, node, update, state, at, share, weights)
+        method = self._select_method(update)
+        total, state = await method(self, node, update, state, at, share, weights)
         total = total.clone()
         for place, values in zip(frozen, own, strict=True):
             total[place] = values
@@ -274,10 +291,11 @@ class Exchange:
         """Exchange the parameters through the codec, and sum the buffers uncompressed."""
         if self._route is Exchange._decode_and_sum and self.sparse_collective is gather:
             return await self._gather_with_buffers(node, update, state, at, weights)
-        parameters, buffers = update.split(
-            [len(update) - self._count_buffer_entries(update), self._count_buffer_entries(update)]
-        )
-        add = direct if self.collective is direct else backend
+        buffer_entries = self._count_buffer_entries(update)
+        parameters, buffers = update.split([len(update) - buffer_entries, buffer_entries])
+        add: Collective = backend
+        if self.collective is direct:
+            add = direct
         summed = add(node, buffers.clone(), share)  # while the codec's messages are on their way
         try:
             total, state = await self._of_parameters._route(
@@ -301,11 +319,12 @@ class Exchange:
             """Decode all gathered messages, and return their weighted sum."""
             total = torch.zeros_like(update)
             for rank, each in enumerate(require_shapes(messages, like, self.codec)):
-                weight = 1 / len(messages) if weights is None else weights[rank]
+                weight = _get_weight(weights, rank, len(messages))
                 self.add(total, each, weight, at._replace(rank=rank))
             return total
 
-        return once_in_simulation(messages, add_up, self.codec, Exchange, weights), state
+        total = once_in_simulation(messages, add_up, self.codec, Exchange, weights)
+        return total, state
 
     async def _all_reduce(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
@@ -314,13 +333,15 @@ class Exchange:
         if self.on_update is not None:
             self.on_update(update, at)
         if isinstance(self.codec, Identity):
-            return await self.collective(node, self._forge_if_byzantine(update, at), share), state
+            total = await self.collective(node, self._forge_if_byzantine(update, at), share)
+            return total, state
         self.require_finite(update, _with_global_rank(node, at))
         if share != 1:
             update.mul_(share)
         head, side, state = self.codec.encode(update, state, at)
         total = await self.collective(node, head)
-        return without_marks(self.layout, self.codec.decode(total, side, update, at)), state
+        decoded = self.codec.decode(total, side, update, at)
+        return without_marks(self.layout, decoded), state
 
     async def _run_codec_collective(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
@@ -337,10 +358,14 @@ class Exchange:
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
     ) -> tuple[Tensor, State]:
         """Gather all messages, decode each, and aggregate the updates."""
-        last = leaf(state, "last") if self._is_stateful else None
+        last = None
+        if self._is_stateful:
+            last = leaf(state, "last")
         message, state = self.encode(update, state, at, rank=_with_global_rank(node, at).rank)
-        like, exchange = self.emits(update), self
-        if isinstance(node, GroupNode) and (report := self.on_scores) is not None:
+        like = self.emits(update)
+        exchange = self
+        report = self.on_scores
+        if isinstance(node, GroupNode) and report is not None:
             exchange = replace(self, on_scores=lambda found: report(found.with_global_ranks(node.ranks)))
         messages = await node.all_gather(message, like)
 
@@ -348,29 +373,36 @@ class Exchange:
             """Check the shapes of the gathered messages, decode each, and combine the updates."""
             checked = enumerate(require_shapes(messages, like, self.codec))
             updates = [self.decode(message, update, at._replace(rank=rank)) for rank, message in checked]
-            is_first = last is None or bool(last[:1].isnan().any())  # checkpoints hold NaN before the first step
-            return exchange.combine(updates, weights, at, range(len(updates)), last=None if is_first else last)
+            ranks = range(len(updates))
+            if last is None or last[:1].isnan().any():  # checkpoints hold NaN before the first step
+                return exchange.combine(updates, weights, at, ranks)
+            return exchange.combine(updates, weights, at, ranks, last=last)
 
         total = once_in_simulation(messages, aggregate, self.codec, self.aggregator, weights)
-        return total, {**state, "last": total} if self._is_stateful else state
+        if self._is_stateful:
+            state = {**state, "last": total}
+        return total, state
 
     async def _decode_and_sum(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
     ) -> tuple[Tensor, State]:
         """Sum the decoded messages by the sparse collective; entries that it drops go into the residual."""
-        like, named, is_cleared = self.emits(update), _with_global_rank(node, at), False
+        like = self.emits(update)
+        named = _with_global_rank(node, at)
         if self.on_update is not None:
             self.on_update(update, at)
-        if encoded := self._encode_in_one_pass(update, state, at, named):
+        encoded = self._encode_in_one_pass(update, state, at, named)
+        if encoded is not None:
             head, side, is_cleared = encoded
-            message: Message = Ragged((head, *side)) if isinstance(like, Ragged) else (head, *side)
+            message = _make_message(head, side, like)
         else:
+            is_cleared = False
             message, state = self._unobserved.encode(update, state, at, rank=named.rank)
         mine = SparseMessage(message, like, share, self.codec, update, at, weights, is_cleared)
         total, dropped = await self.sparse_collective(node, mine)
         if dropped is not None and isinstance(self.codec, ErrorFeedback):
-            indices, values = (each.to(update.device) for each in dropped)
-            state = self.codec.add_to_residual(state, indices, values)
+            indices, values = dropped
+            state = self.codec.add_to_residual(state, indices.to(update.device), values.to(update.device))
         return total, state
 
     @cached_property
@@ -411,33 +443,46 @@ class Exchange:
                 " single workers",
                 'a program with collective communication, e.g. name = "local_sgd" in [program], or another codec',
             )
-        if buffers := self._count_buffer_entries(update):
+        buffers = self._count_buffer_entries(update)
+        if buffers:
             message, state = self._of_parameters.encode(update[:-buffers], state, at, rank=rank)
             return type(message)((*message, update[-buffers:].clone())), state
         if self.on_update is not None:
             self.on_update(update, at)
-        self.require_finite(update, at if rank is None else at._replace(rank=rank))
+        named = at
+        if rank is not None:
+            named = at._replace(rank=rank)
+        self.require_finite(update, named)
         if self.on_coding is not None:
             self.on_coding(encoding_seconds(self.codec, len(update)))
-        ragged = isinstance(self.emits(update), Ragged)
-        own = branch(state, "codec") if self._is_stateful else state
-        head, side, own = self.codec.encode(self._forge_if_byzantine(update, at), own, at)
-        if frozen := self.frozen_entries(at):
-            clear_residuals(own, frozen)
-        return Ragged((head, *side)) if ragged else (head, *side), {**state, "codec": own} if self._is_stateful else own
+        like = self.emits(update)
+        codec_state = state
+        if self._is_stateful:
+            codec_state = branch(state, "codec")
+        head, side, codec_state = self.codec.encode(self._forge_if_byzantine(update, at), codec_state, at)
+        frozen = self.frozen_entries(at)
+        if frozen:
+            clear_residuals(codec_state, frozen)
+        message = _make_message(head, side, like)
+        if self._is_stateful:
+            return message, {**state, "codec": codec_state}
+        return message, codec_state
 
     def decode(self, message: Message, like: Tensor, at: StepContext) -> Tensor:
         """Decode one worker's message to an update like this one; `at` is the context in which it was encoded."""
-        if buffers := self._count_buffer_entries(like):
+        buffers = self._count_buffer_entries(like)
+        if buffers:
             *encoded, last = message
-            return torch.cat([self._of_parameters.decode(tuple(encoded), like[:-buffers], at), last])
+            parameters = self._of_parameters.decode(tuple(encoded), like[:-buffers], at)
+            return torch.cat([parameters, last])
         self._report_decoding(like)
         head, *side = message
         return self.codec.decode(head, tuple(side), like, at)
 
     def add(self, total: Tensor, message: Message, share: float, at: StepContext) -> None:
         """Decode one worker's message, and add `share` times the result to `total` (d,); see `decode`."""
-        if buffers := self._count_buffer_entries(total):
+        buffers = self._count_buffer_entries(total)
+        if buffers:
             *message, last = message  # type: ignore[assignment]
             total[-buffers:].add_(last, alpha=share)
             total = total[:-buffers]
@@ -469,21 +514,17 @@ class Exchange:
         if layout is not None and layout.buffers and self.aggregator is not mean and len(updates[0]) == layout.numel:
             end = layout.numel - layout.buffers
             of_buffers = replace(self, layout=None, on_scores=None)
-            parts = ((self._of_parameters, slice(0, end)), (of_buffers, slice(end, layout.numel)))
-            return torch.cat(
-                [
-                    each.combine(
-                        [update[place] for update in updates],
-                        weights,
-                        at,
-                        ranks,
-                        last=None if last is None else last[place],
-                        peer=peer,
-                    )
-                    for each, place in parts
-                ]
-            )
-        adversary = self.adversary if self.injects_at_aggregation else None
+            totals = []
+            for exchange, place in ((self._of_parameters, slice(0, end)), (of_buffers, slice(end, layout.numel))):
+                parts = [update[place] for update in updates]
+                last_part = None
+                if last is not None:
+                    last_part = last[place]
+                totals.append(exchange.combine(parts, weights, at, ranks, last=last_part, peer=peer))
+            return torch.cat(totals)
+        adversary = None
+        if self.injects_at_aggregation:
+            adversary = self.adversary
         total = combine(
             self.aggregator,
             updates,
@@ -495,7 +536,9 @@ class Exchange:
             adversary=adversary,
             on_scores=self.on_scores,
         )
-        return total if isinstance(self.codec, Identity) else without_marks(layout, total)
+        if isinstance(self.codec, Identity):
+            return total
+        return without_marks(layout, total)
 
     def _forge_if_byzantine(self, update: Tensor, at: StepContext) -> Tensor:
         """Return the update that this worker sends: a forged one if it is Byzantine."""
@@ -516,7 +559,9 @@ class Exchange:
         """Return template tensors with the shapes and dtypes of the message for an update like `like`."""
         buffers = self._count_buffer_entries(like)
         message = self.codec.emits(self.encoded_entries(like))
-        return type(message)((*message, like[-buffers:])) if buffers else message
+        if not buffers:
+            return message
+        return type(message)((*message, like[-buffers:]))
 
     def message_bytes(self, like: Tensor) -> int:
         """Return the bytes of one worker's message; an upper bound if messages vary in length."""
@@ -530,7 +575,9 @@ class Exchange:
     def properties(self) -> MessageProperties:
         """The properties of the messages."""
         encoded = self.codec.wire(MessageProperties())
-        return encoded if self.privacy is None else self.privacy.wire(encoded)
+        if self.privacy is None:
+            return encoded
+        return self.privacy.wire(encoded)
 
     @cached_property
     def uses_all_reduce(self) -> bool:
@@ -574,20 +621,44 @@ class Exchange:
 
 def _with_global_rank(node: Node, at: StepContext) -> StepContext:
     """Return the step context with a group member's global rank, for error messages."""
-    return at._replace(rank=node.ranks[node.rank]) if isinstance(node, GroupNode) else at
+    if isinstance(node, GroupNode):
+        return at._replace(rank=node.ranks[node.rank])
+    return at
+
+
+def _get_weight(weights: Weights, rank: int, size: int) -> float:
+    """Return the weight of one of `size` workers."""
+    if weights is None:
+        return 1 / size
+    return weights[rank]
+
+
+def _make_message(head: Tensor, side: Side, like: Message) -> Message:
+    """Join a codec's tensors into a message, which is ragged if its template is."""
+    if isinstance(like, Ragged):
+        return Ragged((head, *side))
+    return (head, *side)
 
 
 def require_compatible(exchange: Exchange) -> None:
     """Raise `Incompatible` if an exchange's codec, aggregator and collectives can't work together."""
-    codec, aggregator = exchange.codec, exchange.aggregator
-    only_sum = required_visibility(aggregator) == Visibility.AGGREGATE_ONLY
-    who = "an attacker that knows all updates" if only_sum else aggregator_name(aggregator)
-    needed = Visibility.INDIVIDUAL if exchange.needs_individual_updates else Visibility.AGGREGATE_ONLY
+    codec = exchange.codec
+    if required_visibility(exchange.aggregator) == Visibility.AGGREGATE_ONLY:
+        who = "an attacker that knows all updates"
+        hint = 'knowledge = "own" in [adversary]'
+    else:
+        who = aggregator_name(exchange.aggregator)
+        hint = 'name = "mean" in [aggregator]'
+    needed = Visibility.AGGREGATE_ONLY
+    if exchange.needs_individual_updates:
+        needed = Visibility.INDIVIDUAL
+    hidden_by = "secure aggregation"
+    if exchange.privacy is None:
+        hidden_by = str(codec)
     require(
         exchange.properties.opens >= needed,
-        f"{who} needs each worker's update, but"
-        f" {codec if exchange.privacy is None else 'secure aggregation'} reveals only their sum",
-        'knowledge = "own" in [adversary]' if only_sum else 'name = "mean" in [aggregator]',
+        f"{who} needs each worker's update, but {hidden_by} reveals only their sum",
+        hint,
     )
     require(
         exchange.collective is backend or exchange.uses_all_reduce,
@@ -602,7 +673,8 @@ def require_compatible(exchange: Exchange) -> None:
     )
     if exchange.sparse_collective is gather:
         return
-    name, without = aggregator_name(exchange.sparse_collective), "leave out [sparse_collective]"
+    name = aggregator_name(exchange.sparse_collective)
+    without = "leave out [sparse_collective]"
     require(
         sends_entries(codec),
         f"the sparse collective `{name}` sums selected entries, but {codec} begins with no sparsifier",
@@ -635,10 +707,12 @@ def require_finite(update: Tensor, at: StepContext, what: str, layout: Layout | 
     wrong = (~torch.isfinite(update)).nonzero()
     if not len(wrong):
         return
-    place, name = int(wrong[0]), ""
-    for parameter, shape, offset in layout.places if layout is not None else ():
-        if offset <= place < offset + shape.numel():
-            name = f" of `{parameter}`"
+    place = int(wrong[0])
+    name = ""
+    if layout is not None:
+        for parameter, shape, offset in layout.places:
+            if offset <= place < offset + shape.numel():
+                name = f" of `{parameter}`"
     raise RunError(
         f"step {at.step + 1}, rank {at.rank}: entry {place}{name} of the update is {float(update[place])},"
         f" which {what}",
