@@ -9,7 +9,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from quorate.core.errors import NOT_FINITE, QuorateError, RecipeError, RunError
+from quorate.core.errors import QuorateError, RecipeError, _RunDiverged
 from quorate.exchange.exchange import Exchange
 from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.local import LocalWork, Trained, find_gpu, train
@@ -62,7 +62,7 @@ def private_updates(
     dense = {name: materialize_tensor(update) for name, update in sorted(updates.items())}
     norm = joint_norm(dense.values())
     if local and not math.isfinite(norm):  # noise would not hide which entries these are
-        raise RunError("the update holds NaN or infinity", NOT_FINITE)
+        raise _RunDiverged("the update holds NaN or infinity")
     factor = clip_factor(norm, clip_norm)
     if factor == 1 and not local:
         return dense

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from quorate.core.errors import NOT_FINITE, QuorateError
+from quorate.core.errors import Diverged, QuorateError
 from quorate.core.global_generators import Drawn, seed_temporarily
 from quorate.core.layout import Layout, copy_to_buffer
 from quorate.core.memory import is_large
@@ -48,6 +48,10 @@ _KEPT = 1 << 28  # bytes of samples that are kept between counting them and comp
 
 class TaskError(QuorateError):
     """An error in the user's model or loss, which ends the run."""
+
+
+class _TaskDiverged(Diverged, TaskError):
+    """The user's loss or model is not finite."""
 
 
 class Batch(NamedTuple):
@@ -650,7 +654,7 @@ def require_scalar(loss: Any) -> Tensor:
 def require_finite(loss: float) -> None:
     """Raise TaskError if a loss is not finite."""
     if not abs(loss) < float("inf"):
-        raise TaskError(f"the loss is not finite ({loss})", NOT_FINITE)
+        raise _TaskDiverged(f"the loss is not finite ({loss})")
 
 
 _TOO_LARGE = (

@@ -19,14 +19,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from quorate.core.errors import NOT_FINITE, QuorateError, QuorateWarning, RecipeError, suggestion
+from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, suggestion
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.tasks import RECORDED, Data, Task
 from quorate.tasks.own_training import FIT_ARGUMENTS, OwnTrainingTask, list_arguments
-from quorate.training.gradient import Gradient, TaskError, describe_exception, require_finite
+from quorate.training.gradient import Gradient, TaskError, _TaskDiverged, describe_exception, require_finite
 from quorate.training.metrics.measurement import LOSS
 from quorate.training.optimizer import Optimizer
 from quorate.training.own_state import pack_state, unpack_state
@@ -209,7 +209,7 @@ class OwnCodeRunner:
         pieces = [after[name].detach().reshape(-1).to("cpu", layout.dtype) for name in sent]
         for name, piece in zip(sent, pieces, strict=True):
             if not piece.isfinite().all():
-                raise TaskError(f"the training function has left values in `{name}` that are not finite", NOT_FINITE)
+                raise _TaskDiverged(f"the training function has left values in `{name}` that are not finite")
         return torch.cat(pieces)
 
     def _warn_once(self, text: str) -> None:
