@@ -8,7 +8,6 @@ from __future__ import annotations
 import hashlib
 import importlib
 import math
-import tempfile
 import tomllib
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,21 +18,16 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-import torch
-from torch import Tensor
-
-from quorate.analyses.attack_scores import require_replicated
+from quorate.analyses._runs import run_temporarily
 from quorate.analyses.cache_key import compute_keys, is_unchanged, map_recorded
 from quorate.analyses.part_store import PartStore
 from quorate.attacks import Attack
 from quorate.attacks.backdoor import Backdoor
 from quorate.core import registry
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
-from quorate.engines.simulator.batching import Batching
 from quorate.exchange.aggregators import configured_f, is_robust, max_byzantine
-from quorate.runs.engines.simulator import simulate_recipe
+from quorate.runs import final_model, run_folder
 from quorate.runs.recipe.recipe import Recipe, resolve
-from quorate.tasks import Data
 
 NO_ATTACK, AVERAGING = "no attack", "mean"
 Outcome = dict[str, Any]
@@ -181,43 +175,28 @@ def simulate_cell(recipe: Recipe, data: Path | None) -> Outcome:
         Under a backdoor there is also `triggered`, the success rate: the fraction of test samples with other labels
         that are classified as the target once the trigger is added.
     """
-    torch.set_num_threads(1)
     try:
-        size, training = recipe.workers, require_replicated(recipe.training(recipe.workers, data))
-        adversary = recipe.adversary(size)
-        backdoor = adversary.attack if adversary is not None and isinstance(adversary.attack, Backdoor) else None
-        if recipe.plan(size).federated:
-            return _simulate_federated(recipe, backdoor, data)
-        parameters = simulate_recipe(recipe, size, training, batching=Batching(exact=True))[0]
-        measured, problems = training.measure(parameters)
-        loss = measured.pop("test_loss", None)
-        if problems and (loss is None or math.isfinite(loss)):  # a metric may refuse the outputs of a diverged model
-            return {"failed": f"the evaluation on the test data failed: {next(iter(problems.values()))}"[:300]}
-        found = _build_outcome(loss, measured)
-        return found | _measure_backdoor(backdoor, training.task.test, lambda x: training.outputs(parameters, x))
+        with run_temporarily(recipe, data) as folder:
+            return _read_outcome(recipe, folder, data)
     except RunError as error:  # the run has started: the attack has succeeded
         return {"accuracy": 0.0, "loss": None, "stopped": " ".join(str(error).split())[:300]}
     except QuorateError as error:
         return {"failed": " ".join(str(error).split())[:300]}
 
 
-def _simulate_federated(recipe: Recipe, backdoor: Backdoor | None, data: Path | None) -> Outcome:
-    """Simulate a federated recipe in a temporary folder, and return its metrics and any backdoor success rate."""
-    from quorate.runs import final_model
-    from quorate.runs.run import simulate
-
-    quiet = replace(
-        recipe,
-        comparison=recipe.comparison.model_copy(update={"clients": 0}),
-        diagnosis=recipe.diagnosis.model_copy(update={"trials": 0}),
-    )
-    with tempfile.TemporaryDirectory(prefix="quorate-") as folder:
-        result = simulate(quiet, recipe.workers, Path(folder) / "run", data)
-        found = _build_outcome(result["loss"], result["metrics"])
-        if backdoor is None:
-            return found
-        final = final_model.load(Path(folder) / "run", data)
-        return found | _measure_backdoor(backdoor, final.task.test, lambda x: final_model.outputs(final, x))
+def _read_outcome(recipe: Recipe, folder: Path, data: Path | None) -> Outcome:
+    """Return the metrics of a cell's finished run, with the success rate of its backdoor if it has one."""
+    for name, problem in run_folder.read(folder)["not_measured"].items():
+        if name != "report":
+            return {"failed": f"the evaluation on the test data failed: {problem}"[:300]}
+    result = run_folder.recorded_result(folder)
+    outcome = _build_outcome(result["loss"], result["metrics"])
+    adversary = recipe.adversary(recipe.workers)
+    if adversary is not None and isinstance(adversary.attack, Backdoor):
+        final = final_model.load(folder, data)
+        outputs = final_model.outputs(final, adversary.attack.add_trigger(final.task.test.x))
+        outcome["triggered"] = adversary.attack.success(outputs, final.task.test.y)
+    return outcome
 
 
 def _build_outcome(loss: float | None, metrics: Mapping[str, float | None]) -> Outcome:
@@ -228,11 +207,6 @@ def _build_outcome(loss: float | None, metrics: Mapping[str, float | None]) -> O
 
 def _finite_or_none(value: float | None) -> float | None:
     return value if value is not None and math.isfinite(value) else None
-
-
-def _measure_backdoor(backdoor: Backdoor | None, test: Data, outputs: Callable[[Tensor], Tensor]) -> Outcome:
-    """Return `{"triggered": success rate}` for the backdoor on the test data; {} if there is no backdoor."""
-    return {} if backdoor is None else {"triggered": backdoor.success(outputs(backdoor.add_trigger(test.x)), test.y)}
 
 
 def run_cells(

@@ -9,9 +9,11 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from quorate.analyses._runs import prepare_simulation, warn_of_problem
 from quorate.analyses.experiments.measure import Measure, WithMode, metric_upper_bound
 from quorate.core import metrics
 from quorate.core.errors import RecipeError
+from quorate.runs.devices import choose_shared_device
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 
@@ -52,7 +54,8 @@ class Criterion:
         Raises:
             RecipeError: if the task has no such metric, its direction is unknown, or the model is not replicated.
         """
-        training = require_replicated(recipe.training(recipe.workers, data))
+        choose_shared_device(recipe, None, warn_of_problem)  # once, instead of in each cell
+        training = require_replicated(prepare_simulation(recipe, data).training)
         initial = training.evaluate(training.initial())
         initial["loss"] = initial.pop("test_loss")
         if metric is not None and metric not in initial:

@@ -7,6 +7,7 @@ its cost exceeds the best by a margin. A lucky seed can halve a cost, so the win
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
@@ -27,9 +28,10 @@ from quorate.analyses.advice.strategies import (
     single_machine_strategy,
 )
 from quorate.analyses.advice.trial import simulate
-from quorate.core.errors import QuorateError, RecipeError, RunError
+from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
 from quorate.core.metrics import read_directions
 from quorate.core.settings import EarlyStoppingSettings, StudySettings
+from quorate.runs.engines.simulator import _resolve_epochs
 from quorate.runs.recipe.builders import VALIDATION, VALIDATION_SHARE
 from quorate.runs.recipe.recipe import Recipe
 
@@ -150,14 +152,17 @@ def advise(
     require_replaceable(recipe)
     require_objective(least, recipe.cluster)
     recipe = replace(recipe, study=StudySettings())  # only the training of all rows is simulated
-    recipe = replace(recipe, early_stopping=EarlyStoppingSettings())  # the goal ends a training, with all its data
+    if recipe.early_stopping.metric is not None:
+        text = "[early_stopping] is not used, nor written to the advised recipe: the target ends each training instead"
+        warnings.warn(QuorateWarning(text), stacklevel=2)
+    recipe = replace(recipe, early_stopping=EarlyStoppingSettings())
     trainings = Trainings(data)
     training = trainings.get_or_build(recipe)
     if training.task.validation is not None:  # the task's own validation data take the place of any share
         tables = {**recipe.tables, "task": {VALIDATION_SHARE: _SHARE, **recipe.tables["task"]}}
         recipe, trainings = replace(recipe, tables=tables), Trainings(data)
         training = trainings.get_or_build(recipe)
-    recipe = recipe.with_steps(training)
+    recipe = _resolve_epochs(recipe, recipe.workers, training)
     if recipe.steps is None:
         raise RecipeError(
             "the program has no `steps` setting, which is needed to compare strategies", "steps = 300 in [program]"

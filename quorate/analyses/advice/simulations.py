@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field, replace
 from math import inf
 from pathlib import Path
 
+from quorate.analyses._runs import warn_of_problem
 from quorate.analyses.advice.costs import Costs
 from quorate.analyses.advice.goal import Goal
 from quorate.analyses.advice.memory import require_memory
@@ -14,9 +15,10 @@ from quorate.analyses.advice.store import CurveStore
 from quorate.analyses.advice.strategies import Strategy
 from quorate.analyses.advice.trial import Curve, Point, simulate
 from quorate.core.errors import RunError
-from quorate.runs.pipelines.planning import resolve_pipeline
+from quorate.runs._preparation import Launcher, prepare_run
+from quorate.runs.devices import choose_shared_device, move_training
+from quorate.runs.engines.simulator import Simulator
 from quorate.runs.recipe.recipe import Recipe
-from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.training import Training
 
 Progress = Callable[[Mapping[str, float]], None]
@@ -36,18 +38,31 @@ class Trainings:
 
     def __init__(self, data: Path | None) -> None:
         """Create an empty cache of `Training` objects for the task in the given data folder."""
-        self._data, self._made = data, dict[tuple[int, int, bool], Training]()
+        self._data = data
+        self._made: dict[Hashable, Training] = {}
 
     def get_or_build(self, recipe: Recipe) -> Training:
-        """Return the recipe's `Training`, building it on first use."""
+        """Return the recipe's `Training` on the CPU, building it on first use."""
+        return self._load(recipe, "cpu")
+
+    def _load(self, recipe: Recipe, device: str) -> Training:
+        """Return the recipe's `Training` on a device, as the simulator loads it."""
         plan = recipe.plan(recipe.workers)
-        key = (recipe.seed, plan.trainers, plan.divided)
+        machines = (recipe.workers, recipe.cluster.model_dump_json(), device)
+        key = (recipe.seed, plan.trainers, plan.divided, plan.fault_tolerant, recipe.self_check.plain, machines)
         if key not in self._made:
-            training = recipe.training(recipe.workers, self._data, divided=True)
+            training = Simulator().load(recipe, recipe.workers, self._data)
             if not isinstance(training, Training):
                 raise RunError("strategies can only be compared for dense models")
+            move_training(recipe, training, device, warn_of_problem)
             self._made[key] = training
         return self._made[key]
+
+    def _prepare(self, recipe: Recipe) -> tuple[Recipe, Training]:
+        """Prepare a recipe as a run does, and return it with its `Training` on the recipe's device."""
+        role = Launcher(simulated=True, members=Simulator().initial_member_count(recipe, recipe.workers))
+        recipe = prepare_run(recipe, recipe.workers, self.get_or_build, role).recipe
+        return recipe, self._load(recipe, choose_shared_device(recipe, None, warn_of_problem))
 
 
 @dataclass(frozen=True)
@@ -79,13 +94,15 @@ def prepare_candidate(strategy: Strategy, trainings: Trainings, steps: int) -> C
         QuorateError: if the strategy can't run, or needs more memory than the machines have.
     """
     assert strategy.recipe is not None
-    recipe, training = strategy.recipe, trainings.get_or_build(strategy.recipe)
-    every = max(1, steps // _EVALUATIONS) * (_RARER if isinstance(training, DividedTraining) else 1)
+    recipe = strategy.recipe
+    every = max(1, steps // _EVALUATIONS)
+    if recipe.plan(recipe.workers).divided:
+        every *= _RARER
     tau = recipe.tables.get("period", {}).get("tau", 1)
     every = tau * max(1, round(every / tau))  # when workers have just synchronised
     recipe = replace(recipe, record=recipe.record.model_copy(update={"evaluate": every}))
-    recipe, _ = resolve_pipeline(recipe, recipe.workers, training, simulated=True)
-    require_memory(recipe, training)
+    recipe, training = trainings._prepare(recipe)
+    require_memory(recipe, trainings.get_or_build(recipe))
     return Candidate(strategy, recipe, training)
 
 

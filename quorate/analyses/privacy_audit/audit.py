@@ -12,17 +12,18 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import torch
 from torch import Tensor
 
+from quorate.analyses._runs import run_temporarily
 from quorate.analyses.cache_key import compute_keys
 from quorate.analyses.part_store import PartStore
 from quorate.analyses.privacy_audit import split_attacks
 from quorate.analyses.privacy_audit.attacks import OF_TABLES, PARTS, Attack
 from quorate.analyses.privacy_audit.limits import compute_bounds, noise_guarantee
 from quorate.analyses.privacy_audit.records import Record, findings_to_records
-from quorate.analyses.privacy_audit.run_views import PEER, SPLIT, RunViews, load, record_views
+from quorate.analyses.privacy_audit.run_views import PEER, SPLIT, RunViews, _prepare, record_views
 from quorate.analyses.used_files import is_unchanged, record_files
+from quorate.runs import final_model
 from quorate.runs.federation.checks.description import expected_epsilon
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
@@ -82,8 +83,7 @@ def audit(
     Raises:
         QuorateError: if the recipe can't be run or audited.
     """
-    torch.set_num_threads(1)
-    training = load(recipe, data)
+    prepared, training = _prepare(recipe, data)
     given = final(training)
     folder.mkdir(parents=True, exist_ok=True)
     (key,) = compute_keys([recipe], data, "audit", FORMAT, given, recipe.old_reading, task=training.task)
@@ -102,7 +102,7 @@ def audit(
             if name in parts and "facts" in parts:
                 continue
             if played is None:
-                played = _simulate_views(recipe, training, given, progress)
+                played = _simulate_views(prepared, training, data, given, progress)
                 store_part("facts", _summarize_run(played))
             width = (1 - _PLAYING) / len(chosen)
             found = attack(played, partial(_report_scaled_progress, progress, _PLAYING + number * width, width))
@@ -110,7 +110,7 @@ def audit(
         facts = parts["facts"]
         noise = noise_guarantee(recipe, facts, PEER)
         if "bounds" not in parts:
-            played = played or _simulate_views(recipe, training, given, progress)
+            played = played or _simulate_views(prepared, training, data, given, progress)
             store_part("bounds", compute_bounds(played, recipe, noise))
     progress(1.0)
     findings = [each for name in chosen for each in parts[name]]
@@ -119,9 +119,14 @@ def audit(
     return Audit(recipe, facts, findings, parts["bounds"], len(earlier & chosen.keys()))
 
 
-def _simulate_views(recipe: Recipe, training: Training, given: Tensor | None, progress: Progress) -> RunViews:
+def _simulate_views(
+    recipe: Recipe, training: Training, data: Path | None, given: Tensor | None, progress: Progress
+) -> RunViews:
     """Simulate the recipe and record each party's view; `given` parameters, if any, replace the final model."""
     played = record_views(recipe, training, lambda done, of: progress(_PLAYING * done / of))
+    if given is None and recipe.early_stopping.metric is not None and played.rounds == played.of:
+        with run_temporarily(recipe, data) as folder:  # which delivers the best model, not the last one
+            given = final_model.load(folder, data).parameters
     if given is None:
         return played
     spent = played.epsilon

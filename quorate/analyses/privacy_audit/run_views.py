@@ -18,12 +18,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from quorate.analyses._runs import prepare_simulation, warn_of_problem
 from quorate.analyses.privacy_audit.cost import affordable_rounds
 from quorate.analyses.privacy_audit.parties import SECONDS, Progress, learning_rate
 from quorate.analyses.privacy_audit.parties import RunViews as RunViews
 from quorate.analyses.privacy_audit.split_views import SplitRun
 from quorate.analyses.privacy_audit.worker_views import PROGRAMS, record_worker_views
 from quorate.core.errors import RecipeError
+from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaf
@@ -38,6 +40,7 @@ from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.private_updates import find_privacy
 from quorate.privacy.leakage import Knowledge, View
 from quorate.runs import run_folder
+from quorate.runs.engines.simulator import _resolve_epochs
 from quorate.runs.federation.simulation import build_federation_simulator, build_simulated_exchange
 from quorate.runs.open_run import build_program
 from quorate.runs.privacy_ledger import epsilons, with_budget
@@ -126,6 +129,11 @@ def load(recipe: Recipe, data: Path | None) -> Training:
     Raises:
         RecipeError: if such a run can't be audited.
     """
+    return _prepare(recipe, data)[1]
+
+
+def _prepare(recipe: Recipe, data: Path | None) -> tuple[Recipe, Training]:
+    """Return the recipe and its task as a run prepares them; see `load`."""
     recipe.require_training("an audit of privacy")
     name = recipe.tables["program"]["name"]
     if name not in (*PROGRAMS, SPLIT) and not recipe.plan(recipe.workers).federated:
@@ -134,7 +142,9 @@ def load(recipe: Recipe, data: Path | None) -> Training:
             f"`{name}` can't be audited: the audit can't extract updates from its messages",
             f"audits support federations, and the programs {others}",
         )
-    training = recipe.training(recipe.workers, data)
+    if recipe.processes.device != "cpu":
+        warn_of_problem(Problem("`device` in [processes] is not used: an audit computes on the CPU"))
+    recipe, training, _ = prepare_simulation(recipe, data)
     if not isinstance(training, Training):
         raise RecipeError(
             "audits are for models that are replicated on all workers, not for embedding tables",
@@ -153,7 +163,7 @@ def load(recipe: Recipe, data: Path | None) -> Training:
             "audits of split learning invert activations, for which inputs must be a tensor of floating-point numbers",
             "a task with images or tables, such as `digits`",
         )
-    return training
+    return recipe, training
 
 
 def record_views(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
@@ -166,7 +176,7 @@ def record_views(recipe: Recipe, training: Training, progress: Progress) -> RunV
         QuorateError: if the recipe can't be run, or its updates can't be attacked.
     """
     recipe = replace(recipe, privacy=recipe.privacy.model_copy(update={"ledger": None, "max_epsilon": None}))
-    recipe = recipe.with_steps(training)
+    recipe = _resolve_epochs(recipe, recipe.workers, training)
     if recipe.plan(recipe.workers).federated:
         return _record_federated_views(recipe, recipe.workers, training, progress)
     played = _record_split_views if recipe.tables["program"]["name"] == SPLIT else record_worker_views
@@ -184,7 +194,7 @@ def _record_federated_views(recipe: Recipe, size: int, training: Training, progr
     length, exchange = {"rounds": count}, build_simulated_exchange(recipe, size, training)
     clients = make_client(partial(program, **length), training, exchange, size)
     seen = _Rounds(training, clients.algorithm, size, progress, count)
-    trainer = CohortTrainer(training.gradient, exact=recipe.needs_bits(size))
+    trainer = CohortTrainer(training.gradient, exact=recipe.is_exact(size))
     with _temporary_ledger(exchange, recipe) as exchange:
         observed = _with_hooks(exchange, on_decode=seen.on_decode)
         simulator = build_federation_simulator(

@@ -17,7 +17,6 @@ from torch import Tensor
 from quorate.analyses.privacy_audit.cost import affordable_rounds
 from quorate.analyses.privacy_audit.parties import SECONDS, Progress, RunViews, learning_rate
 from quorate.core.prng import StepContext
-from quorate.engines.simulator.batching import Batching
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.leakage import Knowledge, View
 from quorate.programs._deltas import is_lossless
@@ -93,9 +92,7 @@ def record_worker_views(recipe: Recipe, training: Training, progress: Progress) 
     exchange = build_run_exchange(recipe, size, training)
     read = _MessageRecorder(exchange, shown.first)
     length = {"steps": max(steps, shown.first + 1)}
-    parameters = simulate_recipe(
-        recipe, size, training, exchange=exchange, settings=length, batching=Batching(exact=True), on_update=read
-    )[0]
+    parameters = simulate_recipe(recipe, size, training, exchange=exchange, settings=length, on_update=read)[0]
     progress(steps, steps)
     return _build_run_views(recipe, training, read, shown, parameters, steps, all_steps)
 
