@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from quorate.core._program_traits import get_traits
 from quorate.programs._whole_batch import takes_mean
 from quorate.training.training import Training
 
@@ -11,15 +12,10 @@ if TYPE_CHECKING:
     from quorate.runs.recipe.recipe import Recipe
     from quorate.training.prepared import PreparedTask
 
-_ALWAYS = ("coded_sgd", "reactive_sgd")
-_WITH_MEAN = ("synchronous_sgd", "sharded_sgd", "pipeline", "parameter_server")
-
 
 def joins_batches(recipe: Recipe) -> bool:
     """Return whether the recipe's program computes the same gradient as if all workers' batches were one batch."""
-    name, settings = recipe.tables["program"]["name"], recipe.program.keywords
-    is_synchronous = not settings.get("staleness") and settings.get("local_steps", 1) == 1
-    return name in _ALWAYS or (name in _WITH_MEAN and is_synchronous and takes_mean(recipe.exchange))
+    return recipe.plan(recipe.workers).joins_batches and takes_mean(recipe.exchange)
 
 
 def describe_loss(recipe: Recipe, training: PreparedTask) -> list[str]:
@@ -38,7 +34,7 @@ def describe_loss(recipe: Recipe, training: PreparedTask) -> list[str]:
     else:
         what = "is divided by a number of labels or a sum of weights"
         how = "lets each worker use its own divisor, and weights workers by their numbers of samples"
-    where = ", where it chooses `local_sgd`," if name == "auto" else ""
+    where = ", where it chooses `local_sgd`," if get_traits(recipe.program).chooses_strategy else ""
     return [
         f"the loss {what}: `{name}`{where} {how}; `synchronous_sgd` with the aggregator `mean` computes the gradient of"
         " all samples of a step as one batch"

@@ -87,7 +87,7 @@ def build_program(
         training.old_rules = True
     if exchange is None:
         exchange = build_run_exchange(recipe, size, training)
-    exchange = note_unused_parameters(training, recipe.tables["program"]["name"], exchange)
+    exchange = note_unused_parameters(training, recipe.plan(size), exchange)
     return Program(partial(recipe.program, **(settings or {})), training, replace(exchange, **callbacks))
 
 

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
+import warnings
 from dataclasses import replace
 
 import torch
 from torch import nn
 
-from quorate.core.errors import QuorateError, RecipeError
+from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
 from quorate.core.missing_gradients import find_marked
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
+from quorate.programs import Plan
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.gradient import Gradient
 from quorate.training.optimizer import Optimizer
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
-_RECOMBINING = ("coded_sgd", "blind_vote", "auto")  # by sums of their own, or by a codec that is chosen in the run
-_SENDING_GRADIENTS = ("synchronous_sgd", "parameter_server", "sharded_sgd", "reactive_sgd", *_RECOMBINING)
 _SAMPLES = 2  # of the trial; few, so that a model with experts uses only some
 
 
@@ -33,33 +33,54 @@ def check_parameters(recipe: Recipe, training: PreparedTask) -> None:
         return
     if training.layout.dtype == torch.complex128:
         raise RecipeError("a run can't store parameters of the dtype complex128", "use `torch.complex64`")
-    program, optimizer = recipe.tables["program"]["name"], recipe.program.keywords.get("optimizer")
+    optimizer = recipe.program.keywords.get("optimizer")
     if isinstance(optimizer, Optimizer) and training.has_common_batches:
         optimizer.check(training.layout)
-    if program != "volunteers" and (training.size == 1 or program not in _SENDING_GRADIENTS):
+    _check_max_norm(recipe, training)
+
+
+def _check_max_norm(recipe: Recipe, training: Training) -> None:
+    """Reject an embedding with `max_norm` if only gradients are exchanged; warn if the program does not declare it."""
+    plan = recipe.plan(recipe.workers)
+    program = recipe.tables["program"]["name"]
+    has_one_replica = training.size == 1 and not plan.federated
+    if has_one_replica or plan.sends_gradients is False:
         return
     for name, module in training.gradient.objective.model.named_modules():
-        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm and module.weight.requires_grad:
+        if not (isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm and module.weight.requires_grad):
+            continue
+        problem = f"the model's `{name}` has `max_norm`: each worker would rescale different rows"
+        if plan.sends_gradients:
             raise RecipeError(
-                f"the model's `{name}` has `max_norm`: each worker would rescale different rows, and `{program}`"
-                " exchanges only gradients",
+                f"{problem}, and `{program}` exchanges only gradients",
                 "leave out `max_norm`, and limit all rows in `forward`: `weight.data.renorm_(2, 0, max_norm)`",
             )
+        warnings.warn(
+            f"{problem}, which is wrong if `{program}` exchanges only gradients; declare `sends_gradients` in its plan",
+            QuorateWarning,
+            stacklevel=2,
+        )
 
 
-def note_unused_parameters(training: PreparedTask, program: str, exchange: Exchange) -> Exchange:
+def note_unused_parameters(training: PreparedTask, program: Plan | str, exchange: Exchange) -> Exchange:
     """Record in the layout which parameters often get no gradient, if the exchange would lose that information.
 
     This sets the layout's `often_unused` where messages don't keep the marks of `quorate.core.missing_gradients`. It
     lists the parameters that get no gradient on a small batch, which is the same on all workers.
 
+    Args:
+        program: The program's plan. A name, which release 0.4 took, counts as a program that declares nothing. Such a
+            program may send gradients; if it does not, the marks cost one more small message per exchange.
+
     Returns:
         The exchange with that layout.
     """
-    if not isinstance(training, Training) or not training.has_common_batches or program not in _SENDING_GRADIENTS:
+    plan = program if isinstance(program, Plan) else Plan(training.size)
+    if not isinstance(training, Training) or not training.has_common_batches or plan.sends_gradients is False:
         return exchange
     is_mean = isinstance(exchange.codec, Identity) and not exchange.needs_individual_updates
-    if is_mean and program not in _RECOMBINING and not training.layout.dtype.is_complex:  # products lose signs of 0
+    is_complex = training.layout.dtype.is_complex  # products lose signs of 0
+    if is_mean and not plan.recombines_gradients and not is_complex:
         return exchange
     used, initial = training.gradient, training.initial()
     trial = Gradient(used.objective, used.layout, used.data, used.settings)

@@ -21,11 +21,6 @@ from quorate.runs.recipe.slow_machines import cluster_without, fastest, slowest
 from quorate.runs.recipe.tables.machines import mean_speeds
 
 AS_IT_IS = "the recipe as it is"
-_REPLACEABLE = {
-    *("synchronous_sgd", "local_sgd", "diloco", "gossip", "push_sum", "ad_psgd", "easgd", "downpour"),
-    *("parameter_server", "sharded_sgd", "pipeline", "auto"),
-}
-"""Interchangeable programs: they train the same model on the same data, and give no privacy or robustness guarantee."""
 _INT8, _BF16 = {"name": "int8"}, [{"name": "bf16"}]
 _FEEDBACK = {"name": "error_feedback"}
 _BY_LINKS = {"name": "load_balanced"}
@@ -66,7 +61,8 @@ def require_replaceable(recipe: Recipe) -> None:
             compute time is "measured".
     """
     name = recipe.tables["program"]["name"]
-    if name not in _REPLACEABLE and ":" not in name:
+    plan = recipe.plan(recipe.workers)
+    if plan.federated or not plan.replaceable:
         raise RecipeError(
             f"`{name}` can't be replaced by other strategies: it also determines privacy or verification",
             "`quorate compare` with recipes of your own",
@@ -188,11 +184,10 @@ def _generate_variants(recipe: Recipe, tables: Tables) -> Iterator[Strategy]:
 
 def _shared_program_settings(recipe: Recipe) -> dict[str, Any]:
     """Return the settings shared by all programs: the number of steps and the batch size per worker."""
-    program, steps = recipe.tables["program"], recipe.steps
-    batch = program.get("batch", 32)
-    if program["name"] == "pipeline":
+    batch = recipe.tables["program"].get("batch", 32)
+    if recipe.plan(recipe.workers).pipelined:
         batch = max(1, batch * recipe.program.keywords["mesh"].shape(recipe.workers).data // recipe.workers)
-    return {"steps": steps, "batch": batch}
+    return {"steps": recipe.steps, "batch": batch}
 
 
 def _has_unequal_links(cluster: Cluster, size: int) -> bool:

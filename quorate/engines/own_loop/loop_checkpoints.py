@@ -41,7 +41,7 @@ class LoopCheckpoints:
     @staticmethod
     def has_memory(loop: OptimizerLoop) -> bool:
         """Return whether a loop's program has state beyond the parameters: outer momentum, or a codec's residuals."""
-        return loop.name == "diloco" or not isinstance(loop.given_exchange.codec, Identity)
+        return loop.traits.has_outer_state or not isinstance(loop.given_exchange.codec, Identity)
 
     def start(self) -> None:
         """Start the programs from the states stored in the optimizers, if any; all processes must call this."""
@@ -84,7 +84,7 @@ class LoopCheckpoints:
         before = self._gathered
         if not self._model.is_sharded and not before:
             self._gathered = {
-                loop: loop_state.gather(self._capture(loop, loop.name != "synchronous_sgd"), self._everyone)
+                loop: loop_state.gather(self._capture(loop, not loop.traits.equal_replicas), self._everyone)
                 for loop in self._loops
                 if self._is_worth_keeping(loop)
             }
@@ -133,15 +133,16 @@ class LoopCheckpoints:
 
     def _require_resumable(self) -> None:
         """Raise `QuorateError` if the loop's training program does not support saving its state."""
-        if (name := self._loops[0].name) not in RESUMABLE:
+        loop = self._loops[0]
+        if not loop.traits.resumable_in_loop:
             raise QuorateError(
-                f"the state of `{name or 'this program'}` can't be saved in a loop",
+                f"the state of `{loop.name or 'this program'}` can't be saved in a loop",
                 f"save model and optimizer within `with loop.averaged():`, or use one of {', '.join(RESUMABLE)}",
             )
 
     def _is_worth_keeping(self, loop: OptimizerLoop) -> bool:
         """Return whether a loop's program is resumable, and has state of its own to save."""
-        return loop.name in RESUMABLE and (loop.name != "synchronous_sgd" or self.has_memory(loop))
+        return loop.traits.resumable_in_loop and (not loop.traits.equal_replicas or self.has_memory(loop))
 
     def _find_tensors(self, loop: OptimizerLoop, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return `parameters` and the buffers saved with them, by name; unassigned buffers go to the first loop."""
@@ -159,7 +160,7 @@ class LoopCheckpoints:
         It includes the model tensors that may differ between workers.
         """
         reshard(self._model.module)
-        are_equal = self._has_ended or (loop.name == "synchronous_sgd" and not self._model.is_sharded)
+        are_equal = self._has_ended or (loop.traits.equal_replicas and not self._model.is_sharded)
         tensors = {} if are_equal else self._find_tensors(loop, loop.trained)
         own = {name: self._model.get_own_value(each) for name, each in tensors.items()}
         return loop_state.capture(loop, self._everyone.node.rank, self._everyone.node.size, own, with_optimizer)

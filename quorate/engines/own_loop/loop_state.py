@@ -17,6 +17,7 @@ The names of tensors are `shared.NAME` for what is equal on all workers, and for
 from __future__ import annotations
 
 import json
+import re
 import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
@@ -38,7 +39,7 @@ State = dict[str, Any]
 
 FORMAT = 1
 RESUMABLE = ("synchronous_sgd", "local_sgd", "diloco", "auto")
-"""The programs whose state is complete after each step of a loop."""
+"""The built-in programs that declare `Traits.resumable_in_loop`; only hints use this list."""
 _FREE = ("tau", "batch", "steps")
 """Settings that may change when a loop is resumed."""
 
@@ -57,9 +58,10 @@ def _describe(path: str, part: Any) -> dict[str, str | int]:
             key: value for number, each in enumerate(part) for key, value in _describe(f"{path}.{number}", each).items()
         }
     if isinstance(part, partial):
-        found, settings = _describe(path, part.func), part.keywords
+        found = _describe(path, part.func)
+        settings = part.keywords
     elif is_dataclass(part) or callable(part):
-        found = {path: str(getattr(part, "__module__", "")).rpartition(".")[2]}
+        found = {path: _get_module_name(part)}
         settings = {each.name: getattr(part, each.name) for each in fields(part)} if is_dataclass(part) else {}
     else:
         return {}
@@ -67,6 +69,12 @@ def _describe(path: str, part: Any) -> dict[str, str | int]:
         if name not in _FREE:
             found |= _describe(f"{path}.{name}", value)
     return found
+
+
+def _get_module_name(part: Any) -> str:
+    """Return the name of a component's module, without the number that a user's file gets anew in each process."""
+    module = str(getattr(part, "__module__", "")).rpartition(".")[2]
+    return re.sub(r"^quorate_own_(.+)_\d+$", r"\1.py", module)
 
 
 def capture(
@@ -228,7 +236,7 @@ class SavedState:
             )
         else:
             replicas.broadcast([get_local(each) for each in model.values()])
-            if loop.name != "synchronous_sgd" or any(".own." in name for name in self._tensors):
+            if not loop.traits.equal_replicas or any(".own." in name for name in self._tensors):
                 self._warn_of_missing_ranks(everyone)
         if header["is_exchanging"]:
             warn(

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from quorate.core._program_traits import get_traits
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import find_marked, set_marks
@@ -33,12 +34,6 @@ from quorate.training.sync_periods import stateful
 
 Program = Callable[..., Coroutine[Any, Any, Tensor]]
 
-_PREDICTABLE = ("synchronous_sgd", "local_sgd", "diloco", "auto")
-"""Programs that change the parameters only after an update, and only by communication. They need fewer copies."""
-_READ_INITIAL_ONCE = ("synchronous_sgd", "local_sgd", "diloco")
-_OWN_GRADIENTS = ("local_sgd", "diloco")
-"""Programs in which each worker steps with its own gradients."""
-
 
 def get_program_name(program: Program) -> str:
     """Return the name that a program has in recipes; "" for a user's own."""
@@ -50,7 +45,7 @@ def get_program_name(program: Program) -> str:
 
 def _reads_gradients(program: Program) -> bool:
     """Return whether a program does more with a gradient than pass it to the update."""
-    if get_program_name(program) not in _OWN_GRADIENTS or not isinstance(program, partial):
+    if not get_traits(program).steps_locally or not isinstance(program, partial):
         return True
     return "period" not in program.keywords or bool(stateful(program.keywords["period"]).needs)
 
@@ -80,14 +75,21 @@ class OptimizerLoop:
         before_exchange: Callable[[OptimizerLoop], None],
     ) -> None:
         """Bind a distributed training program to one optimizer, without registering any hooks yet."""
-        self.model, self.optimizer, self.statistics, self.program = model, optimizer, statistics, program
-        self.training, self.name = LoopTraining(optimizer, weights, Rand(seed)), get_program_name(program)
+        self.model = model
+        self.optimizer = optimizer
+        self.statistics = statistics
+        self.program = program
+        self.training = LoopTraining(optimizer, weights, Rand(seed))
+        self.name = get_program_name(program)
+        self.traits = get_traits(program)
         self.steps = 0
         """The number of gradients that have been exchanged."""
         self.trained: dict[str, Tensor] = {}
         """The parameters that the program knows, by name: those that are trainable, or have been."""
-        self.given_exchange, self._process, self._replicas = exchange, process, node
-        self._before_exchange, self._is_predictable = before_exchange, self.name in _PREDICTABLE
+        self.given_exchange = exchange
+        self._process = process
+        self._replicas = node
+        self._before_exchange = before_exchange
         self._reads_gradients = _reads_gradients(program)
         self._coroutine: Coroutine[Any, Any, Tensor] | None = None
         self._exchanged = False  # the gradients are those of the next update
@@ -95,7 +97,8 @@ class OptimizerLoop:
         self._placeholders: dict[int, Tensor] = {}  # zeros in place of missing gradients, by the id of the parameter
         self._sparse: list[Tensor] = []  # parameters whose exchanged gradients are sparse until the step
         self._backward_pass = -1  # the last one that has computed a gradient
-        self._skipped, self._has_warned_of_skip = 0, False
+        self._skipped = 0
+        self._has_warned_of_skip = False
         self._marks = LocalGradients(self.exchange)
         self._gradient_hooks: list[RemovableHandle] = []
         self._step_hooks: list[RemovableHandle] = []
@@ -136,7 +139,7 @@ class OptimizerLoop:
         device = self._parameters[0].device
         initial = torch.cat([each.reshape(-1).to(device, dtype) for each in tensors.values()])
         self.training.begin(self.layout, initial)
-        self.node = LoopNode(self._process, self._replicas, self.training, state, self.name in _READ_INITIAL_ONCE)
+        self.node = LoopNode(self._process, self._replicas, self.training, state, self.traits.reads_initial_once)
         exchange = replace(self.given_exchange, is_scaled=lambda: self._is_scaled).laid_out(self.layout)
         self._coroutine = self.program(self.node, self.training, exchange, optimizer=self.training, steps=UNLIMITED)
         self.flat, self._views = initial, list(self.layout.views(initial).values())
@@ -215,7 +218,7 @@ class OptimizerLoop:
         backward_pass = torch._C._current_graph_task_id()
         if backward_pass not in (self._backward_pass, -1):
             self._backward_pass = backward_pass
-            if self.name not in _OWN_GRADIENTS and not is_sharded(parameter):
+            if not self.traits.steps_locally and not is_sharded(parameter):
                 torch.autograd.Variable._execution_engine.queue_callback(self._add_placeholders)
 
     def _add_placeholders(self) -> None:
@@ -262,7 +265,7 @@ class OptimizerLoop:
         self._exchanged = True
         self.steps += 1
         self._changed.update(id(each) for each in self._parameters if each.requires_grad)
-        if not self._is_predictable:
+        if not self.traits.predictable_writes:
             self.copy_from_model()
         own = self._flatten_gradients() if self._reads_gradients else self._flatten_statistics()
         version, self._request.result, self._is_scaled = own._version, (float("nan"), own), is_scaled
@@ -270,7 +273,7 @@ class OptimizerLoop:
             has_communicated = self._advance()
         finally:
             self._is_scaled = False
-        if not (self._is_predictable and self._request.is_update):
+        if not (self.traits.predictable_writes and self._request.is_update):
             self._copy_to_model()
         result: Tensor | None = self._request.args[1] if self._request.is_update else None
         if self._reads_gradients and (has_communicated or result is not own or own._version != version):
@@ -294,14 +297,15 @@ class OptimizerLoop:
 
     def _warn_of_skipped_step(self) -> None:
         """Warn once if the loop often reads gradients, and then computes new ones instead of making a step."""
-        if self._has_warned_of_skip or self.name not in _OWN_GRADIENTS or not self._request.is_update:
+        if self._has_warned_of_skip or not self.traits.steps_locally or not self._request.is_update:
             return
         self._skipped += 1
         if self._skipped >= max(3, self.steps / 3):  # a loop may skip a bad step now and then
             self._has_warned_of_skip = True
             warnings.warn(
                 "the loop often reads gradients and computes new ones without `optimizer.step()` in between, which"
-                f" `{self.name}` counts as a step, so it may synchronise there; unless it skips steps on purpose,"
+                f" `{self.name or 'this program'}` counts as a step, so it may synchronise there;"
+                " unless it skips steps on purpose,"
                 " read gradients only after the last `backward()` of a step, or use `synchronous_sgd`",
                 QuorateWarning,
                 stacklevel=2,
@@ -383,5 +387,7 @@ class OptimizerLoop:
         has_communicated = self._advance()
         if self._request.is_update:
             raise QuorateError("the program updates the parameters twice per gradient, which a loop can't do")
-        is_unchanged = self._is_predictable and not has_communicated and self.flat is flat and flat._version == version
+        is_unchanged = (
+            self.traits.predictable_writes and not has_communicated and self.flat is flat and flat._version == version
+        )
         self._copy_to_model(parameters=not is_unchanged)

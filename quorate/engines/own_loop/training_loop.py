@@ -83,7 +83,7 @@ class DistributedLoop:
                 zip(optimizers, assign_statistics(model, optimizers), strict=True)
             )
         ]
-        if self._model.is_sharded and self._loops[0].name not in ("synchronous_sgd", "local_sgd", "diloco"):
+        if self._model.is_sharded and not self._loops[0].traits.accepts_sharded_model:
             raise QuorateError(
                 f"`{self._loops[0].name or 'this program'}` can't train a sharded model",
                 'use "diloco", "local_sgd" or "synchronous_sgd"',
@@ -259,7 +259,10 @@ class DistributedLoop:
                 f"more parameters are trained from step {loop.steps + 1} on, so the workers have averaged their models,"
                 " and outer momentum and the residuals of the codec start from zero",
             )
-        loop.start(ProgramState(loop.node.state.step if loop.name != "auto" else 0), tuple(loop.trained))
+        step = loop.node.state.step
+        if loop.traits.chooses_strategy:
+            step = 0  # it measures the machines again
+        loop.start(ProgramState(step), tuple(loop.trained))
 
     def _require_equal_steps(self, what: str) -> None:
         """Finish the current step, and raise unless all workers have made equally many; `what` names the caller."""

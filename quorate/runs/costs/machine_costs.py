@@ -51,8 +51,9 @@ def _parameter_bytes(recipe: Recipe, training: PreparedTask) -> int | None:
     if not isinstance(training, Training):
         return None
     held: nn.Module = training.gradient.objective.model
-    program = recipe.tables["program"]
-    if program["name"] == "split_learning":
+    client_layers = recipe.plan(recipe.workers).client_layers
+    if client_layers is not None:
+        first, last = client_layers
         layers = list(held.children())
-        held = nn.ModuleList([*layers[: program["cut"]], *layers[len(layers) - program["last"] :]])
+        held = nn.ModuleList([*layers[:first], *layers[len(layers) - last :]])
     return sum(each.numel() * each.element_size() for each in held.parameters())

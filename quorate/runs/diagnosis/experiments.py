@@ -274,9 +274,9 @@ def _without_encryption(recipe: Recipe) -> Recipe:
     It does unless failures, or the time that messages take, decide which updates are in a sum.
     """
     program = recipe.tables["program"]
-    if _secure_protocol_name(recipe) != "homomorphic" or program["name"] != "federated":
+    if _secure_protocol_name(recipe) != "homomorphic" or not recipe.plan(recipe.workers).synchronous_rounds:
         return recipe
-    if program["over_selection"] or program["deadline"] < DAY:
+    if program.get("over_selection") or program.get("deadline", DAY) < DAY:
         return recipe
     if recipe.cluster.event or recipe.availability is not None:
         return recipe

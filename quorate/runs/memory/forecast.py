@@ -106,8 +106,8 @@ class _MemoryForecaster:
         self._note_assumptions()
         if self._plan.federated:
             simulation, roles = self._count_federation()
-        elif self._recipe.tables["program"]["name"] == "sharded_sgd":
-            worker = self._count_sharded_worker()
+        elif self._plan.shards is not None:
+            worker = self._count_sharded_worker(self._plan.shards)
             every = Copies(*(size * each for each in worker))
             simulation, roles = self._estimate_peak(every), {"worker": self._estimate_peak(worker, size)}
         else:
@@ -224,10 +224,11 @@ class _MemoryForecaster:
         decoded = size if exchange.needs_individual_updates else 0
         return own._replace(peak=own.peak + received + decoded)
 
-    def _count_sharded_worker(self) -> Copies:
+    def _count_sharded_worker(self, shards: str) -> Copies:
         """Return the parameter copies in a worker of `sharded_sgd`."""
         self._omissions.append("the tensors that `sharded_sgd` gathers temporarily are not counted")
-        state, whole = self._optimizer_copies, _WHOLE[self._recipe.tables["program"]["shards"]]
+        state = self._optimizer_copies
+        whole = _WHOLE[shards]
         held = whole + (2 + state - whole) / self._size
         return Copies(held, held, optimizer=state / self._size)
 

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from quorate.core import limits, units
+from quorate.core._program_traits import get_traits
 from quorate.core.cluster import values_by_machine
 from quorate.core.log import Problem
 from quorate.runs import workloads
@@ -87,7 +88,7 @@ def find_smallest_machine(recipe: Recipe) -> tuple[float, int] | None:
 def _find_cluster_shortage(recipe: Recipe, found: MemoryForecast) -> list[Problem]:
     """Return a warning if the training does not fit into a machine of [cluster]."""
     smallest, needed = find_smallest_machine(recipe), _without_python_and_data(found.trainer)
-    is_cut_to_fit = recipe.tables["program"]["name"] == "pipeline"  # each stage for its own machine
+    is_cut_to_fit = recipe.plan(recipe.workers).pipelined  # each stage for its own machine
     if smallest is None or needed.total <= smallest[0] or is_cut_to_fit:
         return []
     available, rank = smallest
@@ -193,7 +194,7 @@ def _list_savings(
         yield needed.total - found.trainer.total, fewer
     if where == "one_machine":
         yield needed.total - found.simulation.total, f"--simulate {recipe.workers} in place of --workers"
-    elif recipe.workers > 1 and where != "simulation" and program["name"] == "synchronous_sgd":
+    elif recipe.workers > 1 and where != "simulation" and get_traits(recipe.program).equal_replicas:
         yield of_trained * (1 - 1 / recipe.workers), 'name = "sharded_sgd" with shards = "parameters" in [program]'
 
 

@@ -11,11 +11,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from quorate.core import registry
+from quorate.core._program_traits import get_traits
 from quorate.core.errors import QuorateWarning, RecipeError, suggestion
 from quorate.core.settings import validate_settings
 from quorate.core.sites import Sites
 from quorate.engines.own_loop.ddp_hook import with_error_feedback
-from quorate.engines.own_loop.loop_state import RESUMABLE
 from quorate.exchange.codecs import Codec
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan
@@ -25,7 +25,7 @@ IN_LOOPS = (
     *("synchronous_sgd", "local_sgd", "diloco", "auto"),
     *("hierarchical_local_sgd", "gossip", "push_sum", "easgd", "parameter_server"),
 )
-"""The programs that can run in a user's loop: each process computes successive gradients of the whole model."""
+"""The built-in programs with `Traits.runs_in_loop`; only hints use this list."""
 _FINE = 1024  # parts in which a program with load balancing divides a batch, for each process
 _OF_EXCHANGE = ("aggregator", "pre_aggregator", "collective", "sparse_collective")
 _OF_LOOP = {
@@ -63,14 +63,22 @@ class LoopSettings:
         self.seed: int = registry.convert_value("`seed`", int, settings.pop("seed", 0), "seed=0")
         self.exchange = _build_exchange(codec, {name: settings.pop(name) for name in _OF_EXCHANGE if name in settings})
         self._name = program if isinstance(program, str) else ""
-        if program == "auto" or settings.get("load_balancing"):
+        function = registry.find("program", program, Path.cwd()) if isinstance(program, str) else program
+        traits = get_traits(function)
+        if not traits.runs_in_loop:
+            name = self._name or getattr(function, "__name__", "this program")
+            raise RecipeError(
+                f"`{name}` can't run in your own loop",
+                f"use one of {', '.join(IN_LOOPS)}; or run it by a recipe, with `quorate.run`",
+            )
+        if traits.chooses_strategy or settings.get("load_balancing"):
             settings.setdefault("batch", _FINE)
         if isinstance(program, str):
             self.program = _build_program(program, settings)
         else:
             parts = {name: _build_part(name, value) for name, value in settings.items() if name in schema.OF_PROGRAM}
             self.program = partial(program, **settings | parts)
-        if self._name in RESUMABLE:  # whose settings don't depend on the number of processes
+        if traits.resumable_in_loop:  # whose settings don't depend on the number of processes
             self.require_runnable(2)
 
     def describe(self) -> dict[str, str]:
@@ -168,11 +176,6 @@ def _build_program(name: str, settings: Mapping[str, Any]) -> Any:
     """Build the named program for a user's own training loop, validating settings and adding defaults."""
     function = registry.find("program", name, Path.cwd())
     kinds, accepted = schema.component_arguments(function), registry.settings(function)
-    if name not in IN_LOOPS and name in registry.names("program"):
-        raise RecipeError(
-            f"`{name}` can't run in your own loop",
-            f"use one of {', '.join(IN_LOOPS)}; or run it by a recipe, with `quorate.run`",
-        )
     if unknown := [key for key in settings if key not in accepted or key == "optimizer"]:
         known = [each for each in (*accepted, *_OF_EXCHANGE, "codec", "seed") if each not in ("optimizer", *_OF_LOOP)]
         raise RecipeError(f"`{name}` has no setting `{unknown[0]}`", suggestion(unknown[0], known))

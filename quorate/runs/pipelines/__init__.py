@@ -11,7 +11,7 @@ from quorate.runs.recipe.recipe import Recipe
 
 def is_pipeline(recipe: Recipe) -> bool:
     """Return whether a recipe's program divides a model among the stages of a pipeline."""
-    return bool(recipe.tables["program"]["name"] == "pipeline")
+    return recipe.plan(recipe.workers).pipelined
 
 
 def override_tables(recipe: Recipe, **tables: Mapping[str, Any]) -> Recipe:

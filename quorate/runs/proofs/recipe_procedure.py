@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from quorate.core._program_traits import get_traits
 from quorate.core.digests import digest_of_json
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
@@ -86,7 +87,7 @@ class RecipeProcedure:
             raise RecipeError(
                 "a proof needs a number of steps, not of epochs", "`steps` instead of `epochs` in [program]"
             )
-        if steps is None or name == "sparse_server":
+        if steps is None or plan.by_rows:
             raise RecipeError(f"the program `{name}` does not support proofs", 'name = "synchronous_sgd" in [program]')
         if plan.nondeterministic or (period is not None and "control" in stateful(period).needs):
             raise RecipeError(
@@ -126,7 +127,11 @@ class RecipeProcedure:
         is_measured = recipe.tables.get("cut", {}).get("costs") == "measured"
         schedule = resolve_fault_schedule(recipe, self._size)
         obstacles = [
-            (name == "auto", "`auto` chooses by measured times", 'name = "local_sgd" in [program]'),
+            (
+                get_traits(recipe.program).chooses_strategy,
+                f"`{name}` chooses by measured times",
+                'name = "local_sgd" in [program]',
+            ),
             (
                 recipe.tables["program"].get("micro_batches") == "auto",
                 "the number of micro-batches is chosen by measured times",

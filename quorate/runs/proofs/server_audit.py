@@ -45,7 +45,6 @@ from quorate.training.training import Training
 
 PARAMETERS = "parameters.safetensors"
 _MAX_SINE = 0.01  # of the angle between two changes of the model that count as parallel
-_PROGRAMS = ("federated", "fed_buff")
 
 
 @dataclass(frozen=True)
@@ -127,10 +126,11 @@ class WeightRules:
         Raises:
             RunError: if its program is not supported.
         """
-        name, settings = recipe.tables["program"]["name"], recipe.program.keywords
-        if name not in _PROGRAMS:
-            raise RunError(f"the program `{name}` can't be audited", f"supported are {' and '.join(_PROGRAMS)}")
-        late = settings["max_staleness"] if name == "fed_buff" or settings["late"] == "buffer" else 0
+        late = recipe.plan(recipe.workers).max_staleness
+        if late is None:
+            name = recipe.tables["program"]["name"]
+            raise RunError(f"the program `{name}` can't be audited", "supported are federated and fed_buff")
+        settings = recipe.program.keywords
         return cls(settings["algorithm"], settings["staleness_power"], late, settings["rounds"])
 
     def discount(self, staleness: int) -> float:
@@ -300,7 +300,7 @@ class ServerReplay:
         )
         self._updates = algorithm.says(self._training.initial(), self._training.layout)
         self._likes = {name: self._uplink.emits(like) for name, like in self._updates.items()}
-        self._damped = recipe.tables["program"]["name"] == "fed_buff"
+        self._damped = recipe.plan(self._size).damps_stale_replies
 
     def check(
         self, committed: CommittedRound, discounts: Sequence[float], tolerance: float

@@ -136,7 +136,7 @@ class RunRecord:
     @property
     def is_regression(self) -> bool:
         """Whether the run fitted a regression, which has no learning curves."""
-        return self.facts.get("program") == "regression"
+        return self.facts.get("workload") == "regression"
 
     @property
     def virtual(self) -> bool:

@@ -34,7 +34,7 @@ def resize_divided(where: Path, recipe: Recipe, size: int, one_process: bool) ->
     """
     facts = run_folder.read(where)
     before = int(facts["workers"])
-    if recipe.tables["program"]["name"] != "pipeline":
+    if not recipe.plan(before).pipelined:
         raise RunError(f"`{where}` can't continue with {size} instead of {before} workers", "leave out --workers")
     changed = _with_stages(where, recipe, size)
     folder = where / "checkpoints"

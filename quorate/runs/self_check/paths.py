@@ -192,9 +192,7 @@ def step_program(trial: Trial, recipe: Recipe, size: int) -> Step:
             training = trial.prepare(trainers, trial.task.training.accumulate)
         settings = {"optimizer": trial.optimizer, "learning_rate": constant, "steps": 1, **setup.settings}
         program = partial(recipe.program, **settings, batch=len(trial.samples) // trainers)
-        exchange = note_unused_parameters(
-            training, recipe.tables["program"]["name"], Exchange().laid_out(training.layout)
-        )
+        exchange = note_unused_parameters(training, plan, Exchange().laid_out(training.layout))
         simulator = Simulator(setup.ranks, rand=training.rand, recorder=recorder)
         returned = simulator.run(lambda node: program(node, training, exchange))
         parameters = (

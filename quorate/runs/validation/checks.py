@@ -66,7 +66,8 @@ def check_settings(recipe: Recipe) -> None:
 
 def _list_conflicts(recipe: Recipe) -> list[tuple[str, bool, str]]:
     """Return (feature that rules out folds, whether the recipe uses it, hint) for each such feature."""
-    program, name = recipe.program.keywords, recipe.tables["program"]["name"]
+    program = recipe.program.keywords
+    name = recipe.tables["program"]["name"]
     found = [("an [attack]", "attack" in recipe.tables, f"leave out [attack], or {_WITHOUT}")]
     if not recipe.plan(recipe.workers).federated:
         return [*found, ("events in [cluster]", bool(recipe.cluster.event), f"leave out the events, or {_WITHOUT}")]
@@ -74,7 +75,7 @@ def _list_conflicts(recipe: Recipe) -> list[tuple[str, bool, str]]:
     is_personal = getattr(type(algorithm), "personal", None) is not Averaging.personal
     return [
         *found,
-        (f"`{name}`", name != "federated", 'name = "federated" in [program]'),
+        (f"`{name}`", not recipe.plan(recipe.workers).synchronous_rounds, 'name = "federated" in [program]'),
         (f"the personal models of `{component_name(algorithm)}`", is_personal, 'name = "fed_avg" in [algorithm]'),
         ("running statistics that clients keep", recipe.buffers.name == "local", 'name = "average" in [buffers]'),
         ('late = "buffer"', program.get("late") == "buffer", 'late = "drop" in [program]'),

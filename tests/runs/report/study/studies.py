@@ -114,6 +114,12 @@ def make_study(sites: int = 4, terms: int = 3, name: str = "x") -> Study:
 
 def write_study_run(folder: Path, study: Study, **facts: object) -> Path:
     """Write the folder of a run with a study; by default, of a regression."""
-    write_run(folder, n=2, steps=10, with_trace=False, **{"program": "regression", "federated": True} | facts)
+    write_run(
+        folder,
+        n=2,
+        steps=10,
+        with_trace=False,
+        **{"program": "regression", "workload": "regression", "federated": True} | facts,
+    )
     write_study(folder, study)
     return folder
