@@ -14,7 +14,7 @@ from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, NoClientsLeft, Reply, Request, Server
 from quorate.federated.algorithms import Algorithm
-from quorate.federated.auditing.audits import make_audits, make_upload_audits
+from quorate.federated.auditing.audits import Audits, make_audits, make_upload_audits
 from quorate.federated.client import Client
 from quorate.federated.participants import CONNECTIONS
 from quorate.federated.private_mean import OWN_LIMIT, Accounts
@@ -28,6 +28,7 @@ from quorate.privacy.secure_aggregation import NotRecoverable
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
+    from quorate.federated.auditing.upload_audits import UploadAudits
     from quorate.federated.encrypted_proofs.rounds import ProvenRounds
 
 _SAFETY = 0.8  # share of the deadline that the steps of a slow client may take
@@ -65,15 +66,21 @@ class ClientManager:
         discounted: bool = False,
     ) -> None:
         """Build the server's model, and set up the recipe's privacy accounting and secure aggregation."""
-        downlink, algorithm, size = Exchange(settings.downlink), settings.algorithm, server.size
+        downlink = Exchange(settings.downlink)
+        algorithm = settings.algorithm
+        size = server.size
         clients = Client(training, algorithm, settings.local, exchange, downlink, size, held_out=settings.held_out)
         self.model = ServerModel(training, exchange, downlink, algorithm, settings.outer_optimizer, size, replies)
         self.settings = settings
         self.excluded: set[int] = set()
         """Clients whose replies were found to be forged since the program was started."""
-        self._server, self._rand, self._partial, self._replies = server, training.rand, partial, replies
+        self._server = server
+        self._rand = training.rand
+        self._partial = partial
+        self._replies = replies
         self._accounts = None
-        if (privacy := find_privacy(exchange)) is not None:
+        privacy = find_privacy(exchange)
+        if privacy is not None:
             self._accounts = Accounts(privacy, settings.selection, settings.rounds, settings.batch, settings.epochs)
             if protects_clients(privacy):
                 self._rand = server.secret()  # sampling protects a client only if nobody can tell who was drawn
@@ -83,24 +90,28 @@ class ClientManager:
         if protected is not None and protected.has_proofs:
             from quorate.federated.encrypted_proofs import rounds
 
-            self._secure = self._proofs = rounds.ProvenRounds(
-                server, protected, settings, replies, self._accept_or_reject
-            )
+            self._proofs = rounds.ProvenRounds(server, protected, settings, replies, self._accept_or_reject)
+            self._secure = self._proofs
         elif protected is not None:
             accept = self._accept_or_reject
             self._secure = SecureRounds(server, protected, settings.patience, most or replies, discounted, accept)
         share = settings.audits / replies
-        self._audits = (
-            make_audits(server, clients, share, settings.tolerance)
-            if self._secure is None
-            else make_upload_audits(server, clients, share, self._secure)
-        )
+        self._audits: Audits | UploadAudits | None
+        self._restarted_round = 0
+        self._restarts = 0  # of that round
+        if self._secure is None:
+            self._audits = make_audits(server, clients, share, settings.tolerance)
+        else:
+            self._audits = make_upload_audits(server, clients, share, self._secure)
+            noted = server.noted(ATTEMPT)
+            if noted:
+                self._restarted_round, self._restarts = json.loads(noted)
         self._round = 0
-        noted = None if self._secure is None else server.noted(ATTEMPT)
-        self._anew: tuple[int, int] = tuple(json.loads(noted or "[0, 0]"))  # a round, and how often it has begun anew
         self._returned = False  # clients have had time to reconnect after a restart of the server
         self._reported = set[int]()  # clients whose facts are known
-        self._vain, self._vain_since, self._seen = 0, 0.0, list[float | None]()
+        self._failed_attempts = 0  # at secure aggregation, since the last sum or reconnection
+        self._failing_since = 0.0
+        self._connections: list[float | None] = []  # how often each client had connected at the last failed attempt
         self._failures: list[str] = []
 
     def require_possible(self, count: int) -> None:
@@ -112,10 +123,13 @@ class ClientManager:
         Raises:
             RunError: if too few clients qualify; the message gives the largest values that clients reported.
         """
-        reported, fitting = list[Mapping[str, float]](), 0
+        reported = list[Mapping[str, float]]()
+        fitting = 0
         for client in range(self._server.size):
-            reported.append(self._server.facts(client))
-            fitting += self._meets_requirements(reported[-1])
+            facts = self._server.facts(client)
+            reported.append(facts)
+            if self._meets_requirements(facts):
+                fitting += 1
             if fitting >= count:
                 return
         require = {"samples": least_samples(self.settings.require)} | (self.settings.require or {})
@@ -140,8 +154,12 @@ class ClientManager:
 
         Otherwise the order in which they reconnect would decide who is selected.
         """
-        server, missing = self._server, set() if self._returned else set(self.model.known.samples)
-        until, self._returned = server.now() + self.settings.gathering, True
+        if self._returned:
+            return
+        self._returned = True
+        server = self._server
+        missing = set(self.model.known.samples)
+        until = server.now() + self.settings.gathering
         while missing:
             server.present()  # sets the baseline that `arrivals` compares with
             missing = {client for client in missing if not server.facts(client)}.difference(server.gone())
@@ -165,8 +183,10 @@ class ClientManager:
 
     def candidates(self, excluded: Collection[int]) -> list[int]:
         """Return the clients that could be selected now, in ascending order, except those in `excluded`."""
-        found, secure = self._eligible_clients(excluded), self._secure
-        return found if secure is None else [client for client in found if secure.unit.fits(self._round, client)]
+        eligible = self._eligible_clients(excluded)
+        if self._secure is None:
+            return eligible
+        return [client for client in eligible if self._secure.unit.fits(self._round, client)]
 
     def require_unit(self, excluded: Collection[int]) -> None:
         """Abort an attempt at a round without candidates if an eligible client's weight exceeds the secure sum's unit.
@@ -177,21 +197,24 @@ class ClientManager:
         Raises:
             UnitTooSmall: if there is such a client, so that the round must restart with a larger unit.
         """
-        if (secure := self._secure) is not None:
-            for client in self._eligible_clients(excluded):
-                if not secure.unit.fits(self._round, client):
-                    raise UnitTooSmall(f"client {client} has too many samples for the secure sum of this round")
+        if self._secure is None:
+            return
+        for client in self._eligible_clients(excluded):
+            if not self._secure.unit.fits(self._round, client):
+                raise UnitTooSmall(f"client {client} has too many samples for the secure sum of this round")
 
     def _eligible_clients(self, excluded: Collection[int]) -> list[int]:
         """Return the present, non-excluded clients that meet `require` and have privacy budget left."""
-        found = self._filter_by_privacy_budget(
-            [client for client in self._server.present() if client not in excluded], self._replies
-        )
+        present = [client for client in self._server.present() if client not in excluded]
+        found = self._filter_by_privacy_budget(present, self._replies)
         if self.settings.require:
             found = [client for client in found if self._meets_requirements(self._server.facts(client))]
         known = self.model.known.samples
         for client in found:
-            if client not in known and "samples" in (facts := self._server.facts(client)):
+            if client in known:
+                continue
+            facts = self._server.facts(client)
+            if "samples" in facts:
                 self.model.learn("samples", client, facts["samples"])
         if self.settings.require:
             return found
@@ -200,14 +223,15 @@ class ClientManager:
 
     def _filter_by_privacy_budget(self, clients: list[int], drawn: int) -> list[int]:
         """Return the `clients` whose own epsilon limits allow a round that selects `drawn` of them."""
-        accounts, among = self._accounts, len(clients)
+        accounts = self._accounts
+        among = len(clients)
         if accounts is None:
             return clients
         limits = {client: self._server.facts(client).get(OWN_LIMIT, math.inf) for client in clients}
         kept = [each for each in clients if accounts.affords(each, limits[each], drawn, among)]
-        return (
-            kept if len(kept) == among else self._filter_by_privacy_budget(kept, drawn)
-        )  # the others are now selected more often
+        if len(kept) == among:
+            return kept
+        return self._filter_by_privacy_budget(kept, drawn)  # the remaining clients are now selected more often
 
     def select(self, candidates: Sequence[int], count: int, round: int, requests: int) -> list[int]:
         """Select `count` candidates, or all if there are no more.
@@ -217,10 +241,8 @@ class ClientManager:
         """
         known = self.model.known
         if self._accounts is not None:
-            candidates, known = (
-                self._filter_by_privacy_budget(list(candidates), count),
-                self._accounts.hide_statistics(known),
-            )
+            candidates = self._filter_by_privacy_budget(list(candidates), count)
+            known = self._accounts.hide_statistics(known)
             if not candidates:
                 raise NoClientsLeft(
                     f"round {round + 1}: selecting {count} clients would exceed the `max_epsilon` of each one present",
@@ -236,8 +258,12 @@ class ClientManager:
         Args:
             ends_first: See `ServerModel.broadcast`.
         """
-        self._round, factor = round, self.settings.learning_rate(round, self._server.size)
-        request = Request(round, self.model.broadcast(round, ends_first), {} if factor == 1 else {"factor": factor})
+        self._round = round
+        factor = self.settings.learning_rate(round, self._server.size)
+        numbers = {}
+        if factor != 1:
+            numbers["factor"] = factor
+        request = Request(round, self.model.broadcast(round, ends_first), numbers)
         if self._proofs is not None:
             self._proofs.begin(request)
         return request
@@ -246,16 +272,23 @@ class ClientManager:
         """Return the request with the data that its clients need for secure aggregation; unchanged if that is off."""
         if self._secure is None:
             return request
-        request, attempt = self._secure.request(request, clients), self._restart_count(request.round)
-        return replace(request, numbers={**request.numbers, ATTEMPT: float(attempt)}) if attempt else request
+        request = self._secure.request(request, clients)
+        attempt = self._restart_count(request.round)
+        if not attempt:
+            return request
+        return replace(request, numbers={**request.numbers, ATTEMPT: float(attempt)})
 
     def _restart_count(self, round: int) -> int:
         """Return how many times a round has been restarted."""
-        return self._anew[1] if self._anew[0] == round else 0
+        if round != self._restarted_round:
+            return 0
+        return self._restarts
 
     async def reply(self, until: float) -> Reply | ClientFailure | None:
         """Wait for the next reply to a training request; see `Server.reply`."""
-        return await (self._server if self._secure is None else self._secure).reply(until)
+        if self._secure is not None:
+            return await self._secure.reply(until)
+        return await self._server.reply(until)
 
     async def prepare(self, round: int) -> None:
         """Set up secure aggregation before the first round, and in later rounds for clients that have lost their keys.
@@ -309,14 +342,13 @@ class ClientManager:
         Raises:
             NotRecoverable: if another attempt would not help.
         """
-        if (
-            self._secure is None
-            or not (self.prepares_rounds or isinstance(error, UnitTooSmall))
-            or self._should_give_up()
-        ):
+        can_restart = self.prepares_rounds or isinstance(error, UnitTooSmall)
+        if self._secure is None or not can_restart or self._should_give_up():
             raise error
-        self._anew = round, self._restart_count(round) + 1
-        self._server.note(ATTEMPT, json.dumps(self._anew))  # a request must differ from those of earlier attempts
+        self._restarts = self._restart_count(round) + 1
+        self._restarted_round = round
+        # Also after a crash, a request must differ from those of earlier attempts.
+        self._server.note(ATTEMPT, json.dumps([round, self._restarts]))
         for reply in late:
             self._server.refuse(reply, f"round {round + 1} begins anew: {error.problem}")
         self._server.forget(round)
@@ -328,15 +360,21 @@ class ClientManager:
         It is pointless if no client has reconnected during several attempts, or if `patience` has run out.
         """
         server = self._server
-        seen = [server.facts(client).get(CONNECTIONS) for client in range(server.size)]
-        if not self._vain:
-            self._vain_since = server.now()
-        self._vain, self._seen = (self._vain + 1 if seen == self._seen else 1), seen
-        return self._vain >= _ATTEMPTS or server.now() - self._vain_since > self.settings.patience
+        if not self._failed_attempts:
+            self._failing_since = server.now()
+        connections = [server.facts(client).get(CONNECTIONS) for client in range(server.size)]
+        if connections != self._connections:
+            self._connections = connections
+            self._failed_attempts = 0
+        self._failed_attempts += 1
+        waited = server.now() - self._failing_since
+        return self._failed_attempts >= _ATTEMPTS or waited > self.settings.patience
 
     def interrupted_replies(self, round: int, replies: Sequence[Reply]) -> list[Reply] | None:
         """Return the replies whose sum was being revealed when the server crashed; None if there was no such sum."""
-        return None if self._secure is None else self._secure.interrupted_replies(round, replies)
+        if self._secure is None:
+            return None
+        return self._secure.interrupted_replies(round, replies)
 
     async def reveal(
         self, round: int, replies: Sequence[Reply], discounts: Sequence[float] | None = None
@@ -361,7 +399,7 @@ class ClientManager:
             for reply in replies:
                 self._server.leave_out(reply, f"the round is lost: {error.problem}")
             return None
-        self._vain = 0
+        self._failed_attempts = 0
         for reply in replies:
             if reply.client in revealed.invalid:
                 self._server.leave_out(reply, revealed.invalid[reply.client])
@@ -404,35 +442,61 @@ class ClientManager:
         if not self._partial or rate is None:
             return None
         possible = max(1, math.floor(_SAFETY * self.settings.deadline * rate))
-        return possible if possible < self._full_step_count(client) else None
+        if possible >= self._full_step_count(client):
+            return None
+        return possible
 
     def _full_step_count(self, client: int) -> float:
         """Return the number of local steps in a client's full round; inf if its number of samples is unknown."""
-        samples, batch = self.model.known.samples.get(client), self.settings.batch
+        samples = self.model.known.samples.get(client)
+        batch = self.settings.batch
         if samples is None:
             return math.inf
-        return self.settings.epochs * (1 if batch == "full" else math.ceil(samples / batch))
+        if batch == "full":
+            return self.settings.epochs
+        return self.settings.epochs * math.ceil(samples / batch)
 
     def accept_or_reject(self, reply: Reply) -> bool:
         """Validate and perhaps audit a reply, and accept or reject it; return whether it was accepted."""
-        settled = None if self._secure is None else self._secure.take_decision(reply)
-        return self._accept_or_reject(reply) if settled is None else settled
+        if self._secure is not None:
+            decision = self._secure.take_decision(reply)
+            if decision is not None:
+                return decision
+        return self._accept_or_reject(reply)
 
     def _accept_or_reject(self, reply: Reply) -> bool:
         """Validate and possibly audit a reply, accept or refuse it, and return whether it was accepted."""
+        if not self._check_content(reply) or not self._audit(reply):
+            return False
+        self._server.accept(reply)
+        self._measure_speed(reply)
+        return True
+
+    def _check_content(self, reply: Reply) -> bool:
+        """Return whether a reply can be aggregated, and refuse it if not."""
         error = self.model.validate(reply)
         if error is not None:
             self._server.refuse(reply, error, malicious=True)
             return False
-        if self._secure is not None and (error := self._secure.unit.find_problem(self._round, reply)) is not None:
-            self._server.refuse(reply, error)
-            return False
-        if self._proofs is not None and (error := self._proofs.admit(reply)) is not None:
-            self.client_failed(ClientFailure(reply.client, reply.round, error))
-            self._server.refuse(reply, error, malicious=True)
-            return False
+        if self._secure is not None:
+            error = self._secure.unit.find_problem(self._round, reply)
+            if error is not None:
+                self._server.refuse(reply, error)
+                return False
+        if self._proofs is not None:
+            error = self._proofs.admit(reply)
+            if error is not None:
+                self.client_failed(ClientFailure(reply.client, reply.round, error))
+                self._server.refuse(reply, error, malicious=True)
+                return False
+        return True
+
+    def _audit(self, reply: Reply) -> bool:
+        """Return whether a reply passes its audit, if it is drawn for one; if not, refuse it, and exclude a forger."""
+        if self._audits is None:
+            return True
         try:
-            forgery = None if self._audits is None else self._audits.find_forgery(reply)
+            forgery = self._audits.find_forgery(reply)
         except QuorateError as failure:
             if self._secure is not None and isinstance(failure, RunError):  # an auditor stays away
                 raise
@@ -445,8 +509,6 @@ class ClientManager:
             self.excluded.add(reply.client)
             self._server.refuse(reply, forgery, malicious=True, final=True)
             return False
-        self._server.accept(reply)
-        self._measure_speed(reply)
         return True
 
     @property
@@ -463,7 +525,8 @@ class ClientManager:
         assert self._proofs is not None
         rejections = await self._proofs.check(replies)
         for reply, why, is_forged in rejections:
-            self.excluded |= {reply.client} if is_forged else set()
+            if is_forged:
+                self.excluded.add(reply.client)
             self.client_failed(ClientFailure(reply.client, reply.round, why, malicious=is_forged))
             self._server.leave_out(reply, why)
             self._server.refuse(reply, why, malicious=is_forged, final=is_forged)
@@ -476,12 +539,14 @@ class ClientManager:
             return self._proofs.take_metrics()
         if self._audits is None:
             return {}
-        done, self._audits.done = self._audits.done, 0
+        done = self._audits.done
+        self._audits.done = 0
         return {"audited": float(done)}
 
     def _measure_speed(self, reply: Reply) -> None:
         """Record a client's response time and steps per second in the server's client statistics."""
-        since, steps = self.model.known.since.get(reply.client), reply.numbers["steps"]
+        since = self.model.known.since.get(reply.client)
+        steps = reply.numbers["steps"]
         if since is not None:
             seconds = self._server.now() - since
             self.model.learn("seconds", reply.client, seconds)
@@ -490,7 +555,9 @@ class ClientManager:
 
     def record_missed_deadline(self, clients: Sequence[int]) -> None:
         """Record that clients have not replied by the deadline, estimating their time as twice the time waited."""
-        known, now, deadline = self.model.known, self._server.now(), self.settings.deadline
+        known = self.model.known
+        now = self._server.now()
+        deadline = self.settings.deadline
         for client in clients:
             waited = now - known.since.get(client, now)
             if waited >= deadline > 0:
@@ -512,10 +579,8 @@ class ClientManager:
         Args:
             rounds: number of completed rounds.
         """
-        last, patience = (
-            f"; the last failures: {'; '.join(self._failures)}" if self._failures else "",
-            self.settings.patience,
-        )
+        last = f"; the last failures: {'; '.join(self._failures)}" if self._failures else ""
+        patience = self.settings.patience
         have_errors = bool(self._failures) and all(": it failed: " in each for each in self._failures)
         advice = "correct the clients' errors" if have_errors else "start clients, lower `quorum`, or raise `patience`"
         return NoClientsLeft(

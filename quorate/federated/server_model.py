@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple, cast
 
 import torch
@@ -91,9 +91,14 @@ class ServerModel:
         size: int,
         expected: int = 1,
     ) -> None:
-        self._training, self._uplink, self._downlink = training, uplink, downlink
-        self._algorithm, self._optimizer, self._size = algorithm, optimizer, size
-        self.parameters = self._initial = training.initial()
+        self._training = training
+        self._uplink = uplink
+        self._downlink = downlink
+        self._algorithm = algorithm
+        self._optimizer = optimizer
+        self._size = size
+        self._initial = training.initial()
+        self.parameters = self._initial
         """(d,), read-only; `update` copies them first if they are the initial ones, or a request still holds them."""
         self._loan: Callable[[], object] = lambda: None
         self._algorithm_state = _without_views(algorithm.init(self.parameters), self.parameters)
@@ -122,23 +127,30 @@ class ServerModel:
         known = {name: torch.full((self._size,), math.nan, dtype=torch.float64) for name in self._known}
         for name, values in self._known.items():
             known[name][list(values)] = torch.tensor(list(values.values()), dtype=torch.float64)
-        return {
+        state: dict[str, Tensor | Tree] = {
             "parameters": self.parameters,
             "algorithm": self._algorithm_state,
             "outer": self._optimizer_state,
             "downlink": dict(self._downlink_state),
             "known": known,
-            **({} if self._private is None else {"privacy": self._private.state()}),
         }
+        if self._private is not None:
+            state["privacy"] = self._private.state()
+        return state
 
     def load(self, state: Tree) -> None:
         """Restore a state that `state` returned, taking ownership of its tensors."""
         given = leaf(state, "parameters")
-        if given is not self._initial:
-            given = align(given) if is_large_update(given) else given.clone()
-        self.parameters = given
-        self._algorithm_state, self._optimizer_state = branch(state, "algorithm"), branch(state, "outer")
-        downlink, known = branch(state, "downlink"), branch(state, "known")
+        if given is self._initial:
+            self.parameters = given
+        elif is_large_update(given):
+            self.parameters = align(given)
+        else:
+            self.parameters = given.clone()
+        self._algorithm_state = branch(state, "algorithm")
+        self._optimizer_state = branch(state, "outer")
+        downlink = branch(state, "downlink")
+        known = branch(state, "known")
         self._downlink_state = {name: branch(downlink, name) for name in downlink}
         for name in known:
             values = leaf(known, name).tolist()
@@ -155,16 +167,17 @@ class ServerModel:
         Args:
             ends_first: Whether the caller drops them before `update`, so that large parameters need no copy.
         """
-        messages, self._round = {}, round
-        for name, tensor in sorted(
-            self._algorithm.broadcast(self.parameters, self._algorithm_state, self._training.layout).items()
-        ):
-            at = StepContext(round, 0, self._size, self._training.rand.fold("downlink"))
-            state = self._downlink_state[name] if name in self._downlink_state else self._downlink.init(tensor)
+        self._round = round
+        tensors = self._algorithm.broadcast(self.parameters, self._algorithm_state, self._training.layout)
+        at = StepContext(round, 0, self._size, self._training.rand.fold("downlink"))
+        messages = {}
+        for name, tensor in sorted(tensors.items()):
+            state = self._downlink_state.get(name)
+            if state is None:
+                state = self._downlink.init(tensor)
             is_unchanged = tensor is self.parameters and isinstance(self._downlink.codec, Identity)
-            sent = (
-                self._lend_parameters() if ends_first and is_unchanged and is_large_update(tensor) else tensor.clone()
-            )
+            can_lend = ends_first and is_unchanged and is_large_update(tensor)
+            sent = self._lend_parameters() if can_lend else tensor.clone()
             messages[name], self._downlink_state[name] = self._downlink.encode(sent, state, at)
         return messages
 
@@ -184,7 +197,8 @@ class ServerModel:
     def _ensure_own_parameters(self) -> None:
         """Copy the parameters if they are shared with other readers, so that they can be modified in place."""
         if self.parameters is self._initial or self._loan() is not None:
-            self.parameters, self._loan = self.parameters.clone(), lambda: None
+            self.parameters = self.parameters.clone()
+            self._loan = lambda: None
 
     def validate(self, reply: Reply) -> str | None:
         """Return why a reply can't be used; None if it can.
@@ -199,30 +213,36 @@ class ServerModel:
             return self._validate_protected(reply)
         if self._pooled is not None and not self._pooled.has_valid_sums(reply):
             return f"its `{SUMS}` for early stopping are missing or out of range"
-        decoded, norm = dict[str, Tensor](), math.inf
+        decoded = dict[str, Tensor]()
+        norm = math.inf
         for name, like in self._templates.items():
             try:
-                message, limits = reply.message(name), self._uplink.emits(like)
+                message = reply.message(name)
+                limits = self._uplink.emits(like)
                 if not _fits(message, limits):
                     return f"its `{name}` is {describe_message(message)}, not {describe_message(limits)}"
                 update = self._uplink.decode(message, like, self._context(name, reply))
             except (QuorateError, LookupError) as error:
                 return f"its `{name}` can't be decoded: {error}"
-            if self._private is not None or not is_large_update(
-                like
-            ):  # clipping depends on the last bits of the length
-                square = squared_norm([update])
-            elif self._reads_pieces([reply], like):
-                square = squared_norm(read_pieces(cast(ReplyInFile, reply), name, like))
-            else:
-                square = squared_norm(update.split(PIECE))
+            square = self._compute_squared_norm(reply, name, update)
             if square is None:
                 return f"its `{name}` holds NaN or infinity"
             if name == _UPDATE:
                 norm = square**0.5
             decoded[name] = update
-        self._validated[reply.client, reply.round] = _Validated(reply, self._admit_to_cache(reply, decoded), norm)
+        cached = self._admit_to_cache(reply, decoded)
+        self._validated[reply.client, reply.round] = _Validated(reply, cached, norm)
         return None
+
+    def _compute_squared_norm(self, reply: Reply, name: str, update: Tensor) -> float | None:
+        """Return the squared L2 norm of a reply's decoded update `name`; None if an entry is not finite."""
+        like = self._templates[name]
+        # Clipping depends on the last bits of the norm, which a sum over chunks would change.
+        if self._private is not None or not is_large_update(like):
+            return squared_norm([update])
+        if self._reads_pieces([reply], like):
+            return squared_norm(read_pieces(cast(ReplyInFile, reply), name, like))
+        return squared_norm(update.split(PIECE))
 
     def _validate_protected(self, reply: Reply) -> str | None:
         """Check the weight and shapes of a protected reply, whose content is hidden; return the problem, or None."""
@@ -234,11 +254,9 @@ class ServerModel:
             message = reply.message(NAME)
         except (QuorateError, LookupError) as error:
             return f"its `{NAME}` can't be read: {error}"
-        return (
-            None
-            if _fits(message, like)
-            else f"its `{NAME}` is {describe_message(message)}, not {describe_message(like)}"
-        )
+        if not _fits(message, like):
+            return f"its `{NAME}` is {describe_message(message)}, not {describe_message(like)}"
+        return None
 
     def _reads_pieces(self, replies: Sequence[Reply], like: Tensor) -> bool:
         """Return whether updates shaped like `like` are read from the replies' files in chunks."""
@@ -253,8 +271,10 @@ class ServerModel:
         if self._uplink.needs_individual_updates:
             return decoded  # the aggregator needs all of them in memory anyway
         size = self._cached_bytes + size_in_bytes(tuple(decoded.values()))
-        most = _CACHE_BYTES_OF_FILES if hasattr(reply, "read_piece") else CACHE_BYTES
-        if size > most or not all(_adds_all_entries(codec, len(update)) for update in decoded.values()):
+        capacity = CACHE_BYTES
+        if hasattr(reply, "read_piece"):
+            capacity = _CACHE_BYTES_OF_FILES
+        if size > capacity or not all(_adds_all_entries(codec, len(update)) for update in decoded.values()):
             return {}
         self._cached_bytes = size
         return decoded
@@ -267,7 +287,8 @@ class ServerModel:
     def weights(self, replies: Sequence[Reply], discounts: Sequence[float] | None = None) -> list[float]:
         """Return the weight of each reply, not normalised; see `update`."""
         counts = equal_weights(self._uplink, self._algorithm.weights([reply.numbers for reply in replies]))
-        return [count * discount for count, discount in zip(counts, discounts or [1] * len(counts), strict=True)]
+        discounts = discounts or [1.0] * len(counts)
+        return [count * discount for count, discount in zip(counts, discounts, strict=True)]
 
     def early_stopping_metric(self, replies: Sequence[Reply], revealed: Revealed | None) -> float:
         """Return the clients' mean or pooled metric of the model that they received; nan if they report none.
@@ -279,7 +300,8 @@ class ServerModel:
         if revealed is not None:
             return revealed.measure
         if self._pooled is not None:
-            return self._pooled.evaluate(sum((reply.message(SUMS)[0] for reply in replies), self._pooled.zeros()))
+            sums = sum((reply.message(SUMS)[0] for reply in replies), self._pooled.zeros())
+            return self._pooled.evaluate(sums)
         return client_measures.mean([reply.numbers for reply in replies], self.weights(replies))
 
     def update(
@@ -302,52 +324,80 @@ class ServerModel:
             `step_norm` of the pseudo-gradient, and the mean length `client_norm` of the clients' updates: the further
             clients drift apart, the more the second exceeds the first.
         """
-        numbers = [reply.numbers for reply in replies]
         if revealed is None:
-            undiscounted, counts = sum(self.weights(replies)), self.weights(replies, discounts)
+            undiscounted = sum(self.weights(replies))
+            counts = self.weights(replies, discounts)
         else:
-            undiscounted, counts = revealed.undiscounted, list(revealed.counts)
-        total = sum(counts)
-        weights = [count / total if total else 1 / len(counts) for count in counts]
-        norms = [found.norm for reply in replies if (found := self._validated.get((reply.client, reply.round)))]
-        share = total / undiscounted if undiscounted else 1.0
+            undiscounted = revealed.undiscounted
+            counts = list(revealed.counts)
+        weights = _normalize(counts)
+        share = 1.0
+        if undiscounted:
+            share = sum(counts) / undiscounted
+        factor = 1.0
+        is_noisy = self._private is not None and self._private.is_noisy  # then discounts shorten the step already
+        if damped and not is_noisy:
+            factor = share
+        of_replies = self._measure_replies(replies)
         self._ensure_own_parameters()
         if revealed is None and self._steps_in_pieces(replies):
-            stepped = {"step_norm": self._step_in_pieces(replies, weights, share if damped else 1.0)}
+            of_step = {"step_norm": self._step_in_pieces(replies, weights, factor)}
         else:
-            stepped = self._step(replies, weights, discounts, share, damped, revealed)
+            aggregates, of_privacy = self._aggregate_all(replies, weights, discounts, share, revealed)
+            self._forget_replies()  # before the step needs memory
+            of_step = {"step_norm": self._step(aggregates, replies, weights, factor), **of_privacy}
         self._forget_replies()
         for reply in replies:
             if revealed is None:
                 self.learn("losses", reply.client, reply.numbers["loss"])
             self.learn("samples", reply.client, reply.numbers["samples"])
-        loss = sum(weight * each["loss"] for weight, each in zip(weights, numbers, strict=True))
-        loss = loss if revealed is None else revealed.loss
-        loss = math.nan if hides_losses(find_privacy(self._uplink)) else loss
-        left_out = 0 if revealed is None else sum(reply.client in revealed.invalid for reply in replies)
-        metrics = {"clients": float(len(replies) - left_out), **stepped}
-        for name in (LOSS_TOO_LARGE, MEASURE_TOO_LARGE):
-            if count := sum(name in each for each in numbers):
-                metrics[name] = float(count)
-        known = [norm for norm in norms if norm < math.inf]  # not of replies that were accepted before a crash
-        return loss, metrics | ({"client_norm": sum(known) / len(known)} if known else {})
+        used = [reply for reply in replies if revealed is None or reply.client not in revealed.invalid]
+        loss = self._compute_mean_loss(replies, weights, revealed)
+        return loss, {"clients": float(len(used)), **of_step, **of_replies}
 
-    def _step(
+    def _compute_mean_loss(
+        self, replies: Sequence[Reply], weights: Sequence[float], revealed: Revealed | None
+    ) -> float:
+        """Return the weighted mean of the clients' training losses; nan if clients withhold them."""
+        if hides_losses(find_privacy(self._uplink)):
+            return math.nan
+        if revealed is not None:
+            return revealed.loss
+        return sum(weight * reply.numbers["loss"] for weight, reply in zip(weights, replies, strict=True))
+
+    def _measure_replies(self, replies: Sequence[Reply]) -> dict[str, float]:
+        """Return how many replies have a loss or a metric too large for a secure sum, and their `client_norm`."""
+        metrics = {}
+        for name in (LOSS_TOO_LARGE, MEASURE_TOO_LARGE):
+            count = sum(name in reply.numbers for reply in replies)
+            if count:
+                metrics[name] = float(count)
+        norms = []
+        for reply in replies:
+            validated = self._validated.get((reply.client, reply.round))  # None if it was accepted before a crash
+            if validated is not None and validated.norm < math.inf:
+                norms.append(validated.norm)
+        if norms:
+            metrics["client_norm"] = sum(norms) / len(norms)
+        return metrics
+
+    def _aggregate_all(
         self,
         replies: Sequence[Reply],
         weights: Sequence[float],
         discounts: Sequence[float] | None,
         share: float,
-        damped: bool,
         revealed: Revealed | None,
-    ) -> dict[str, float]:
-        """Aggregate whole updates, step the model, and return the metrics of the step; see `update`.
+    ) -> tuple[dict[str, Tensor], Mapping[str, float]]:
+        """Return the aggregates by name, with clipping and noise if there are any, and their metrics; see `update`.
 
         Args:
             weights: The weights of the replies, which sum to 1.
             share: The fraction of the replies' weight that remains after their discounts.
         """
-        private, factors, lengths = self._private, weights, list[float]()
+        private = self._private
+        factors = weights
+        lengths = list[float]()
         if private is not None and revealed is None:
             lengths = [self._norm(reply) for reply in replies]
             factors = private.weights(lengths, weights, discounts or [1.0] * len(replies))
@@ -361,26 +411,32 @@ class ServerModel:
         if self._uplink.on_update is not None and _UPDATE in aggregates:
             at = StepContext(self._round, 0, self._size, self._training.rand)
             self._uplink.on_update(aggregates[_UPDATE], at)
-        noted = {} if private is None else private.finish(aggregates[_UPDATE], self._round, lengths)
-        damped = damped and (private is None or not private.is_noisy)  # there, discounts shorten the step already
-        self._forget_replies()
+        if private is None:
+            return aggregates, {}
+        metrics = private.finish(aggregates[_UPDATE], self._round, lengths)
+        return aggregates, metrics
+
+    def _step(
+        self, aggregates: Mapping[str, Tensor], replies: Sequence[Reply], weights: Sequence[float], factor: float
+    ) -> float:
+        """Step the model by `factor` times the algorithm's pseudo-gradient, and return the norm of that product."""
+        layout = self._training.layout
+        combined = Combined(aggregates, weights, [reply.numbers for reply in replies], self._size)
         pseudo_gradient, self._algorithm_state = self._algorithm.server(
-            self.parameters,
-            self._algorithm_state,
-            Combined(aggregates, weights, [reply.numbers for reply in replies], self._size),
-            self._training.layout,
+            self.parameters, self._algorithm_state, combined, layout
         )
-        buffers = self._training.layout.buffers
+        buffers = layout.buffers
         if buffers and _UPDATE in aggregates and len(aggregates[_UPDATE]) == len(pseudo_gradient):
             # Corrections of the algorithm are for gradients: buffers are averaged.
             pseudo_gradient = torch.cat([pseudo_gradient[:-buffers], aggregates[_UPDATE][-buffers:]])
-        if damped and share != 1:
-            pseudo_gradient = pseudo_gradient * share
+        if factor != 1:
+            pseudo_gradient = pseudo_gradient * factor
         self.parameters, self._optimizer_state = outer_step(
             self._optimizer, self.parameters, pseudo_gradient, self._optimizer_state, buffers
         )
-        pieces = pseudo_gradient.split(PIECE) if is_large_update(pseudo_gradient) else [pseudo_gradient]
-        return {"step_norm": math.hypot(*(float(piece.norm()) for piece in pieces)), **noted}
+        if not is_large_update(pseudo_gradient):
+            return float(pseudo_gradient.norm())
+        return math.hypot(*(float(piece.norm()) for piece in pseudo_gradient.split(PIECE)))
 
     def _steps_in_pieces(self, replies: Sequence[Reply]) -> bool:
         """Return whether the model can be updated chunk by chunk during summation, as in plain federated averaging."""
@@ -396,15 +452,19 @@ class ServerModel:
 
     def _step_in_pieces(self, replies: Sequence[Reply], weights: Sequence[float], factor: float) -> float:
         """Update the model like `_step`, but chunk by chunk without storing the sum, and return the step's norm."""
-        at, lengths = StepContext(self._round, 0, self._size, self._training.rand), list[float]()
+        at = StepContext(self._round, 0, self._size, self._training.rand)
+        lengths = list[float]()
         first_buffer = len(self.parameters) - self._training.layout.buffers
         for number, piece in enumerate(self._sum_pieces(_UPDATE, replies, weights)):
             if self._uplink.on_update is not None:
                 self._uplink.on_update(piece, at)
-            step, stop = piece if factor == 1 else piece.mul_(factor), number * PIECE + len(piece)
+            if factor != 1:
+                piece.mul_(factor)
+            start = number * PIECE
+            stop = start + len(piece)
             buffers = min(len(piece), max(0, stop - first_buffer))
-            outer_step(self._optimizer, self.parameters[number * PIECE : stop], step, {}, buffers)
-            lengths.append(float(step.norm()))
+            outer_step(self._optimizer, self.parameters[start:stop], piece, {}, buffers)
+            lengths.append(float(piece.norm()))
         return math.hypot(*lengths)
 
     def _sum_pieces(self, name: str, replies: Sequence[Reply], weights: Sequence[float]) -> Iterator[Tensor]:
@@ -413,8 +473,9 @@ class ServerModel:
 
     def _norm(self, reply: Reply) -> float:
         """Return the L2 norm of a reply's update, decoding it again if the reply was accepted before a crash."""
-        if (found := self._validated.get((reply.client, reply.round))) is not None:
-            return found.norm
+        validated = self._validated.get((reply.client, reply.round))
+        if validated is not None:
+            return validated.norm
         return float(self.decode(reply).norm())
 
     def decode(self, reply: Reply) -> Tensor:
@@ -429,9 +490,9 @@ class ServerModel:
             updates = []
             for reply in replies:
                 decoded = self._pop_cached_update(name, reply)
-                updates.append(
-                    uplink.decode(reply.message(name), like, self._context(name, reply)) if decoded is None else decoded
-                )
+                if decoded is None:
+                    decoded = uplink.decode(reply.message(name), like, self._context(name, reply))
+                updates.append(decoded)
             clients = [reply.client for reply in replies]
             return uplink.combine(updates, weights, self._context(name, replies[-1]), clients)
         if self._reads_pieces(replies, like):
@@ -455,17 +516,33 @@ class ServerModel:
     def _pop_cached_update(self, name: str, reply: Reply) -> Tensor | None:
         """Remove and return a reply's decoded update from the cache; None if it is not cached."""
         validated = self._validated.get((reply.client, reply.round))
-        return validated.decoded.pop(name, None) if validated is not None and validated.reply is reply else None
+        if validated is None or validated.reply is not reply:
+            return None
+        return validated.decoded.pop(name, None)
 
     def _context(self, name: str, reply: Reply) -> StepContext:
         """Return the codec's `StepContext` for the update `name` of a reply's client and round."""
         return uplink_context(self._training, self._size, name, reply.client, reply.round)
 
 
+def _normalize(weights: Sequence[float]) -> list[float]:
+    """Divide weights by their sum; return equal weights if all are 0."""
+    total = sum(weights)
+    if not total:
+        return [1 / len(weights) for _ in weights]
+    return [weight / total for weight in weights]
+
+
 def _without_views(state: Tree, tensor: Tensor) -> Tree:
     """Return `state` with clones in place of any tensors that share storage with `tensor`."""
     address = tensor.untyped_storage().data_ptr()
-    return map_tree(lambda each: each.clone() if each.untyped_storage().data_ptr() == address else each, state)
+
+    def clone_if_shared(each: Tensor) -> Tensor:
+        if each.untyped_storage().data_ptr() == address:
+            return each.clone()
+        return each
+
+    return map_tree(clone_if_shared, state)
 
 
 def _fits(message: Message, limits: Message) -> bool:
@@ -475,7 +552,10 @@ def _fits(message: Message, limits: Message) -> bool:
     for tensor, limit in zip(message, limits, strict=True):
         if tensor.dtype != limit.dtype or tensor.dim() != limit.dim() or tensor.shape[1:] != limit.shape[1:]:
             return False
-        if len(tensor) > len(limit) if isinstance(limits, Ragged) and limit.dim() else tensor.shape != limit.shape:
+        if isinstance(limits, Ragged) and limit.dim():
+            if len(tensor) > len(limit):
+                return False
+        elif tensor.shape != limit.shape:
             return False
     return True
 

@@ -78,17 +78,22 @@ def _plan(
         if max_staleness < 1:
             raise RecipeError(f"`max_staleness` is in rounds, at least 1; got {max_staleness}", 'late = "drop"')
     selected = min(size, math.ceil(cohort * (1 + over_selection)))
-    complete = f"the first {cohort} replies complete a round" if selected > cohort else "all replies complete a round"
-    deadline = "" if settings.deadline == DAY else f", or at least {quorum} after {settings.deadline:g} s"
-    after = "dropped" if late == "drop" else f"added to the next round, up to {max_staleness} rounds late"
+    ending = "all replies complete a round"
+    if selected > cohort:
+        ending = f"the first {cohort} replies complete a round"
+    if settings.deadline != DAY:
+        ending += f", or at least {quorum} after {settings.deadline:g} s"
+    late_replies = "dropped"
+    if late != "drop":
+        late_replies = f"added to the next round, up to {max_staleness} rounds late"
     return Plan(
         trainers=size,
         collective=False,
         federated=True,
-        exact=settings.audits > 0 == settings.tolerance,
+        exact=settings.audits > 0 and settings.tolerance == 0,
         summary=(
-            ("rounds", f"{settings.rounds}: {selected} of {size} clients are selected, {complete}{deadline}"),
-            ("late replies", after),
+            ("rounds", f"{settings.rounds}: {selected} of {size} clients are selected, {ending}"),
+            ("late replies", late_replies),
             *planned_audits(settings.audits, cohort),
             *private,
         ),
@@ -138,16 +143,22 @@ async def federated(
         NoClientsLeft: if too few clients are present, or reply, for `patience` seconds.
         RunError: if fewer than `quorum` clients meet `require`.
     """
-    late_too = late == "buffer"
-    most = server.size if late_too else cohort
-    clients = ClientManager(server, training, exchange, settings, cohort, partial, most, late_too)
+    accepts_late = late == "buffer"
+    if accepts_late:
+        most_replies = server.size
+    else:
+        most_replies = cohort
+        max_staleness = 0
+    clients = ClientManager(server, training, exchange, settings, cohort, partial, most_replies, accepts_late)
     clients.require_possible(quorum)
     model = clients.model
-    quorum = max(quorum, check_privacy(exchange, settings, server.size, cohort, late_too))
+    quorum = max(quorum, check_privacy(exchange, settings, server.size, cohort, accepts_late))
     drawn = selection_name(settings.selection) == "poisson"
-    policy = RoundPolicy(cohort, over_selection, quorum, max_staleness if late_too else 0, drawn)
+    policy = RoundPolicy(cohort, over_selection, quorum, max_staleness, drawn)
     stopping = training.task.early_stopping
-    best = BestModel(stopping.with_direction(read_directions(training.task.metrics)) if stopping.metric else stopping)
+    if stopping.metric:
+        stopping = stopping.with_direction(read_directions(training.task.metrics))
+    best = BestModel(stopping)
     start, state = server.restore({**model.state(), _BEST: best.state()})
     model.load(state)
     best.load(branch(state, _BEST))
@@ -158,37 +169,61 @@ async def federated(
         for number in range(start, settings.rounds):
             if best.has_ended:
                 break
-            round = Round(server, clients, policy, clients.request(number, ends_first=not late_too))
-            if number == start:
-                round.resume()
-            while True:
-                try:
-                    await round.run()
-                    break
-                except NotRecoverable as error:
-                    server.release(sorted(round.pending), number)
-                    clients.restart_round(number, error, round.late)
-                    round = Round(server, clients, policy, round.request)
-            clients.record_missed_deadline(sorted(round.pending))
-            if late == "drop":
-                server.release(sorted(round.pending), number)
-            replies = sorted(round.replies + round.late, key=lambda reply: (reply.client, reply.round))
-            discounts, delayed = [settings.staleness_weight(number - reply.round) for reply in replies], len(round.late)
-            del round  # and with it the broadcast, before the update needs memory
-            revealed = await clients.reveal(number, replies, discounts if delayed else None)
+            replies = await _collect_replies(server, clients, policy, number, may_resume=number == start)
+            late_count = sum(reply.round < number for reply in replies)
+            discounts = None
+            if late_count:
+                discounts = [settings.staleness_weight(number - reply.round) for reply in replies]
+            revealed = await clients.reveal(number, replies, discounts)
             if revealed is None and clients.is_secure:
                 metrics = {"clients": 0.0}  # the round is lost: the model stays as it was
             else:
                 measure = model.early_stopping_metric(replies, revealed)
                 best.record_metric(number, measure, model.parameters)
-                loss, metrics = model.update(replies, discounts if delayed else None, revealed=revealed)
-                metrics |= {} if math.isnan(measure) else {METRIC.format(best.settings.metric): measure}
-            metrics |= {"late": float(delayed), **clients.take_audit_metrics()}
+                loss, metrics = model.update(replies, discounts, revealed=revealed)
+                if not math.isnan(measure):
+                    metrics[METRIC.format(best.settings.metric)] = measure
+            metrics["late"] = float(late_count)
+            metrics |= clients.take_audit_metrics()
             state = {**model.state(), _BEST: best.state()}
             server.commit(number + 1, loss, state, replies, metrics, model.weights(replies, discounts))
             del replies, revealed, state  # before the next ones need memory
     await clients.wait_for_return()  # for the final evaluation, if no round was left after a restart
-    return model.parameters if best.parameters is None else best.parameters
+    if best.parameters is not None:
+        return best.parameters
+    return model.parameters
+
+
+async def _collect_replies(
+    server: Server, clients: ClientManager, policy: RoundPolicy, number: int, *, may_resume: bool
+) -> list[Reply]:
+    """Run a round, and return its accepted replies, including late ones, in the order of clients.
+
+    The round is restarted if secure aggregation can't complete it. The broadcast is freed on return, before the update
+    needs memory.
+
+    Args:
+        number: the round's number, counted from 0.
+        may_resume: whether the round may have begun before a restart of the server.
+    """
+    drops_late = policy.max_staleness == 0
+    request = clients.request(number, ends_first=drops_late)
+    round = Round(server, clients, policy, request)
+    if may_resume:
+        round.resume()
+    while True:
+        try:
+            await round.run()
+            break
+        except NotRecoverable as error:
+            server.release(sorted(round.pending), number)
+            clients.restart_round(number, error, round.late)
+            round = Round(server, clients, policy, request)
+    stragglers = sorted(round.pending)
+    clients.record_missed_deadline(stragglers)
+    if drops_late:
+        server.release(stragglers, number)
+    return sorted(round.replies + round.late, key=lambda reply: (reply.client, reply.round))
 
 
 @dataclass(frozen=True)
@@ -246,11 +281,15 @@ class Round:
 
     def resume(self) -> None:
         """Restore the requests and replies of a round that a crash of the server has interrupted."""
-        selected, accepted = self.server.asked(self.number), self.server.accepted()
+        selected = self.server.asked(self.number)
+        accepted = self.server.accepted()
         interrupted = self.clients.interrupted_replies(self.number, accepted)
         if interrupted is not None:
-            selected, accepted, self.complete = [reply.client for reply in interrupted], interrupted, True
-        self.attempts, self.selected = dict.fromkeys(selected, 1), bool(selected)
+            selected = [reply.client for reply in interrupted]
+            accepted = interrupted
+            self.complete = True
+        self.attempts = dict.fromkeys(selected, 1)
+        self.selected = bool(selected)
         self.closed = self.clients.prepares_rounds and len(selected) > 0
         self.replies = [reply for reply in accepted if reply.round == self.number]
         self.late = [reply for reply in accepted if reply.round < self.number]
@@ -278,16 +317,28 @@ class Round:
                 self._replace_excluded()
             await self._collect()
 
+    def _needs_replies(self) -> bool:
+        """Return whether the round would take another reply."""
+        if self.complete:
+            return False
+        if self.policy.drawn and self.pending:
+            return True
+        return len(self.replies) < self.policy.cohort
+
     async def _collect(self) -> None:
         """Take replies until there are enough, and select further clients if necessary."""
-        server, policy, settings = self.server, self.policy, self.clients.settings
-        until, gives_up = server.now() + settings.deadline, math.inf
-        while (len(self.replies) < policy.cohort or (policy.drawn and self.pending)) and not self.complete:
+        server = self.server
+        policy = self.policy
+        settings = self.clients.settings
+        until = server.now() + settings.deadline
+        gives_up = math.inf
+        while self._needs_replies():
             if not self.pending or server.now() >= until:
                 if len(self.replies) >= policy.quorum or (policy.drawn and self.selected):
                     return
                 if await self._select_more():
-                    until, gives_up = server.now() + settings.deadline, math.inf
+                    until = server.now() + settings.deadline
+                    gives_up = math.inf
                 else:  # no other client is present, but stragglers may still reply
                     gives_up = min(gives_up, server.now() + settings.patience)
                     until = min(server.now() + settings.deadline, gives_up)
@@ -311,31 +362,13 @@ class Round:
             return False
         if self.closed:
             raise NotRecoverable(f"{len(self.replies)} clients have replied, but {self.policy.quorum} are needed")
-        server, missing = self.server, self.policy.cohort - len(self.replies)
+        missing = self.policy.cohort - len(self.replies)
         if not self.attempts:
             await self.clients.wait_for_return()
             await self.clients.wait_for_weights(self.policy.quorum)
-        until, ready = server.now() + self.clients.settings.patience, math.inf
-        exhausted = {client for client, attempts in self.attempts.items() if attempts >= _ATTEMPTS}
-        gathering = self.number == 0 and not self.attempts
-        wanted = server.size if self.policy.drawn else missing  # the more candidates, the less likely is each of them
-        while True:
-            candidates = self.clients.candidates(self.settled | self.pending | exhausted)
-            new = [client for client in candidates if client not in self.attempts]
-            if candidates:
-                ready = min(ready, server.now() + self.clients.settings.gathering)
-            expected = {*range(server.size)}.difference(
-                server.gone(), candidates, self.settled, self.pending, exhausted
-            )
-            if len(new) >= wanted or (candidates and (server.now() >= ready or not gathering or not expected)):
-                break
-            gathering = True
-            if not candidates and self.pending:
-                return False
-            if not candidates:
-                self.clients.require_unit(self.settled | exhausted)
-            if not await server.arrivals(ready if candidates else until) and not candidates:
-                raise self.clients.no_clients_left(self.number)
+        candidates = await self._wait_for_candidates(missing)
+        if not candidates:
+            return False
         count = math.ceil(missing * (1 + self.policy.over_selection))
         if self.clients.prepares_rounds:
             selected = self.clients.select(candidates, count, self.number, sum(self.attempts.values()))
@@ -344,8 +377,45 @@ class Round:
             self._send(able)
         else:
             await self.clients.prepare(self.number)
+            new = [client for client in candidates if client not in self.attempts]
             self._select(new or candidates, count)
         return True
+
+    async def _wait_for_candidates(self, wanted: int) -> list[int]:
+        """Return the clients that can be selected; [] if none is present, but some may still reply.
+
+        In the first round, and after nobody was present, this waits up to `gathering` seconds for `wanted` clients.
+
+        Raises:
+            NoClientsLeft: if no client is present for `patience` seconds.
+        """
+        server = self.server
+        settings = self.clients.settings
+        if self.policy.drawn:
+            wanted = server.size  # the more candidates, the less likely is each of them
+        patience_ends = server.now() + settings.patience
+        gathering_ends = math.inf
+        is_gathering = self.number == 0 and not self.attempts
+        exhausted = {client for client, attempts in self.attempts.items() if attempts >= _ATTEMPTS}
+        unavailable = self.settled | self.pending | exhausted
+        while True:
+            candidates = self.clients.candidates(unavailable)
+            if candidates:
+                gathering_ends = min(gathering_ends, server.now() + settings.gathering)
+                new_count = sum(client not in self.attempts for client in candidates)
+                if new_count >= wanted or not is_gathering:
+                    return candidates
+                expected = set(range(server.size)).difference(server.gone(), candidates, unavailable)
+                if not expected or server.now() >= gathering_ends:
+                    return candidates
+                await server.arrivals(gathering_ends)
+            elif self.pending:
+                return []
+            else:
+                is_gathering = True
+                self.clients.require_unit(self.settled | exhausted)
+                if not await server.arrivals(patience_ends):
+                    raise self.clients.no_clients_left(self.number)
 
     def _select(self, candidates: list[int], count: int) -> None:
         """Select `count` of the candidates, and send them the round's request."""

@@ -92,6 +92,11 @@ def start_program(
     return result
 
 
+def _run_on_loop(coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
+    """Run a coroutine on the event loop, and block this thread until it has a result."""
+    return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
+
+
 def _drive(
     program: Coroutine[Any, Any, T],
     loop: asyncio.AbstractEventLoop,
@@ -109,7 +114,7 @@ def _drive(
                     f"the program awaits {awaited!r}, which is not a call to its server", "don't use asyncio"
                 )
             try:
-                step = partial(program.send, asyncio.run_coroutine_threadsafe(awaited.start(), loop).result())
+                step = partial(program.send, _run_on_loop(awaited.start(), loop))
             except QuorateError as error:
                 step = partial(program.throw, error)
     except StopIteration as end:
@@ -157,13 +162,16 @@ class FederationServer(StoredRounds):
     ) -> None:
         super().__init__(size, store, recorder, trace, round_log, facts, clock)
         self.sessions = ClientSessions(size, rules, store.reply_path)
-        self._rules, self._rounds, self._first_round = rules, rounds, 0
+        self._rules = rules
+        self._rounds = rounds
+        self._first_round = 0
         self._accuracy: float | None = None
         self._reminded = -inf
         self._loop = asyncio.get_running_loop()
         self._last_broadcast: tuple[Mapping[str, Message], Blob] | None = None
         self._stop: RunError | None = None
-        self._finished, self._present = False, list[int]()
+        self._finished = False
+        self._present = list[int]()
         self._contributions = Contributions(samples or {}, store.accepted(), _registration)
         self.participant: Callable[[int], int | None] = lambda client: None
         """Maps a registration to the id of the participant who owns it; to None if it is linked to no other."""
@@ -197,11 +205,14 @@ class FederationServer(StoredRounds):
 
     def facts(self, client: int) -> Mapping[str, float]:
         """Return a client's reported numbers plus its connection count and participant id; empty if none came."""
-        session, participant = self.sessions.clients[client], self.participant(self._store.registration(client))
-        own = {CONNECTIONS: float(session.connections)} | (
-            {} if participant is None else {PARTICIPANT: float(participant)}
-        )
-        return {**session.facts, **own} if session.facts else {}
+        session = self.sessions.clients[client]
+        if not session.facts:
+            return {}
+        facts = {**session.facts, CONNECTIONS: float(session.connections)}
+        participant = self.participant(self._store.registration(client))
+        if participant is not None:
+            facts[PARTICIPANT] = float(participant)
+        return facts
 
     async def arrivals(self, until: float) -> bool:
         """Wait until the set of available clients changes; return False if the time `until` comes first."""
@@ -227,16 +238,20 @@ class FederationServer(StoredRounds):
         absent: dict[str, list[str]] = {}
         for each in self.sessions.clients:
             named = f"`{each.name}`"
-            if each.refused or each.ended:
-                why = (each.refused or each.problem)[:_REASON]
-                absent.setdefault("refused" if each.refused else "ended", []).append(f"{named} ({why})")
+            if each.refused:
+                absent.setdefault("refused", []).append(f"{named} ({each.refused[:_REASON]})")
+            elif each.ended:
+                absent.setdefault("ended", []).append(f"{named} ({each.problem[:_REASON]})")
             elif each.stream is None and each.excluded is None and each.name:
                 absent.setdefault("disconnected", []).append(named)
         reasons = []
         for what, clients in absent.items():
-            more = f" and {len(clients) - _NAMED} others" if len(clients) > _NAMED else ""
-            reasons.append(f"{what}: {', '.join(clients[:_NAMED])}{more}")
-        if new := sum(not each.name for each in self.sessions.clients):
+            names = ", ".join(clients[:_NAMED])
+            if len(clients) > _NAMED:
+                names += f" and {len(clients) - _NAMED} others"
+            reasons.append(f"{what}: {names}")
+        new = sum(not each.name for each in self.sessions.clients)
+        if new:
             reasons.append(f"{new} of {self.size} have not connected yet")
         return reasons
 
@@ -249,7 +264,8 @@ class FederationServer(StoredRounds):
         now = self.now()
         for client in new:
             self._trace.record_send(self.size, client, request.bytes, now, now)
-        self.on_loop(lambda: self._dispatch_request(new, set(available).difference(new), broadcast))
+        replied = set(available).difference(new)
+        self.on_loop(lambda: self._dispatch_request(new, replied, broadcast))
 
     def _build_broadcast(self, request: Request) -> Broadcast:
         """Return a request with its tensors serialized, once for all requests that share them."""
@@ -280,7 +296,9 @@ class FederationServer(StoredRounds):
         """Wait on the event loop for a reply or failure and pop it; None at `until`, or if none is expected."""
         sessions = self.sessions
         await self._wait(lambda: bool(sessions.replies) or not sessions.expects_reply(), until)
-        return sessions.replies.popleft() if sessions.replies else None
+        if not sessions.replies:
+            return None
+        return sessions.replies.popleft()
 
     def accept(self, reply: Reply) -> None:
         """Store a reply as accepted, count its samples as the client's contribution, and notify the client."""
@@ -301,7 +319,10 @@ class FederationServer(StoredRounds):
         self._round_log.record_refused(reply.client, why, malicious, final)
         self.on_loop(lambda: self.sessions.notify_refused(stored, why, malicious, final))
         stored.path.unlink(missing_ok=True)
-        if final and (participant := self.participant(stored.registration)) is not None:
+        if not final:
+            return
+        participant = self.participant(stored.registration)
+        if participant is not None:
             self._exclude_participant(participant, f"client {reply.client} belongs to the same volunteer: {why}")
 
     def leave_out(self, reply: Reply, why: str) -> None:
@@ -343,25 +364,26 @@ class FederationServer(StoredRounds):
         """Close the clients' requests of a round, and record the clients that were too late as stragglers."""
         self._last_broadcast = None
         self._store.close_requests(clients, round, None, "over")
-        self._round_log.record_stragglers(
-            self.on_loop(lambda: [client for client in clients if self._release_client(client, round)])
-        )
+        stragglers = self.on_loop(lambda: [client for client in clients if self._release_client(client, round)])
+        self._round_log.record_stragglers(stragglers)
 
     def _release_client(self, client: int, round: int) -> bool:
         """Drop a client's open request of a round; return whether it counts as late (secure aggregation's don't)."""
         request = self.sessions.clients[client].request
         if request is None or request.round != round:
             return False
-        secure = request.kind in SECURE_KINDS
-        why = ENOUGH_REPLIES if secure else f"round {round + 1} has ended without it"
-        self.sessions.drop_request(client, why, round)
+        if request.kind in SECURE_KINDS:
+            self.sessions.drop_request(client, ENOUGH_REPLIES, round)
+            return False
+        self.sessions.drop_request(client, f"round {round + 1} has ended without it", round)
         if request.kind == "train" and self.sessions.clients[client].stream is not None:
             self.sessions.count_missed_round(client, round)
-        return not secure
+        return True
 
     def restore(self, state: Tree, open_clients: Collection[int] = ()) -> tuple[int, Tree]:
         """Return the last committed round and state; the clients with open requests are read from the store."""
-        self._first_round, state = super().restore(state, {each.client for each in self._store.open_requests()})
+        open_clients = {each.client for each in self._store.open_requests()}
+        self._first_round, state = super().restore(state, open_clients)
         return self._first_round, state
 
     def end_round(self, used: Sequence[Reply]) -> Mapping[str, Any]:
@@ -401,7 +423,7 @@ class FederationServer(StoredRounds):
         Raises:
             RunError: if the run is stopped.
         """
-        return asyncio.run_coroutine_threadsafe(self._wait(condition, until), self._loop).result()
+        return _run_on_loop(self._wait(condition, until), self._loop)
 
     # On the event loop.
 
@@ -431,16 +453,27 @@ class FederationServer(StoredRounds):
 
     def status(self) -> Status:
         """Return the state of the run and its clients."""
-        seconds, done = time.monotonic() - self._started, self._done - self._first_round
-        left = None if self._rounds is None else self._rounds - self._done
-        state = "over" if self._finished else "running" if self._stop is None else "stopping"
-        eta = None if left is None or not done else left * seconds / done
+        if self._finished:
+            state = "over"
+        elif self._stop is not None:
+            state = "stopping"
+        else:
+            state = "running"
+        eta = self._estimate_seconds_left()
         samples = self.samples()
         clients = tuple(
             replace(each, samples=samples.get(self._store.registration(each.number), 0.0))
             for each in self.sessions.status()
         )
         return Status(self._rules.run, state, self._done, self._rounds, self.now(), eta, self._accuracy, clients)
+
+    def _estimate_seconds_left(self) -> float | None:
+        """Extrapolate from the rounds since the server's start; None before the first, or if their total is unknown."""
+        done = self._done - self._first_round
+        if self._rounds is None or not done:
+            return None
+        seconds = time.monotonic() - self._started
+        return (self._rounds - self._done) * seconds / done
 
     def samples(self) -> dict[int, float]:
         """Return the number of samples that each client has contributed, by registration; thread-safe."""
@@ -454,9 +487,11 @@ class FederationServer(StoredRounds):
             RunError: if the task fails, or too few clients are left.
         """
         timeouts = start_task(self.sessions.enforce_timeouts(), "client timeouts", self._rules.log)
-        future = asyncio.wrap_future(
-            start_program(program(self), self._loop, lambda error: make_stop_error(self.size, self._done + 1, error))
-        )
+
+        def add_round(error: QuorateError) -> RunError:
+            return make_stop_error(self.size, self._done + 1, error)
+
+        future = asyncio.wrap_future(start_program(program(self), self._loop, add_round))
         try:
             await asyncio.wait({future})
             result = future.result()
@@ -518,8 +553,11 @@ async def broadcast_end(
         informed: clients that are not waited for; None: those that the store names.
     """
     began = time.monotonic()
-    informed = set(store.informed_clients() if informed is None else informed)
-    sent, took_part = set[int](), store.last_accepted().keys()
+    if informed is None:
+        informed = store.informed_clients()
+    informed = set(informed)
+    sent = set[int]()
+    took_part = store.last_accepted().keys()
 
     def is_awaited(client: ClientSession, now: float) -> bool:
         """Return whether the server should keep waiting for a client to learn that the run has ended."""
@@ -539,7 +577,8 @@ async def broadcast_end(
                 client.stream.send(End(measures=dict(measures)))
                 sent.add(client.number)
         disconnected = {client.number for client in sessions.clients if client.stream is None}
-        if new := (sent & disconnected) - informed:  # a client disconnects when it has received the end
+        new = (sent & disconnected) - informed  # a client disconnects when it has received the end
+        if new:
             store.mark_informed(new)
             informed |= new
         now = time.monotonic()
@@ -574,7 +613,10 @@ async def inform_absent_clients(
         started_again: also listen for clients that were already informed, since they may have been restarted.
     """
     with closing(ServerStore(folder, identity.registry.registrations)) as store:
-        last, informed = store.last_accepted(), set[int]() if started_again else store.informed_clients()
+        last = store.last_accepted()
+        informed = set[int]()
+        if not started_again:
+            informed.update(store.informed_clients())
         if not last.keys() - informed:
             return
         rules = replace(rules, run=store.run)

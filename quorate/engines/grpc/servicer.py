@@ -37,7 +37,7 @@ from quorate.engines.grpc.protocol import (
     Welcome,
 )
 from quorate.engines.grpc.server_storage import PartialReply, stored_reply
-from quorate.engines.grpc.sessions import ClientSession, ClientSessions, SessionRules
+from quorate.engines.grpc.sessions import ClientSession, ClientSessions, PendingRequest, SessionRules
 from quorate.engines.grpc.stream import ClientStream, StreamClosed
 from quorate.network.background import describe, start_task
 from quorate.network.frames import MalformedMessage, unframe
@@ -55,7 +55,9 @@ class Servicer:
     """
 
     def __init__(self, sessions: ClientSessions, identity: ServerIdentity, rules: SessionRules) -> None:
-        self._sessions, self._identity, self._rules = sessions, identity, rules
+        self._sessions = sessions
+        self._identity = identity
+        self._rules = rules
 
     async def serve(self, _: object, context: Any) -> None:
         """Serve one stream; gRPC calls this."""
@@ -70,7 +72,10 @@ class Servicer:
         writer = start_task(stream.write(), "stream writer", self._rules.log)
         try:
             session = await self._admit(context, stream)
-            while session is not None and (data := await stream.receive()) is not None:
+            while session is not None:
+                data = await stream.receive()
+                if data is None:
+                    break
                 await self._dispatch_message(session, stream, data)
         except MalformedMessage as error:
             if session is not None and session.stream is stream:
@@ -82,7 +87,9 @@ class Servicer:
             if session is not None:
                 self._sessions.peers.disconnect(session.number, stream)
             if session is not None and session.stream is stream:
-                session.stream, session.disconnected_at, session.working_on = None, time.monotonic(), None
+                session.stream = None
+                session.disconnected_at = time.monotonic()
+                session.working_on = None
                 session.stop_receiving()
                 self._sessions.changed.set()
             await stream.finish(writer)
@@ -94,22 +101,14 @@ class Servicer:
         if client is None:
             return None
         number, name = client
-        try:
-            hello = await stream.expect(Hello, self._rules.settings.stall)
-        except MalformedMessage as error:
-            if number < len(self._sessions.clients):
-                self._sessions.record_violation(self._sessions.clients[number], error.problem, close=False)
-            raise
-        problem = (
-            self._admission_problem(number, name, hello) if isinstance(hello, Hello) else "it has not sent `hello`"
-        )
-        if problem is not None or not isinstance(hello, Hello):
-            self._refuse(number, name, stream, str(problem))
+        hello = await self._receive_hello(number, name, stream)
+        if hello is None:
             return None
         data = await request_comparison(stream, hello, self._rules)
-        if data is None or data.ends:
-            if data is not None:
-                self._refuse(number, name, stream, data.why)
+        if data is None:
+            return None
+        if data.ends:
+            self._refuse(number, name, stream, data.why)
             return None
         rules = self._rules
         stream.send(
@@ -126,16 +125,11 @@ class Servicer:
         if not isinstance(ready, Ready):
             return None
         async with self._sessions.clients[number].storing:
-            pass
+            pass  # wait until a reply from its previous connection is stored
         if self._authenticate(pem, stream) is None:  # another one has got its number meanwhile
             return None
         session = self._sessions.clients[number]
-        if session.stream is not None:
-            session.stream.close(Refusal(why="another process has connected with the same certificate", final=True))
-            session.stop_receiving()
-        session.name, session.facts, session.stream = name, client_facts(hello), stream
-        session.last_seen, session.interval, session.ended = time.monotonic(), None, False
-        session.refused, session.connections = "", session.connections + 1
+        _attach_stream(session, stream, name, hello)
         if data.why:
             self._sessions.report_problem(session, "may have other data than the server", data.why)
         self._warn_about_code_differences(session, stream, hello)
@@ -144,10 +138,30 @@ class Servicer:
         self._sessions.changed.set()
         return session
 
+    async def _receive_hello(self, number: int, name: str, stream: ClientStream) -> Hello | None:
+        """Return a client's first message; reject the client and return None if it can't take part in this run."""
+        try:
+            hello = await stream.expect(Hello, self._rules.settings.stall)
+        except MalformedMessage as error:
+            if number < len(self._sessions.clients):
+                self._sessions.record_violation(self._sessions.clients[number], error.problem, close=False)
+            raise
+        if not isinstance(hello, Hello):
+            self._refuse(number, name, stream, "it has not sent `hello`")
+            return None
+        problem = self._admission_problem(number, name, hello)
+        if problem is not None:
+            self._refuse(number, name, stream, problem)
+            return None
+        return hello
+
     def _refuse(self, number: int, name: str, stream: ClientStream, problem: str) -> None:
         """Reject a client that can't take part: log the problem, and close its stream with a final refusal."""
-        if number < len(self._sessions.clients) and (session := self._sessions.clients[number]).stream is None:
-            session.name, session.refused = name, problem
+        clients = self._sessions.clients
+        if number < len(clients) and clients[number].stream is None:
+            session = clients[number]
+            session.name = name
+            session.refused = problem
             self._sessions.report_problem(session, "was rejected", problem)
         else:
             self._rules.log(Problem(f"client {number} `{name}` was rejected: {problem}"))
@@ -167,7 +181,8 @@ class Servicer:
 
     def _admission_problem(self, number: int, name: str, hello: Hello) -> str | None:
         """Return why a client can't take part in this run; None if it can."""
-        if (problem := version_problem(hello)) is not None:
+        problem = version_problem(hello)
+        if problem is not None:
             return problem
         size = len(self._sessions.clients)
         if number >= size:
@@ -199,13 +214,17 @@ class Servicer:
 
         Its earlier request is settled or reopened, and a pending request that it lacks is sent again.
         """
-        session.working_on, stream.cached, request = None, set(ready.held), session.request
+        session.working_on = None
+        stream.cached = set(ready.held)
+        request = session.request
         if ready.busy is not None and ready.busy == session.last_accepted:
             stream.send(RequestState(id=ready.busy, state="accepted"))
         elif ready.busy is not None and request is not None and request.id == ready.busy:
             session.working_on = ready.busy
             part = self._sessions.partial_path(session.number, request.id)
-            start = part.stat().st_size if part.exists() else 0
+            start = 0
+            if part.exists():
+                start = part.stat().st_size
             stream.send(RequestState(id=request.id, state="open", start=start))
         elif ready.busy is not None:
             session.settled.append(ready.busy)
@@ -224,23 +243,12 @@ class Servicer:
         header, content = unframe(data, (*FROM_CLIENTS[2:], *peers.allowed_messages(session.number)))
         session.last_seen = time.monotonic()
         session.bytes_up += len(content)
-        request = session.request
         if isinstance(header, ReplyHeader):
             self._begin_reply(session, stream, header)
         elif isinstance(header, Piece):
-            if session.reply is not None and session.reply.header.id == header.id:
-                await session.reply.write(header.offset, content, session.last_seen)
-            elif header.id not in session.settled and not (request and request.replied and request.id == header.id):
-                raise MalformedMessage("bytes of a reply that was not requested")
-        elif isinstance(header, Failed) and header.id == ALIVE:
-            session.interval = _parse_interval(header.why)
-        elif isinstance(header, Failed) and header.id == NO_REQUEST:
-            self._sessions.report_problem(session, "has ended", header.why)
-            session.ended = True
-            self._sessions.fail_request(session, f"it has ended: {header.why}")
-        elif isinstance(header, Failed) and request is not None and request.id == header.id:
-            self._sessions.report_problem(session, f"failed in round {request.round + 1}", header.why)
-            self._sessions.fail_request(session, f"it failed: {header.why}", sent_nothing=session.reply is None)
+            await _write_piece(session, header, content, session.last_seen)
+        elif isinstance(header, Failed):
+            self._handle_failed(session, header)
         elif isinstance(header, peers.allowed_messages(session.number)):
             session.bytes_from_peers += peers.handle(session.number, header, self._identity.ca)
         reply = session.reply
@@ -250,6 +258,32 @@ class Servicer:
             async with session.storing:
                 await reply.finish(path)
                 self._sessions.deliver_reply(session, stored_reply(session.registration, reply.header, path))
+
+    def _handle_failed(self, session: ClientSession, header: Failed) -> None:
+        """Process a `Failed` message, whose id marks it as a heartbeat, the client's exit, or a request's error."""
+        request = session.request
+        if header.id == ALIVE:
+            session.interval = _parse_interval(header.why)
+        elif header.id == NO_REQUEST:
+            self._sessions.report_problem(session, "has ended", header.why)
+            session.ended = True
+            self._sessions.fail_request(session, f"it has ended: {header.why}")
+        elif request is not None and request.id == header.id:
+            self._sessions.report_problem(session, f"failed in round {request.round + 1}", header.why)
+            self._sessions.fail_request(session, f"it failed: {header.why}", sent_nothing=session.reply is None)
+
+    def _find_reply_problem(self, header: ReplyHeader, request: PendingRequest) -> str | None:
+        """Return why the header of a reply does not fit its request; None if it does."""
+        limits = self._rules.limits(request.kind)
+        problem = describe_mismatch(header.tensors, limits, complete=request.kind == "train")
+        if problem is not None:
+            return problem
+        if header.round != request.round or header.what != request.kind:
+            return f"it is for round {header.round + 1}, not {request.round + 1}"
+        _, size = byte_ranges(header.tensors)
+        if header.bytes != size:
+            return f"its tensors have {size} bytes, not {header.bytes}"
+        return None
 
     def _begin_reply(self, session: ClientSession, stream: ClientStream, header: ReplyHeader) -> None:
         """Begin to receive a reply, if it belongs to the pending request and declares valid tensors."""
@@ -261,18 +295,38 @@ class Servicer:
                 raise MalformedMessage("a reply that was not requested")
             stream.send(RequestState(id=header.id, state="dropped", why=_NOT_NEEDED))
         elif not request.replied:
-            problem = describe_mismatch(
-                header.tensors, self._rules.limits(request.kind), complete=request.kind == "train"
-            )
-            if problem is None and (header.round, header.what) != (request.round, request.kind):
-                problem = f"it is for round {header.round + 1}, not {request.round + 1}"
-            if problem is None and header.bytes != byte_ranges(header.tensors)[1]:
-                problem = f"its tensors have {byte_ranges(header.tensors)[1]} bytes, not {header.bytes}"
+            problem = self._find_reply_problem(header, request)
             if problem is not None:
                 raise MalformedMessage(f"an invalid reply: {problem}")
             session.stop_receiving()
             part = self._sessions.partial_path(session.number, header.id)
             session.reply = PartialReply(header, part, time.monotonic())
+
+
+def _attach_stream(session: ClientSession, stream: ClientStream, name: str, hello: Hello) -> None:
+    """Make a stream the connection of an admitted client, and close its previous one."""
+    if session.stream is not None:
+        session.stream.close(Refusal(why="another process has connected with the same certificate", final=True))
+        session.stop_receiving()
+    session.name = name
+    session.facts = client_facts(hello)
+    session.stream = stream
+    session.last_seen = time.monotonic()
+    session.interval = None
+    session.ended = False
+    session.refused = ""
+    session.connections += 1
+
+
+async def _write_piece(session: ClientSession, header: Piece, content: memoryview, now: float) -> None:
+    """Append bytes to the reply that is being received; ignore those of a reply that is complete or settled."""
+    if session.reply is not None and session.reply.header.id == header.id:
+        await session.reply.write(header.offset, content, now)
+        return
+    request = session.request
+    is_complete = request is not None and request.replied and request.id == header.id
+    if not is_complete and header.id not in session.settled:
+        raise MalformedMessage("bytes of a reply that was not requested")
 
 
 def _parse_interval(text: str) -> float:
@@ -299,7 +353,8 @@ async def grpc_server(
     Raises:
         RunError: if the server can't listen at the address.
     """
-    serve, answer = Servicer(sessions, identity, rules).serve, rules.answer
+    serve = Servicer(sessions, identity, rules).serve
+    answer = rules.answer
     reply = None if answer is None else (lambda number, question: answer)
     async with (
         sessions.peers.publishing_blocklist(lambda: _excluded_certificates(sessions, identity)),

@@ -27,7 +27,8 @@ from quorate.network.identity.client_registry import registration
 from quorate.tasks.data.description import Description
 
 _REMEMBERED = 64  # settled requests of a client, whose late messages are no violation
-_MISSED, _MISSED_AGAIN = 3, 100  # rounds without a client's reply after which the log says so, first and again
+_MISSED = 3
+_MISSED_AGAIN = 100  # rounds without a client's reply after which the log says so, first and again
 _TICK = 0.1  # seconds between two checks of the timeouts
 _PAUSE = 1.0  # a check that is later by more seconds means that this process was suspended
 
@@ -143,7 +144,9 @@ async def sleep_and_measure_stall(seconds: float) -> float:
     before = time.monotonic()
     await asyncio.sleep(seconds)
     late = time.monotonic() - before - seconds
-    return late if late > _PAUSE else 0.0
+    if late <= _PAUSE:
+        return 0.0
+    return late
 
 
 class ClientSessions:
@@ -155,7 +158,8 @@ class ClientSessions:
     """
 
     def __init__(self, size: int, rules: SessionRules, reply_path: Callable[[int, str], Path]) -> None:
-        self._rules, self.reply_path = rules, reply_path
+        self._rules = rules
+        self.reply_path = reply_path
         self.clients = [ClientSession(number, time.monotonic()) for number in range(size)]
         self.replies: deque[StoredReply | ClientFailure] = deque()
         """Replies and failures that the program has not received yet."""
@@ -175,16 +179,21 @@ class ClientSessions:
 
     def gone(self) -> list[int]:
         """Return the clients not to wait for: those that are excluded, ended, refused, or disconnected for too long."""
-        now, settings = time.monotonic(), self._rules.settings
+        now = time.monotonic()
 
         def is_gone(session: ClientSession) -> bool:
             """Return whether a client is excluded, ended, refused, or disconnected for longer than its grace period."""
             if self.is_excluded(session) or session.ended or session.refused:
                 return True
-            grace = settings.reconnect_grace if session.last_seen is None else settings.absence
-            return session.stream is None and now - session.disconnected_at > grace
+            return session.stream is None and now - session.disconnected_at > self._grace_period(session)
 
         return [session.number for session in self.clients if is_gone(session)]
+
+    def _grace_period(self, session: ClientSession) -> float:
+        """Return the seconds for which a disconnected client is still expected."""
+        if session.last_seen is None:
+            return self._rules.settings.reconnect_grace
+        return self._rules.settings.absence
 
     def expects_reply(self) -> bool:
         """Return whether a reply may still arrive."""
@@ -192,15 +201,16 @@ class ClientSessions:
 
     def available(self, clients: Sequence[int], broadcast: Broadcast) -> list[int]:
         """Return the clients with no pending request, or that still owe this one a reply after a server restart."""
-        requests, id = {client: self.clients[client].request for client in clients}, broadcast.header.id
-        for request in requests.values():
-            if request is not None and request.id == id:
-                request.broadcast = broadcast  # its reply may have arrived already
-        return [
-            client
-            for client, request in requests.items()
-            if request is None or (request.id == id and not request.replied)
-        ]
+        available = []
+        for client in dict.fromkeys(clients):
+            request = self.clients[client].request
+            if request is None:
+                available.append(client)
+            elif request.id == broadcast.header.id:
+                request.broadcast = broadcast  # also if its reply has arrived already
+                if not request.replied:
+                    available.append(client)
+        return available
 
     def request(self, client: int, round: int) -> Request | None:
         """Return the pending request of a client in a round, if its content is known."""
@@ -220,7 +230,8 @@ class ClientSessions:
 
     def _assign_request(self, client: int, broadcast: Broadcast) -> ClientStream | None:
         """Set a client's pending request, and return its stream if the request should be sent now, else None."""
-        session, header = self.clients[client], broadcast.header
+        session = self.clients[client]
+        header = broadcast.header
         if session.request is None:
             for failure in [each for each in self.replies if isinstance(each, ClientFailure)]:
                 if (failure.client, failure.round) == (client, header.round):
@@ -238,7 +249,8 @@ class ClientSessions:
         Args:
             round: if given, the request is dropped only if it belongs to this round.
         """
-        session, request = self.clients[client], self.clients[client].request
+        session = self.clients[client]
+        request = session.request
         if request is None or round not in (None, request.round):
             return
         for reply in [each for each in self.replies if isinstance(each, StoredReply) and each.id == request.id]:
@@ -252,9 +264,10 @@ class ClientSessions:
         session = self.clients[reply.client]
         if session.registration != reply.registration:
             return
-        session.last_accepted, session.rounds = reply.id, session.rounds + (reply.kind == "train")
+        session.last_accepted = reply.id
         session.problem = ""
         if reply.kind == "train":
+            session.rounds += 1
             session.missed = 0
         self._settle(session, RequestState(id=reply.id, state="accepted"))
 
@@ -315,7 +328,8 @@ class ClientSessions:
 
     def replace(self, client: int, predecessors: int) -> None:
         """Reassign a client number to a new client, which starts with a fresh session."""
-        before, why = self.clients[client], "another client has taken its place"
+        before = self.clients[client]
+        why = "another client has taken its place"
         self.fail_request(before, why)
         self.drop_request(client, why)
         self.clients[client] = ClientSession(client, time.monotonic(), predecessors)
@@ -349,9 +363,9 @@ class ClientSessions:
         """
         session.violations += 1
         final = session.violations >= self._rules.settings.max_protocol_violations
-        text = f"client {session.number} `{session.name}` has sent {what}" + (
-            f"; it is excluded after {session.violations} protocol violations" if final else ""
-        )
+        text = f"client {session.number} `{session.name}` has sent {what}"
+        if final:
+            text += f"; it is excluded after {session.violations} protocol violations"
         self._rules.log(Problem(text))
         if session.request is not None and not session.request.replied:
             self.fail_request(session, f"it has sent {what}", violation=True)
@@ -362,28 +376,38 @@ class ClientSessions:
 
     def take_violations(self) -> list[tuple[int, str]]:
         """Return violations since the last call that belong to no pending request, as (client, reason)."""
-        violations, self._violations = self._violations, []
+        violations = self._violations
+        self._violations = []
         return violations
 
     async def enforce_timeouts(self) -> None:
         """Fail the requests of clients that are disconnected, stalled or too slow; runs until it is cancelled."""
         while True:
-            if stopped := await sleep_and_measure_stall(_TICK):
-                for session in self.clients:
-                    session.disconnected_at += stopped
-                    session.last_seen = None if session.last_seen is None else session.last_seen + stopped
-                    if session.reply is not None:
-                        session.reply.last_progress += stopped
+            suspended = await sleep_and_measure_stall(_TICK)
+            if suspended:
+                self._extend_timeouts(suspended)
             self._enforce_timeouts(time.monotonic())
+
+    def _extend_timeouts(self, seconds: float) -> None:
+        """Give all clients back the time for which this process was suspended."""
+        for session in self.clients:
+            session.disconnected_at += seconds
+            if session.last_seen is not None:
+                session.last_seen += seconds
+            if session.reply is not None:
+                session.reply.last_progress += seconds
 
     def _enforce_timeouts(self, now: float) -> None:
         """Disconnect silent clients, fail overdue requests, and record stalled uploads as violations."""
         settings = self._rules.settings
         for session in self.clients:
-            request, reply = session.request, session.reply
-            if self._disconnect_if_silent(session, now) or request is None or request.replied:
+            request = session.request
+            reply = session.reply
+            if self._disconnect_if_silent(session, now):
                 continue
-            grace = settings.reconnect_grace if session.last_seen is None else settings.absence
+            if request is None or request.replied:
+                continue
+            grace = self._grace_period(session)
             if session.ended:
                 self.fail_request(session, f"it has ended: {session.problem}")
             elif session.stream is None and now - max(session.disconnected_at, request.since) > grace:
@@ -426,20 +450,24 @@ class ClientSessions:
     def status(self) -> tuple[ClientStatus, ...]:
         """Return the state of all clients."""
         now = time.monotonic()
-        return tuple(
-            ClientStatus(
-                session.number,
-                session.name,
-                self._status_label(session),
-                None if session.last_seen is None else now - session.last_seen,
-                session.rounds,
-                session.bytes_up,
-                session.bytes_down,
-                session.violations,
-                session.refused or session.problem or session.excluded or "",
-                bytes_from_peers=session.bytes_from_peers,
-            )
-            for session in self.clients
+        return tuple(self._describe_client(session, now) for session in self.clients)
+
+    def _describe_client(self, session: ClientSession, now: float) -> ClientStatus:
+        """Return the state of one client."""
+        silent_seconds = None
+        if session.last_seen is not None:
+            silent_seconds = now - session.last_seen
+        return ClientStatus(
+            session.number,
+            session.name,
+            self._status_label(session),
+            silent_seconds,
+            session.rounds,
+            session.bytes_up,
+            session.bytes_down,
+            session.violations,
+            session.refused or session.problem or session.excluded or "",
+            bytes_from_peers=session.bytes_from_peers,
         )
 
     @property
@@ -455,10 +483,18 @@ class ClientSessions:
         """Return the label of a client's state for `ClientStatus`, such as "waiting" or "away"."""
         if self.is_excluded(session):
             return "shut out"
-        if session.stream is None and (session.refused or session.ended):
-            return "refused" if session.refused else "ended"
         if session.stream is None:
-            return "never seen" if session.last_seen is None else "away"
+            if session.refused:
+                return "refused"
+            if session.ended:
+                return "ended"
+            if session.last_seen is None:
+                return "never seen"
+            return "away"
         if session.request is None:
             return "waiting"
-        return "replied" if session.request.replied else "sending" if session.reply is not None else "asked"
+        if session.request.replied:
+            return "replied"
+        if session.reply is not None:
+            return "sending"
+        return "asked"

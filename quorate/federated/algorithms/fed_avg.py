@@ -36,5 +36,7 @@ class FedAvg(Averaging):
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
         """Train locally, starting from the server's parameters, and return the update."""
-        trained = yield local.work(given["parameters"])
-        return Outcome(memory, {"update": compute_update(given["parameters"], trained)}, {})
+        start = given["parameters"]
+        trained = yield local.work(start)
+        update = compute_update(start, trained)
+        return Outcome(memory, updates={"update": update}, numbers={})
