@@ -21,7 +21,7 @@ from quorate.analyses.privacy_audit import split_attacks
 from quorate.analyses.privacy_audit.attacks import OF_TABLES, PARTS, Attack
 from quorate.analyses.privacy_audit.limits import compute_bounds, noise_guarantee
 from quorate.analyses.privacy_audit.records import Record, findings_to_records
-from quorate.analyses.privacy_audit.run_views import PEER, SPLIT, RunViews, _prepare, record_views
+from quorate.analyses.privacy_audit.run_views import PEER, RunViews, _prepare, record_views
 from quorate.analyses.used_files import is_unchanged, record_files
 from quorate.runs import final_model
 from quorate.runs.federation.checks.description import expected_epsilon
@@ -138,7 +138,7 @@ def _simulate_views(
 
 def select_attacks(recipe: Recipe, training: Training) -> Mapping[str, Attack]:
     """Return the attacks that apply to a recipe, by name, in the order of the report."""
-    own = split_attacks.PARTS if recipe.tables["program"]["name"] == SPLIT else {}
+    own = split_attacks.PARTS if recipe.plan(recipe.workers).client_layers is not None else {}
     return {**own, **PARTS, **(OF_TABLES if training.task.attributes else {})}
 
 

@@ -136,7 +136,9 @@ def _prepare(recipe: Recipe, data: Path | None) -> tuple[Recipe, Training]:
     """Return the recipe and its task as a run prepares them; see `load`."""
     recipe.require_training("an audit of privacy")
     name = recipe.tables["program"]["name"]
-    if name not in (*PROGRAMS, SPLIT) and not recipe.plan(recipe.workers).federated:
+    plan = recipe.plan(recipe.workers)
+    is_split = plan.client_layers is not None
+    if plan.messages is None and not is_split and not plan.federated:
         others = ", ".join(f"`{each}`" for each in (*sorted(PROGRAMS), SPLIT))
         raise RecipeError(
             f"`{name}` can't be audited: the audit can't extract updates from its messages",
@@ -153,12 +155,12 @@ def _prepare(recipe: Recipe, data: Path | None) -> tuple[Recipe, Training]:
     if not training.task.train.in_memory:
         raise RecipeError("audits compare with the true samples, and need them in memory", "a task with tensors")
     x = training.task.train.x
-    if name == SPLIT and not len(training.task.test):
+    if is_split and not len(training.task.test):
         raise RecipeError(
             "an audit of split learning needs test data, which serve as the server's public samples, but the task has"
             " none"
         )
-    if name == SPLIT and not (isinstance(x, Tensor) and x.is_floating_point()):
+    if is_split and not (isinstance(x, Tensor) and x.is_floating_point()):
         raise RecipeError(
             "audits of split learning invert activations, for which inputs must be a tensor of floating-point numbers",
             "a task with images or tables, such as `digits`",
@@ -179,8 +181,9 @@ def record_views(recipe: Recipe, training: Training, progress: Progress) -> RunV
     recipe = _resolve_epochs(recipe, recipe.workers, training)
     if recipe.plan(recipe.workers).federated:
         return _record_federated_views(recipe, recipe.workers, training, progress)
-    played = _record_split_views if recipe.tables["program"]["name"] == SPLIT else record_worker_views
-    return played(recipe, training, progress)
+    if recipe.plan(recipe.workers).client_layers is not None:
+        return _record_split_views(recipe, training, progress)
+    return record_worker_views(recipe, training, progress)
 
 
 def _record_federated_views(recipe: Recipe, size: int, training: Training, progress: Progress) -> RunViews:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Literal
 
 import torch
 from torch import Tensor
@@ -19,6 +18,7 @@ from quorate.analyses.privacy_audit.parties import SECONDS, Progress, RunViews, 
 from quorate.core.prng import StepContext
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.leakage import Knowledge, View
+from quorate.programs import Messages
 from quorate.programs._deltas import is_lossless
 from quorate.runs.engines.simulator import simulate_recipe
 from quorate.runs.open_run import build_run_exchange
@@ -28,25 +28,6 @@ from quorate.training.training import Training
 SERVER = "parameter server"
 
 
-@dataclass(frozen=True)
-class Messages:
-    """What a program's first messages contain, and who can read them.
-
-    Args:
-        holds: "gradient"; "parameters" after local steps, or with a lossy codec their change; "update": the parameters
-            before minus those after local steps.
-        reader: the party that receives each worker's individual message, in addition to a network eavesdropper; None if
-            messages are summed in transit.
-        first: the first step, from 0, whose messages depend on data.
-        local: whether the message covers all local steps so far; otherwise it covers one step.
-    """
-
-    holds: Literal["gradient", "parameters", "update"]
-    reader: str | None = None
-    first: int = 0
-    local: bool = False
-
-
 PROGRAMS: Mapping[str, Messages] = {
     "synchronous_sgd": Messages("gradient"),
     "parameter_server": Messages("gradient", SERVER),
@@ -54,7 +35,7 @@ PROGRAMS: Mapping[str, Messages] = {
     "gossip": Messages("parameters", "neighbour", first=1),
     "diloco": Messages("update", local=True),
 }
-"""The programs whose messages the audit can interpret, by name."""
+"""The built-in programs that declare `Plan.messages`; only hints use this list."""
 
 
 @dataclass
@@ -83,9 +64,10 @@ def _encode_and_decode(exchange: Exchange, update: Tensor, at: StepContext) -> T
 
 
 def record_worker_views(recipe: Recipe, training: Training, progress: Progress) -> RunViews:
-    """Simulate a recipe whose program is in `PROGRAMS`, and return what each party sees."""
+    """Simulate a recipe whose plan declares its `messages`, and return what each party sees."""
     size, chosen, trainers = recipe.workers, recipe.program.keywords, training.size
-    shown = PROGRAMS[recipe.tables["program"]["name"]]
+    shown = recipe.plan(size).messages
+    assert shown is not None
     all_steps, batch = int(chosen["steps"]), chosen.get("batch", 32)
     used = len(training.task.train) if batch == "full" else trainers * batch
     steps = min(all_steps, affordable_rounds(training, SECONDS, used, trainers))
