@@ -126,7 +126,7 @@ def _simulate_views(
     played = record_views(recipe, training, lambda done, of: progress(_PLAYING * done / of))
     if given is None and recipe.early_stopping.metric is not None and played.rounds == played.of:
         with run_temporarily(recipe, data) as folder:  # which delivers the best model, not the last one
-            given = final_model.load(folder, data).parameters
+            given = final_model.flat_parameters(folder / "parameters.safetensors", training)
     if given is None:
         return played
     spent = played.epsilon
