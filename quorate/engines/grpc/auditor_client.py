@@ -12,35 +12,21 @@ from typing import Any
 import grpc
 import torch
 
-from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
+from quorate.engines.grpc._reconnection import ReconnectingClient
 from quorate.engines.grpc.auditor_protocol import METHOD, AnnouncedTask, AuditChunk, AuditorHello, AuditRequest, Verdict
 from quorate.engines.grpc.connection import (
     ClientRejected,
     ServerUnreachable,
-    describe_connection_error,
-    invalid_certificate_error,
     read_message,
 )
 from quorate.engines.grpc.protocol import SERVICE, End, Hello, Refusal, Welcome
-from quorate.engines.grpc.renewal import keep_valid
 from quorate.federated import InMemoryReply, Reply, Request
-from quorate.network.background import start_task
-from quorate.network.channels import back_off, channel_options, is_certificate_mismatch, open_channel
+from quorate.network.channels import channel_options, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, Spec, frame
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.network.outage_log import OutageLog
 from quorate.network.serialization import byte_ranges, describe_mismatch, deserialize
-
-_LOST = (
-    ServerUnreachable,
-    MalformedMessage,
-    grpc.RpcError,
-    grpc.aio.BaseError,
-    asyncio.InvalidStateError,
-    TimeoutError,
-)
 
 
 @dataclass(frozen=True)
@@ -62,7 +48,7 @@ class AuditorRuntime:
     confirm: Callable[[Reply, Request, bytes], bool]
 
 
-class AuditorClient:
+class AuditorClient(ReconnectingClient[None]):
     """The connection of one auditor to its server.
 
     Args:
@@ -79,9 +65,10 @@ class AuditorClient:
         settings: FederationSettings,
         log: Callable[[str], None],
     ) -> None:
-        self._identity, self._load, self._settings, self._log = identity, load, settings, log
+        super().__init__(identity, settings, log)
+        self._load = load
         self._pool = ThreadPoolExecutor(1, "auditor", torch.set_num_threads, (1,))
-        self._last_contact, self._has_connected = time.monotonic(), False
+        self._has_connected = False
 
     async def run(self, give_up: float | None = None) -> None:
         """Audit uploads until the run is finished.
@@ -92,31 +79,19 @@ class AuditorClient:
         Raises:
             QuorateError: if the server rejects this auditor or stays unreachable, or the task can't be loaded.
         """
-        attempt, settings, outages = 0, self._settings, OutageLog(self._log)
-        renewing = start_task(keep_valid(self._identity, settings, self._log), "certificate renewal", self._log)
         try:
-            while True:
-                contact_before, reasons = self._last_contact, list[str]()
-                for address in self._identity.addresses:
-                    try:
-                        return await self._connect(address)
-                    except _LOST as error:
-                        reason = describe_connection_error(error)
-                        is_idle = reason.startswith(grpc.StatusCode.UNIMPLEMENTED.name)
-                        reasons.append(f"{address}: {'no training with auditors runs now' if is_idle else reason}")
-                if not self._has_connected and all(map(is_certificate_mismatch, reasons)):
-                    raise invalid_certificate_error(self._identity, reasons[-1])
-                attempt = 0 if self._last_contact > contact_before else attempt + 1
-                outages.record_failure(reasons[-1], self._last_contact, give_up)
-                if give_up is not None and (seconds := time.monotonic() - self._last_contact) >= give_up:
-                    raise RunError(
-                        f"the server has been unreachable for {seconds:.0f} seconds ({reasons[-1]})",
-                        "a larger --give-up",
-                    )
-                await back_off(attempt, settings.reconnect, settings.reconnect_most)
+            await self._stay_connected(give_up)
         finally:
-            renewing.cancel()
             self._pool.shutdown(wait=False, cancel_futures=True)
+
+    def _was_welcomed(self) -> bool:
+        return self._has_connected
+
+    def _describe_failure(self, error: BaseException) -> str:
+        reason = super()._describe_failure(error)
+        if reason.startswith(grpc.StatusCode.UNIMPLEMENTED.name):
+            return "no training with auditors runs now"
+        return reason
 
     async def _connect(self, address: str) -> None:
         """Open a stream, and answer the server until the run is finished."""

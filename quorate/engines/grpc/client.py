@@ -23,14 +23,14 @@ from quorate.core.errors import Forbidden, QuorateError, RunError
 from quorate.core.hours import Hours
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.broadcast import CorruptedChunk, PartialRequest
+from quorate.engines.grpc._reconnection import ReconnectingClient
+from quorate.engines.grpc.broadcast import PartialRequest
 from quorate.engines.grpc.client_runtime import ClientRuntime, run_request
 from quorate.engines.grpc.client_storage import ClientStore
 from quorate.engines.grpc.connection import (
     ClientRejected,
     ServerUnreachable,
     describe_connection_error,
-    invalid_certificate_error,
     read_message,
 )
 from quorate.engines.grpc.data_comparison import await_welcome
@@ -56,12 +56,11 @@ from quorate.engines.grpc.protocol import (
     Welcome,
     trim_facts,
 )
-from quorate.engines.grpc.renewal import keep_valid
 from quorate.network.background import start_task
-from quorate.network.channels import FIXED_WINDOW, back_off, channel_options, is_certificate_mismatch, open_channel
+from quorate.network.channels import FIXED_WINDOW, channel_options, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.network.outage_log import OutageLog, last_run_hint
+from quorate.network.outage_log import last_run_hint
 from quorate.network.serialization import byte_ranges, describe_mismatch, map_bytes
 from quorate.privacy.secure_aggregation import Refused
 
@@ -71,7 +70,7 @@ _INFORM_SECONDS = 30.0  # how long after its start a client that can't train tri
 _MAY_PASS = (OSError, MemoryError, torch.OutOfMemoryError)
 
 
-class FederationClient:
+class FederationClient(ReconnectingClient[dict[str, float | None]]):
     """The connection of one client to its server.
 
     Args:
@@ -89,8 +88,9 @@ class FederationClient:
         settings: FederationSettings,
         log: Callable[[str], None],
     ) -> None:
-        self._identity, self._runtime, self._folder = identity, runtime, folder
-        self._settings, self._log = settings, log
+        super().__init__(identity, settings, log)
+        self._runtime = runtime
+        self._folder = folder
         self._hours = None if settings.hours is None else Hours.read(settings.hours)
         self._store: ClientStore | None = None
         self._run = ""
@@ -103,8 +103,10 @@ class FederationClient:
         self._uploads = set[asyncio.Task[None]]()  # older ones end by themselves: to cancel a write cancels the stream
         self._call: Any = None
         self._write_lock = asyncio.Lock()
-        self._last_contact = time.monotonic()
-        self._problem, self._ended, self._failures = runtime.problem, False, 0
+        self._began = time.monotonic()
+        self._problem = runtime.problem
+        self._ended = False
+        self._failures = 0
         self._pool = ThreadPoolExecutor(1, "client", torch.set_num_threads, (1,))
         self._peers = PeerExchange(identity, settings, log, self._send_soon, self._start_if_complete)
 
@@ -119,58 +121,32 @@ class FederationClient:
             QuorateError: if the task fails, so that no retry can help, or the server has been unreachable for `give_up`
                 seconds.
         """
-        attempt, settings, began, outages = 0, self._settings, time.monotonic(), OutageLog(self._log)
-        renewing = start_task(keep_valid(self._identity, settings, self._log), "certificate renewal", self._log)
-        self._last_contact = began
+        self._began = time.monotonic()
         if self._problem is not None:
             self._log(Problem(f"{self._problem.problem}; this client will notify the server and exit"))
         try:
-            while True:
-                await self._wait_for_active_hours()
-                contact_before, reasons = self._last_contact, list[str]()
-                for address in self._identity.addresses:
-                    try:
-                        async with asyncio.timeout(self._seconds_left()):
-                            return await self._connect(address)
-                    except (
-                        ServerUnreachable,
-                        CorruptedChunk,
-                        MalformedMessage,
-                        grpc.RpcError,
-                        grpc.aio.BaseError,
-                        TimeoutError,
-                    ) as error:
-                        reasons.append(f"{address}: {describe_connection_error(error)}")
-                    finally:
-                        self._reset_connection_state()
-                    if self._problem is not None and (self._ended or time.monotonic() - began > _INFORM_SECONDS):
-                        raise self._problem
-                if self._seconds_left() == 0:
-                    continue
-                if not self._run and all(map(is_certificate_mismatch, reasons)):
-                    raise invalid_certificate_error(self._identity, reasons[-1])
-                reason = reasons[-1]
-                attempt = 0 if self._last_contact > contact_before else attempt + 1
-                unreachable = time.monotonic() - self._last_contact
-                outages.record_failure(reason, self._last_contact, give_up)
-                if (
-                    attempt == 1
-                    and not self._run
-                    and (note := last_run_hint(ClientStore.last_is_finished(self._folder))) is not None
-                ):
-                    self._log(note)
-                if give_up is not None and unreachable >= give_up:
-                    raise RunError(
-                        f"the server has been unreachable for {unreachable:.0f} seconds ({reason})",
-                        "a larger --give-up",
-                    )
-                await back_off(attempt, settings.reconnect, settings.reconnect_most)
+            return await self._stay_connected(give_up)
         finally:
-            renewing.cancel()
             if self._processing is not None:
                 self._processing.cancel()
             self._pool.shutdown(wait=False, cancel_futures=True)
             await self._peers.close()
+
+    def _was_welcomed(self) -> bool:
+        return bool(self._run)
+
+    def _raise_own_error(self, has_tried_all: bool) -> None:
+        """Raise the task's error once the server knows of it, or could not be told in time."""
+        if self._problem is not None and (self._ended or time.monotonic() - self._began > _INFORM_SECONDS):
+            raise self._problem
+
+    def _explain_missing_server(self) -> None:
+        note = last_run_hint(ClientStore.last_is_finished(self._folder))
+        if note is not None:
+            self._log(note)
+
+    def _is_in_active_hours(self) -> bool:
+        return self._seconds_left() != 0
 
     def _seconds_left(self) -> float | None:
         """Return the seconds left in the client's active `hours`; 0 outside them, None if `hours` is not set."""
@@ -181,7 +157,7 @@ class FederationClient:
 
     async def _wait_for_active_hours(self) -> None:
         """Sleep until the client's active `hours` begin; return at once if they have begun or are not set."""
-        if self._seconds_left() == 0:
+        if not self._is_in_active_hours():
             self._log(
                 f"disconnected: this client takes part from {self._hours}; local training that has already begun"
                 " continues"
@@ -196,6 +172,14 @@ class FederationClient:
         self._peers.stop()
 
     async def _connect(self, address: str) -> dict[str, float | None]:
+        """Stay connected to one address until the run is finished or the active hours end."""
+        try:
+            async with asyncio.timeout(self._seconds_left()):
+                return await self._run_stream(address)
+        finally:
+            self._reset_connection_state()
+
+    async def _run_stream(self, address: str) -> dict[str, float | None]:
         """Open a stream, and process messages until the run is finished."""
         identity, settings, runtime = self._identity, self._settings, self._runtime
         facts = trim_facts({**runtime.facts, **await self._peers.open_port(address)})

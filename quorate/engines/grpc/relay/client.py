@@ -13,16 +13,13 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
-import grpc
-
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
+from quorate.engines.grpc._reconnection import ReconnectingClient, RetryLimits
 from quorate.engines.grpc.connection import (
     ClientRejected,
     ServerUnreachable,
-    describe_connection_error,
-    invalid_certificate_error,
     read_message,
 )
 from quorate.engines.grpc.data_comparison import Compare, await_welcome
@@ -57,17 +54,14 @@ from quorate.engines.grpc.relay.protocol import (
     Start,
 )
 from quorate.engines.grpc.relay.session import Session
-from quorate.engines.grpc.renewal import while_renewing
 from quorate.engines.grpc.stream import ClientStream
 from quorate.network.background import start_task
-from quorate.network.channels import back_off, channel_options, is_certificate_mismatch, open_channel
+from quorate.network.channels import channel_options, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.network.outage_log import OutageLog
 
 _FAREWELL_SECONDS = 2.0  # for the server to receive a client's last message
 _AGAIN = "when the server's run is resumed, the same command continues from the last checkpoint"
-_FAILURES = (ServerUnreachable, MalformedMessage, grpc.RpcError, grpc.aio.BaseError, TimeoutError)
 
 
 @dataclass(frozen=True)
@@ -89,7 +83,7 @@ class Participation:
     restored: Future[int]
 
 
-class RelayClient:
+class RelayClient(ReconnectingClient[dict[str, float | None]]):
     """The connection of one client to its server.
 
     Args:
@@ -117,17 +111,21 @@ class RelayClient:
         note: str | None = None,
         compare: Compare = lambda others: (),
     ) -> None:
-        self._identity, self._configuration, self._facts = identity, configuration, facts
+        super().__init__(identity, settings, log)
+        self._configuration = configuration
+        self._facts = facts
         self._compare = compare
-        self._work, self._settings, self._log, self._again = work, settings, log, again
-        self._missed, self._note = missed, note
-        self._process, self._server = secrets.token_hex(16), ""
+        self._work = work
+        self._again = again
+        self._missed = missed
+        self._note = note
+        self._process = secrets.token_hex(16)
+        self._server = ""
         self._welcome: Welcome | None = None
         self._keys: KeyAgreement | None = None
         self._session = Session()
         self._participation: Participation | None = None
         self._result: asyncio.Future[BaseException | None] | None = None
-        self._last_contact, self._outages = time.monotonic(), OutageLog(log)
 
     async def run(self, give_up: float | None = None) -> dict[str, float | None]:
         """Take part until the run is finished, and return the metrics of the final model.
@@ -140,59 +138,42 @@ class RelayClient:
             ClientRejected: if the server rejects this client.
             QuorateError: if the run has ended without a result, or the server is unreachable for too long.
         """
-        return await while_renewing(self._connect_with_retries(give_up), self._identity, self._settings, self._log)
+        try:
+            return await self._stay_connected(give_up)
+        except RunError as error:
+            self._stop_program(error)
+            raise
+        except (QuorateError, asyncio.CancelledError):
+            self._stop_program(RunError("this client has ended"))
+            raise
 
     async def wait_for_program(self, seconds: float) -> None:
         """Wait up to `seconds` for the program to end: Python aborts if it exits while a thread is inside PyTorch."""
         if self._result is not None:
             await asyncio.wait([self._result], timeout=seconds)
 
-    async def _connect_with_retries(self, give_up: float | None) -> dict[str, float | None]:
-        """Connect, and reconnect after each failure, until the run is finished; return the final metrics."""
-        attempt, self._last_contact = 0, time.monotonic()
-        while True:
-            contact_before, reasons = self._last_contact, list[str]()
-            for address in self._identity.addresses:
-                try:
-                    return await self._connect(address)
-                except _FAILURES as error:
-                    reasons.append(f"{address}: {describe_connection_error(error)}")
-                except (QuorateError, asyncio.CancelledError) as error:
-                    if self._participation is not None:
-                        gone = error if isinstance(error, RunError) else RunError("this client has ended")
-                        self._participation.endpoint.fail(gone)
-                    raise
-            if not self._server and all(map(is_certificate_mismatch, reasons)):
-                raise invalid_certificate_error(self._identity, reasons[-1])
-            attempt = 0 if self._last_contact > contact_before else attempt + 1
-            patience = give_up if self._participation is None else self._participation.start.absence
-            self._outages.record_failure(reasons[-1], self._last_contact, patience)
-            if attempt == 1 and not self._server and self._note is not None:
-                self._log(self._note)
-            await self._wait_before_retry(attempt, reasons[-1], give_up)
-
-    async def _wait_before_retry(self, attempt: int, reason: str, give_up: float | None) -> None:
-        """Wait before the next attempt to connect.
-
-        Raises:
-            RunError: if the server has been unreachable for too long.
-        """
-        self._require_no_failure()
-        settings, unreachable = self._settings, time.monotonic() - self._last_contact
-        longest = settings.reconnect_most
+    def _stop_program(self, error: RunError) -> None:
+        """Make the program's calls fail with an error, if the program has started."""
         if self._participation is not None:
-            absence = self._participation.start.absence
-            longest = min(longest, absence / 10)
-            if unreachable >= absence:
-                error = RunError(
-                    f"the server has been unreachable for {unreachable:.0f} seconds ({reason})", self._again
-                )
-                self._participation.endpoint.fail(error)
-                raise error
-        elif give_up is not None and unreachable >= give_up:
-            text = f"the server has been unreachable for {unreachable:.0f} seconds ({reason})"
-            raise RunError(text, "a larger --give-up")
-        await back_off(attempt, settings.reconnect, longest)
+            self._participation.endpoint.fail(error)
+
+    def _was_welcomed(self) -> bool:
+        return bool(self._server)
+
+    def _raise_own_error(self, has_tried_all: bool) -> None:
+        if has_tried_all:  # otherwise, the server may still be told at its next address
+            self._require_no_failure()
+
+    def _explain_missing_server(self) -> None:
+        if self._note is not None:
+            self._log(self._note)
+
+    def _choose_retry_limits(self, give_up: float | None) -> RetryLimits:
+        """Once the run has started, try for as long as the server waits for an absent rank."""
+        if self._participation is None:
+            return super()._choose_retry_limits(give_up)
+        absence = self._participation.start.absence
+        return RetryLimits(absence, min(self._settings.reconnect_most, absence / 10), self._again)
 
     async def _connect(self, address: str) -> dict[str, float | None]:
         """Open a stream, and process messages until the run is finished."""
