@@ -14,6 +14,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from quorate.core._auc import compute_binned_auc
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.normalizer import compute_normalizer
 from quorate.federated import Reply
@@ -195,9 +196,8 @@ def _count_scores(scored: list[int], output: Tensor, y: Tensor) -> Tensor:
 
 def _compute_auc(total: Tensor) -> Tensor:
     """Return the mean AUC of the classes that occur; pairs within a bin count half."""
-    negatives, positives = total.view(-1, 2, _BINS).unbind(dim=1)
-    wins = (positives * (negatives.cumsum(dim=1) - negatives / 2)).sum(dim=1)
-    return (wins / (positives.sum(dim=1) * negatives.sum(dim=1))).nanmean()
+    histograms = total.view(-1, 2, _BINS).cpu().numpy()
+    return _stack(*map(compute_binned_auc, histograms)).nanmean()
 
 
 def _compute_r2(total: Tensor) -> Tensor:

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from quorate.core._auc import compute_exact_auc
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Data, Task
 from quorate.tasks.readers import LIMIT, find
@@ -181,6 +182,4 @@ def area_under_curve(output: Tensor, y: Tensor) -> float:
         output: (n,), finite.
         y: (n,), 0 or 1, both classes present.
     """
-    from sklearn.metrics import roc_auc_score
-
-    return float(roc_auc_score(y.numpy(), output.numpy()))
+    return compute_exact_auc(output.flatten(), y.flatten() == 1)

@@ -9,12 +9,12 @@ Sources: DeLong, DeLong and Clarke-Pearson, "Comparing the areas under two or mo
 
 from __future__ import annotations
 
-import math
 from typing import NamedTuple
 
 import numpy as np
 from scipy import special
 
+from quorate.core._auc import compute_binned_auc
 from quorate.statistics.evaluation.intervals import make_interval, make_wilson_interval
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats, Integers
@@ -46,8 +46,7 @@ def count_by_class(target: Floats, predicted: Floats, edges: Floats) -> Floats:
 
 def compute_auc(counts: Floats) -> float:
     """Return the AUC of a histogram (2, bins); NaN unless it has both events and non-events."""
-    pairs = float(counts[0].sum() * counts[1].sum())
-    return float(counts[1] @ (counts[0].cumsum() - counts[0] / 2)) / pairs if pairs > 0 else math.nan
+    return compute_binned_auc(counts)
 
 
 def compute_influences(counts: Floats) -> Floats:

@@ -8,6 +8,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from quorate.core._auc import compute_exact_auc
 from quorate.tasks import accuracy
 
 Measure = Callable[[Tensor, Tensor], float]
@@ -41,21 +42,16 @@ def regression_metrics() -> dict[str, Measure]:
 
 def auc(output: Tensor, y: Tensor) -> float:
     """Return the ROC AUC, averaged one-vs-rest for more than two classes; nan if only one class is present."""
-    found, scores = [], output.diff(dim=1) if output.shape[1] == 2 else output.softmax(dim=1)
-    for place, score in enumerate(scores.unbind(dim=1), start=int(output.shape[1] == 2)):
-        positive = y == place
-        if 0 < int(positive.sum()) < len(y):
-            found.append(_binary_auc(score, positive))
-    return sum(found) / len(found) if found else float("nan")
-
-
-def _binary_auc(score: Tensor, positive: Tensor) -> float:
-    """Return the fraction of (positive, negative) pairs in which the positive scores higher; ties count half."""
-    _, place, count = score.unique(return_inverse=True, return_counts=True)
-    last = count.cumsum(0).double()
-    rank = (last - (count - 1) / 2)[place]
-    n = int(positive.sum())
-    return float((rank[positive].sum() - n * (n + 1) / 2) / (n * (len(score) - n)))
+    if output.shape[1] == 2:
+        return compute_exact_auc(output[:, 1] - output[:, 0], y == 1)
+    areas = []
+    for label, scores in enumerate(output.softmax(dim=1).unbind(dim=1)):
+        is_positive = y == label
+        if 0 < int(is_positive.sum()) < len(y):
+            areas.append(compute_exact_auc(scores, is_positive))
+    if not areas:
+        return float("nan")
+    return sum(areas) / len(areas)
 
 
 def f1(output: Tensor, y: Tensor, place: int | None = None) -> float:
