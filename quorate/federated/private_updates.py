@@ -142,11 +142,12 @@ def train_privately(
     """
     from quorate.privacy.differential.example_level import PrivateGradient, check_model, poisson_batches
 
-    settings, steps = privacy.settings, len(work.sizes)
+    settings = privacy.settings
+    steps = len(work.sizes)
     assert settings.example_clip_norm is not None
-    shard = work.orders[0] if steps else torch.empty(0, dtype=torch.int64)
     if not steps:
         return Trained(work.start.clone(), 0.0, 0)
+    shard = work.orders[0]
     random = privacy.randomness("examples", client, round, *work.stream)
     batch = len(shard) if work.batch == "full" else min(work.batch, len(shard))
     try:
@@ -157,12 +158,11 @@ def train_privately(
         batches = poisson_batches(shard, steps, batch, random)
         noise = settings.example_noise_multiplier
         private = PrivateGradient(gradient, settings.example_clip_norm, noise, batch, random)
-        return train(
-            private,
-            gradient.layout,
-            replace(work, orders=private.prepend_placeholder(batches), batch="full", scheduler_steps=work.schedule),
-            find_gpu(gradient),
-        )
+        work = replace(work, orders=private.prepend_placeholder(batches), batch="full", scheduler_steps=work.schedule)
+        # An example shifts the dropout masks of those after it, so the masks must be as secret as the sampling.
+        seed = privacy.randomness("forward", client, round, *work.stream)(8)
+        with gradient.seed_temporarily(int.from_bytes(seed, "big")):
+            return train(private, gradient.layout, work, find_gpu(gradient))
     except QuorateError as error:
         return error
 
