@@ -92,6 +92,7 @@ class ClientFailure:
         why: the reason, for `rounds.jsonl`.
         malicious: whether the message is one that no correct client could have sent.
         sent_nothing: whether the client itself reported an error instead of replying.
+        diverged: whether that error is known to be a loss or an update that is not finite.
     """
 
     client: int
@@ -99,6 +100,7 @@ class ClientFailure:
     why: str
     malicious: bool = False
     sent_nothing: bool = False
+    diverged: bool = False
 
 
 class NoClientsLeft(RunError):

@@ -8,6 +8,7 @@ secure aggregation, or the statistics of a study (`quorate.federated.statistics`
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from quorate.core.errors import QuorateError, RunError
+from quorate.core.errors import QuorateError, RunError, _RunDiverged
 from quorate.core.messages import Message
 from quorate.core.prng import Rand, StepContext
 from quorate.core.registry import settings
@@ -582,19 +583,28 @@ class Client:
 
     def _build_reply(self, task: ClientTask, done: _RunningClient) -> Result:
         """Encode the updates of a client that has finished its local work, and return its new memory and its reply."""
-        outcome, client, request = done.outcome, task.client, task.request
+        outcome = done.outcome
+        client = task.client
+        request = task.request
         if done.error is not None or outcome is None:
             return done.error or RunError(f"client {client} has trained without a result")
-        messages, states, before = {}, {}, branch(task.memory, "codec")
-        updates, buffers = dict(outcome.updates), dict[str, Tree]()
-        if (count := self._own_buffers) and len(updates.get("update", ())) == self.training.layout.numel:
+        messages = {}
+        states = {}
+        before = branch(task.memory, "codec")
+        updates = dict(outcome.updates)
+        buffers = dict[str, Tree]()
+        count = self._own_buffers
+        if count and len(updates.get("update", ())) == self.training.layout.numel:
             start = self._with_own_buffers(self.decode_broadcast(request)["parameters"], task.memory)
             update = materialize_tensor(updates["update"]).clone()
             buffers[BUFFERS] = {"values": start[-count:] - update[-count:]}
             update[-count:] = 0
             updates["update"] = update
-        kept = {_OWN_STATE: done.state} if done.state else {}
+        adversary = self.uplink.adversary
+        is_honest = adversary is None or client not in adversary.byzantine(request.round, self.size)
         try:
+            if is_honest:
+                _require_finite(updates, done.loss)
             privacy = find_privacy(self.uplink)
             for name, update in sorted(private_updates(updates, privacy, client, request.round).items()):
                 at = uplink_context(self.training, self.size, name, client, request.round)
@@ -606,10 +616,11 @@ class Client:
             numbers = {
                 "samples": float(len(self._training_indices(client, task.shard, fold))),
                 "steps": float(done.steps),
+                "loss": done.loss,
+                **outcome.numbers,
             }
-            numbers |= {"loss": 0.0 if self.withholds_loss or hides_losses(privacy) else done.loss} | dict(
-                outcome.numbers
-            )
+            if self.withholds_loss or hides_losses(privacy):
+                numbers["loss"] = 0.0
             if self.pooled is not None:
                 messages[SUMS] = (self._sum_measure(task, self.pooled),)
             elif self._measures and not self.withholds_measures:
@@ -623,7 +634,9 @@ class Client:
         except QuorateError as error:
             return error
         memory: dict[str, Tensor | Tree] = {"algorithm": map_tree(materialize_tensor, outcome.memory), "codec": states}
-        memory |= buffers | kept
+        memory |= buffers
+        if done.state:
+            memory[_OWN_STATE] = done.state
         if named and flatten(memory):
             memory[_FOLD] = {name: torch.tensor(value) for name, value in named.items()}
         return memory, InMemoryReply(client, request.round, messages, numbers | named)
@@ -635,6 +648,17 @@ class Client:
         request, proven = task.request, cast("ProvenUpdates", self.protected)
         local = self.local(task.client, request.round, task.shard, request.numbers)
         return proven.make_upload(update, numbers, request, local, self._participant(task.client, request.round))
+
+
+def _require_finite(updates: Mapping[str, Tensor], loss: float) -> None:
+    """Raise `Diverged` in place of sending NaN or infinity, which the server would count as a protocol violation."""
+    if not math.isfinite(loss):
+        raise _RunDiverged(f"the loss is not finite ({loss})")
+    for name, update in updates.items():
+        if torch.dot(update, update).isfinite():  # needs no memory, and leaves a lazy update in factored form
+            continue
+        if not update.isfinite().all():
+            raise _RunDiverged(f"its `{name}` holds NaN or infinity")
 
 
 class _RunningClient:

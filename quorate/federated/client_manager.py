@@ -13,6 +13,7 @@ import torch
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, NoClientsLeft, Reply, Request, Server
+from quorate.federated._failures import FailureLog
 from quorate.federated.algorithms import Algorithm
 from quorate.federated.auditing.audits import Audits, make_audits, make_upload_audits
 from quorate.federated.client import Client
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
     from quorate.federated.encrypted_proofs.rounds import ProvenRounds
 
 _SAFETY = 0.8  # share of the deadline that the steps of a slow client may take
-_REASONS = 3  # failures that an error message lists
 _ATTEMPTS = 5  # failed attempts at secure aggregation before giving up
 
 
@@ -112,7 +112,7 @@ class ClientManager:
         self._failed_attempts = 0  # at secure aggregation, since the last sum or reconnection
         self._failing_since = 0.0
         self._connections: list[float | None] = []  # how often each client had connected at the last failed attempt
-        self._failures: list[str] = []
+        self._failures = FailureLog()
 
     def require_possible(self, count: int) -> None:
         """Raise if all clients have reported their facts, and fewer than `count` of them meet the recipe's `require`.
@@ -259,6 +259,7 @@ class ClientManager:
             ends_first: See `ServerModel.broadcast`.
         """
         self._round = round
+        self._failures.begin_round()
         factor = self.settings.learning_rate(round, self._server.size)
         numbers = {}
         if factor != 1:
@@ -341,10 +342,11 @@ class ClientManager:
 
         Raises:
             NotRecoverable: if another attempt would not help.
+            NoClientsLeft: in its place, if the round has failed because of the clients' own errors.
         """
         can_restart = self.prepares_rounds or isinstance(error, UnitTooSmall)
         if self._secure is None or not can_restart or self._should_give_up():
-            raise error
+            raise self._failures.add_cause(f"round {round + 1}", error)
         self._restarts = self._restart_count(round) + 1
         self._restarted_round = round
         # Also after a crash, a request must differ from those of earlier attempts.
@@ -469,6 +471,7 @@ class ClientManager:
         if not self._check_content(reply) or not self._audit(reply):
             return False
         self._server.accept(reply)
+        self._failures.forget(reply.client)
         self._measure_speed(reply)
         return True
 
@@ -476,6 +479,7 @@ class ClientManager:
         """Return whether a reply can be aggregated, and refuse it if not."""
         error = self.model.validate(reply)
         if error is not None:
+            self.client_failed(ClientFailure(reply.client, reply.round, error, malicious=True))
             self._server.refuse(reply, error, malicious=True)
             return False
         if self._secure is not None:
@@ -486,7 +490,7 @@ class ClientManager:
         if self._proofs is not None:
             error = self._proofs.admit(reply)
             if error is not None:
-                self.client_failed(ClientFailure(reply.client, reply.round, error))
+                self.client_failed(ClientFailure(reply.client, reply.round, error, malicious=True))
                 self._server.refuse(reply, error, malicious=True)
                 return False
         return True
@@ -570,8 +574,7 @@ class ClientManager:
         """Remember why a client failed, for the error that ends a run."""
         if self._accounts is not None and failure.sent_nothing:
             self._accounts.keep_charge(failure.round, failure.client)
-        text = f"client {failure.client}: {failure.why}"
-        self._failures = [*(each for each in self._failures if each != text), text][-_REASONS:]
+        self._failures.record(failure)
 
     def no_clients_left(self, rounds: int) -> NoClientsLeft:
         """Build the error that ends a run because too few clients are left.
@@ -579,13 +582,10 @@ class ClientManager:
         Args:
             rounds: number of completed rounds.
         """
-        last = f"; the last failures: {'; '.join(self._failures)}" if self._failures else ""
-        patience = self.settings.patience
-        have_errors = bool(self._failures) and all(": it failed: " in each for each in self._failures)
-        advice = "correct the clients' errors" if have_errors else "start clients, lower `quorum`, or raise `patience`"
-        return NoClientsLeft(
-            f"round {rounds + 1}: too few clients were present, or replied, for {patience:g} seconds{last}",
-            f"{advice}; `quorate resume` continues from the last checkpoint",
+        return self._failures.build_error(
+            f"round {rounds + 1}",
+            f"too few clients were present, or replied, for {self.settings.patience:g} seconds",
+            "start clients, lower `quorum`, or raise `patience`",
         )
 
 

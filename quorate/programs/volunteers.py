@@ -23,6 +23,7 @@ from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, NoClientsLeft, Reply, Request, Server
+from quorate.federated._failures import FailureLog
 from quorate.federated.auditing.audits import require_sent_forgeries
 from quorate.federated.auditing.gradient_audits import GradientAudits
 from quorate.federated.batch_shares import BatchShares
@@ -42,7 +43,6 @@ _STEP = "step"  # number of a request: the steps that its model has done
 _POLL = 1.0  # seconds between two looks for clients that have arrived
 _TICK = 1e-3  # seconds by which a real clock may be early
 _FORGER = "another reply of this client, or of its volunteer, was forged"
-_REASONS = 3  # failures that an error message lists
 _LONGEST_PAUSE = 60.0  # seconds until a client that keeps failing is asked again
 
 
@@ -154,7 +154,8 @@ async def volunteers(
     gradients = _GradientCollector(
         server, model, shares, GradientAudits(server, clients, model.decode, audits, tolerance), batch, max_staleness
     )
-    gradients.patience, gradients.reuses = patience, isinstance(downlink, Identity)
+    gradients.patience = patience
+    gradients.reuses = isinstance(downlink, Identity)
     start, state = server.restore({**model.state(), "volunteers": gradients.state()})
     model.load(state)
     gradients.load(branch(state, "volunteers"))
@@ -194,14 +195,20 @@ class _GradientCollector:
         batch: int,
         max_staleness: int,
     ) -> None:
-        self._server, self._model, self._shares, self._audits = server, model, shares, audits
-        self._batch, self._max_staleness = batch, max_staleness
+        self._server = server
+        self._model = model
+        self._shares = shares
+        self._audits = audits
+        self._batch = batch
+        self._max_staleness = max_staleness
         self._version = self._first = 0  # the next version, and the first sample of the next request
         self._broadcast: Request | None = None
         self._received = set[int]()  # clients that have the latest version
         self._replies = list[tuple[Reply, Request | None]]()
         self._former = set[tuple[int, int]]()  # clients and rounds of replies whose senders have lost their numbers
-        self._participants, self._excluded, self._failures = Participants(server), set[int](), list[str]()
+        self._participants = Participants(server)
+        self._excluded = set[int]()
+        self._failures = FailureLog()
         self._failed = dict[int, int]()  # how often clients have failed since their last accepted reply in a step
         self._paused = dict[int, float]()  # until when they are asked for nothing
         self._gives_up: float | None = None  # set while no client works, and until one has an accepted reply
@@ -210,7 +217,8 @@ class _GradientCollector:
 
     def state(self) -> Tree:
         """Return the state between two steps, for a checkpoint."""
-        known, excluded = torch.zeros(self._server.size, dtype=torch.bool), torch.zeros(self._server.size).bool()
+        known = torch.zeros(self._server.size, dtype=torch.bool)
+        excluded = torch.zeros(self._server.size).bool()
         known[list(self._audits.known)] = excluded[list(self._excluded)] = True
         counts = torch.tensor([self._version, self._first])
         shares = self._shares.state()
@@ -234,11 +242,14 @@ class _GradientCollector:
         Raises:
             NoClientsLeft: if no client is present, or all fail, for `patience` seconds.
         """
-        self._broadcast, self._gives_up = None, None  # the model has changed
+        self._broadcast = None
+        self._gives_up = None  # the model has changed
+        self._failures.begin_round()
         self._failed.clear()
         self._paused.clear()
         self._shares.begin(self._available_clients())
-        audits_at, audited = self._batch * self._audits.moment(step), False
+        audits_at = self._batch * self._audits.moment(step)
+        audited = False
         while True:
             held = sum(reply.numbers[SAMPLES] for reply, _ in self._replies)
             if not audited and held >= audits_at:
@@ -249,7 +260,8 @@ class _GradientCollector:
                 break
             self._send_requests(step, held)
             await self._take_reply(step)
-        found, self._replies = self._replies, []
+        found = self._replies
+        self._replies = []
         self._former.clear()
         found.sort(key=lambda each: (each[0].client, each[0].round))
         # A reply whose request was lost in a crash of the server belongs to the step before it.
@@ -258,7 +270,8 @@ class _GradientCollector:
 
     def _available_clients(self) -> list[int]:
         """Reset newcomers' records, and return the connected clients that are neither excluded nor paused."""
-        now, present = self._server.now(), self._server.present()
+        now = self._server.now()
+        present = self._server.present()
         for client in self._participants.newcomers(present):
             self._forget(client)
         paused = {client for client, until in self._paused.items() if until > now}
@@ -273,17 +286,23 @@ class _GradientCollector:
         self._paused.pop(client, None)
         self._former |= {(reply.client, reply.round) for reply, _ in self._replies if reply.client == client}
 
-    def _pause(self, client: int, why: str) -> None:
+    def _pause(self, failure: ClientFailure) -> None:
         """Record a client's failure; from the second one on, pause the client with exponential back-off."""
-        failed = self._failed[client] = self._failed.get(client, 0) + 1
-        self._failures = [*self._failures, f"client {client}: {why}"][-_REASONS:]
+        self._failures.record(failure)
+        client = failure.client
+        failed = self._failed.get(client, 0) + 1
+        self._failed[client] = failed
         if failed > 1:
             self._paused[client] = self._server.now() + min(_POLL * 2 ** (failed - 2), _LONGEST_PAUSE)
 
     def metrics(self, replies: Sequence[Reply]) -> dict[str, float]:
         """Return the metrics of a step: its samples, clients, staleness and audits, and how long clients waited."""
-        audited, waited, worked = self._audits.done, self._shares.waited, self._shares.worked
-        self._audits.done, self._shares.waited, self._shares.worked = 0, 0.0, 0.0
+        audited = self._audits.done
+        waited = self._shares.waited
+        worked = self._shares.worked
+        self._audits.done = 0
+        self._shares.waited = 0.0
+        self._shares.worked = 0.0
         return {
             "samples": sum(reply.numbers[SAMPLES] for reply in replies),
             "clients": float(len({reply.client for reply in replies})),
@@ -310,7 +329,8 @@ class _GradientCollector:
         self._version = max(self._version, step)
         last = self._broadcast
         tensors = last.tensors if last is not None and self.reuses else self._model.broadcast(self._version)
-        self._broadcast, self._received = Request(self._version, tensors), set()
+        self._broadcast = Request(self._version, tensors)
+        self._received = set()
         self._version += 1
 
     async def _take_reply(self, step: int) -> None:
@@ -326,7 +346,7 @@ class _GradientCollector:
         reply = await server.reply(until)
         if isinstance(reply, ClientFailure):
             self._shares.record_reply(reply.client, server.now(), failed=True)
-            self._pause(reply.client, reply.why)
+            self._pause(reply)
         elif reply is not None:
             self._accept_or_reject(reply, step)
         elif server.now() < until - _TICK:
@@ -340,7 +360,8 @@ class _GradientCollector:
 
     def _accept_or_reject(self, reply: Reply, step: int) -> None:
         """Accept a reply unless it is stale, invalid, forged, from an excluded client, or its request was lost."""
-        server, request = self._server, self._server.request(reply)
+        server = self._server
+        request = self._server.request(reply)
         samples = None if request is None else int(request.numbers[SAMPLES])
         self._shares.record_reply(reply.client, server.now())
         if request is None:
@@ -360,12 +381,13 @@ class _GradientCollector:
             server.accept(reply)
             self._replies.append((reply, request))
             self._failed.pop(reply.client, None)
+            self._failures.forget(reply.client)
             self._gives_up = None
 
     def _reject(self, reply: Reply, why: str, malicious: bool = False) -> None:
         """Reject a reply that fails a check, and pause its client if that happens again."""
         self._server.refuse(reply, why, malicious)
-        self._pause(reply.client, why)
+        self._pause(ClientFailure(reply.client, reply.round, why, malicious))
 
     def _is_genuine(self, reply: Reply, request: Request) -> bool:
         """Recompute a client's first reply, and return whether it matches; exclude the client if it was forged."""
@@ -388,7 +410,8 @@ class _GradientCollector:
         forged = self._audits.find_forgeries(step, [reply for reply, _ in self._replies], requests)
         for place, forgery in forged.items():
             self._exclude(self._replies[place][0], forgery)
-        count, kept = len(self._replies), list[tuple[Reply, Request | None]]()
+        count = len(self._replies)
+        kept = list[tuple[Reply, Request | None]]()
         for place, (reply, request) in enumerate(self._replies):
             if reply.client not in self._excluded or (reply.client, reply.round) in self._former:
                 kept.append((reply, request))
@@ -404,8 +427,8 @@ class _GradientCollector:
 
     def _no_clients_left(self, step: int) -> NoClientsLeft:
         """Build the error for a run that has had no working client for `patience` seconds."""
-        last = f"; the last failures: {'; '.join(self._failures)}" if self._failures else ""
-        return NoClientsLeft(
-            f"step {step + 1}: for {self.patience:g} seconds, no client was present, or all failed{last}",
-            "start clients, or raise `patience`; `quorate resume` continues from the last checkpoint",
+        return self._failures.build_error(
+            f"step {step + 1}",
+            f"for {self.patience:g} seconds, no client was present, or all failed",
+            "start clients, or raise `patience`",
         )

@@ -17,7 +17,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorate.core.checkpoint import Checkpoint
-from quorate.core.errors import NOT_FINITE, Diverged, QuorateError, RecipeError, RunError, _RunDiverged
+from quorate.core.errors import Diverged, QuorateError, RecipeError, RunError, _RunDiverged
 from quorate.core.memory import release_freed_memory
 from quorate.core.metrics import read_directions
 from quorate.engines.trace import Trace
@@ -121,7 +121,7 @@ def is_divergence(error: QuorateError) -> bool:
         if isinstance(cause, Diverged):
             return True
         cause = cause.__cause__
-    return NOT_FINITE in error.problem  # a client's error arrives as text
+    return False
 
 
 class _Finishing(NamedTuple):

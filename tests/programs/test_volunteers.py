@@ -179,7 +179,7 @@ def test_without_clients_it_ends(tmp_path):
 
 @pytest.mark.parametrize("cluster", [HOMES, Cluster(), FREE], ids=["homes", "default", "free"])
 def test_it_ends_when_all_clients_fail(tmp_path, cluster):
-    with pytest.raises(NoClientsLeft, match=r"step 2: for 600 seconds.*it failed: the loss is not finite"):
+    with pytest.raises(NoClientsLeft, match=r"^step 2, client .*it failed: the loss is not finite"):
         simulate(tmp_path, cluster=cluster, optimizer=Optimizer("lamb", {"lr": 1e39}))
 
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.cluster import Cluster, values_by_machine
-from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
+from quorate.core.errors import Diverged, QuorateError, QuorateWarning, RecipeError, RunError
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.engines import NullRecorder, Recorder
@@ -204,7 +204,9 @@ class FederationSimulator:
                 hint = f"; {pending.result.hint}" if pending.result.hint else ""
                 why = f"it failed: {pending.result.problem}{hint}"
             self._rounds.record_failure(client, why)
-            return ClientFailure(client, round, why, sent_nothing=pending.phase != Phase.LOST)
+            has_error = pending.phase != Phase.LOST
+            diverged = has_error and isinstance(pending.result, Diverged)
+            return ClientFailure(client, round, why, sent_nothing=has_error, diverged=diverged)
         memory, reply = pending.result
         self._replies[client, round, reply.kind] = memory, pending.request
         self._rounds.record_reply_bytes(reply.bytes)
