@@ -164,6 +164,7 @@ def test_imports_point_one_way(prefixes, forbidden):
 def test_the_report_reads_folders_only():
     own = (
         "quorate.runs.report",
+        "quorate.core._run_facts",
         "quorate.core.errors",
         "quorate.core.extras",
         "quorate.core.jsonl",

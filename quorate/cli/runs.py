@@ -120,15 +120,18 @@ def run(
             raise RecipeError(
                 "--hosts starts one worker on each machine", "leave out --workers, --simulate and --engine"
             )
-        engine, workers = "hosts", len(hosts.split(","))
-    where = "simulator" if workers is None and launched is None else "processes"
-    where = engine or ("elastic" if elastic else where)
-    loaded, size = load(recipe), launched or (workers if workers is not None else simulate)
-    workloads.workload_for_recipe(loaded, loaded.workers).engine(loaded, where)
-    chosen = runs.apply_overrides(loaded, seed, size, cluster)
-    asked = engines.create_engine(where).with_options(minimum=minimum, respawn=respawn or None, host=host, hosts=hosts)
-    for hint in suggest_gpu(chosen, device) if hosts is None and not elastic else ():
-        log(hint)
+        engine = "hosts"
+        workers = len(hosts.split(","))
+    if engine is None:
+        engine = _name_default_engine(elastic, is_real=workers is not None or launched is not None)
+    size = simulate if workers is None else workers
+    loaded = load(recipe)
+    workloads.workload_for_recipe(loaded, loaded.workers).engine(loaded, engine)
+    chosen = runs.apply_overrides(loaded, seed, launched or size, cluster)
+    asked = engines.create_engine(engine).with_options(minimum=minimum, respawn=respawn or None, host=host, hosts=hosts)
+    if hosts is None and asked.on_gpus:
+        for hint in suggest_gpu(chosen, device):
+            log(hint)
     with workloads.progress(chosen, is_interactive() and asked.shows_progress) as progress:
         result = runs.begin(
             chosen,
@@ -144,6 +147,15 @@ def run(
         )
     if result:  # on a cluster, only the first process has a result
         print_result(result, run_folder.read(Path(result["run"])), as_json)
+
+
+def _name_default_engine(elastic: bool, *, is_real: bool) -> str:
+    """Return the engine that the options imply if `--engine` is not given."""
+    if elastic:
+        return "elastic"
+    if is_real:
+        return "processes"
+    return "simulator"
 
 
 @Command(quiet=True)
@@ -186,7 +198,8 @@ def hosted(where: Path, data: Data = None) -> None:
     if asked["recipe"] is None:
         runs.resume(where, data, log=log)
         return
-    engine, size = Processes(), int(os.environ["WORLD_SIZE"])
+    engine = Processes()
+    size = int(os.environ["WORLD_SIZE"])
     engine.own_folder = where
     recipe = runs.apply_overrides(parse(asked["recipe"], asked["name"], Path(asked["folder"])), None, size)
     runs.begin(recipe, engine, size, where, data, log=log)
@@ -219,7 +232,8 @@ def resume(
         if workers is not None or hosts is not None:
             option = "--workers" if hosts is None else "--hosts"
             raise RecipeError("under torchrun, the number of workers is set by torchrun", f"leave out {option}")
-        if result := runs.resume(run, data, log=log, device=device, threads=threads):
+        result = runs.resume(run, data, log=log, device=device, threads=threads)
+        if result:
             print_result(result, run_folder.read(run), as_json)
         return
     if runs.hosts_to_resume(run, hosts):

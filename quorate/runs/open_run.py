@@ -16,6 +16,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from quorate.core._run_facts import is_simulated
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import Diverged, QuorateError, RecipeError, RunError, _RunDiverged
 from quorate.core.memory import release_freed_memory
@@ -87,7 +88,7 @@ def build_program(
         training.old_rules = True
     if exchange is None:
         exchange = build_run_exchange(recipe, size, training)
-    exchange = note_unused_parameters(training, recipe.plan(size), exchange)
+    exchange = note_unused_parameters(training, recipe.plan(size or recipe.workers), exchange)
     return Program(partial(recipe.program, **(settings or {})), training, replace(exchange, **callbacks))
 
 
@@ -238,7 +239,7 @@ class OpenRun:
             except QuorateError as error:
                 if not is_divergence(error):
                     raise
-                is_whole = len(ranks) == self.size or self.facts["engine"] == "simulator"
+                is_whole = len(ranks) == self.size or is_simulated(self.facts)
                 raise self._explain_divergence(error, is_whole) from error
 
     def diagnose(

@@ -9,6 +9,7 @@ from pathlib import Path
 from secrets import token_hex
 from tempfile import TemporaryDirectory
 
+from quorate.core._run_facts import is_simulated
 from quorate.core.prng import Rand
 from quorate.exchange.exchange import Exchange
 from quorate.federated.private_updates import find_privacy, hides_losses
@@ -73,7 +74,7 @@ def with_budget(exchange: Exchange, recipe: Recipe, where: Path, shared: Path | 
     run_folder.update(where, {_RUN: run})
     with Ledger(ledger_path(recipe, shared or where)) as ledger:
         clients = [str(client) for client in range(recipe.workers)]
-        budget = _make_budget(recipe, ledger, run, clients, repeatable=facts["engine"] == "simulator")
+        budget = _make_budget(recipe, ledger, run, clients, repeatable=is_simulated(facts))
         yield replace(exchange, privacy=replace(privacy, budget=budget))
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from quorate.core._run_facts import is_simulated
 from quorate.core.errors import RunError
 from quorate.core.files import quote_path
 from quorate.core.jsonl import read_lines
@@ -136,7 +137,7 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
         seconds: the total wall time that the user has waited; None: only the training time is known.
     """
     where = Path(result["run"])
-    clock = "virtual" if facts["engine"] == "simulator" else "real"
+    clock = "virtual" if is_simulated(facts) else "real"
     steps, workers = ("rounds", "clients") if facts.get("federated") else ("steps", "workers")
     measures = {"accuracy": result["accuracy"]} | result.get("metrics", {})  # runs of version 0.1 have no `metrics`
     if facts.get("federated"):  # epsilons are no test metrics, and have lines of their own

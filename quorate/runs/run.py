@@ -97,7 +97,7 @@ def begin(
     def create() -> tuple[Path, Prepared]:
         """Prepare the run on the engine and create its folder; return both."""
         prepared = chosen.prepare(recipe, size, data, log)
-        facts = {**hardware, **prepared.facts, **(more or {})}
+        facts = {"simulated": chosen.simulated, **hardware, **prepared.facts, **(more or {})}
         if chosen.holds_folder:
             facts = run_folder.INTERRUPTED | facts
         return run_folder.create(out, prepared.recipe, chosen.name, size, data, facts), prepared

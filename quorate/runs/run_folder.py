@@ -43,13 +43,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, cast
 
 import tomli_w
 import torch
 from torch import Tensor
 
 from quorate.core import checkpoint, locks
+from quorate.core._run_facts import RunFacts
 from quorate.core.errors import QuorateError, RunError, Stopped
 from quorate.core.files import parse_toml, quote_path, write_atomically, write_json
 from quorate.core.log import Problem
@@ -62,14 +63,14 @@ from quorate.runs.trackers.selection import track_run
 from quorate.tasks.data import Data, digest_stride, hash_tensors
 
 HOSTS_NOTE = "hosts.json"
-PROOF = "proof"
+PROOF: Final = "proof"
 """The key of a proof's settings in `run.json`; their `omitted` names the shared state that the proof leaves out."""
-SAMPLES = "samples_digest"
-TEST_TARGETS = "test_targets_digest"
-ENDED_EARLY = "ended_early"
-SELECTED_ON = "selected_on"
-SPENT_BUDGET = "spent_max_epsilon"
-WITHOUT_REPORT = "without_report"
+SAMPLES: Final = "samples_digest"
+TEST_TARGETS: Final = "test_targets_digest"
+ENDED_EARLY: Final = "ended_early"
+SELECTED_ON: Final = "selected_on"
+SPENT_BUDGET: Final = "spent_max_epsilon"
+WITHOUT_REPORT: Final = "without_report"
 IDENTITY = "identity"
 """The subfolder with the keys of a federation that is created for one run; it may exist before the run."""
 INTERRUPTED = {"status": "stopped", "error": "interrupted"}
@@ -92,6 +93,7 @@ def create(
         recipe_folder: the folder of the files that the recipe names.
         data: the folder of data sets; null if none was given.
         engine: "simulator", "processes", "elastic", "federation" or "flower".
+        simulated: whether the engine is a simulation; without this key, only "simulator" is one.
         workers: the number of workers.
         device: the device that the model last used: "cpu", "cuda:N" or "mps"; for real workers "cpu", "cuda" or "auto".
         threads: the number of PyTorch's threads in each process.
@@ -304,7 +306,7 @@ def unused_folder_path(name: str, now: datetime.datetime | None = None) -> Path:
     return found
 
 
-def read(folder: Path) -> dict[str, Any]:
+def read(folder: Path) -> RunFacts:
     """Return the content of `run.json`.
 
     Raises:
@@ -318,7 +320,7 @@ def read(folder: Path) -> dict[str, Any]:
         raise RunError(f"`{folder / 'run.json'}` can't be read: {error}") from error
     if not isinstance(facts, dict) or not facts.keys() >= _NEEDED:
         raise RunError(f"`{folder / 'run.json'}` does not describe a run")
-    return facts
+    return cast(RunFacts, facts)
 
 
 def has_old_rules(facts: Mapping[str, Any]) -> bool:
@@ -388,7 +390,7 @@ def is_over(folder: Path) -> bool:
 
 def update(folder: Path, changes: Mapping[str, Any]) -> None:
     """Change entries of `run.json`."""
-    write_json(folder / "run.json", read(folder) | dict(changes))
+    write_json(folder / "run.json", {**read(folder), **changes})
 
 
 def describe_stopped_run(folder: Path) -> str:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
+from quorate.core._run_facts import is_simulated
 from quorate.core.files import quote_path
 from quorate.runs.diagnosis.evidence import AT_CHANCE, BASELINES, INITIAL, LABELS, POOR
 from quorate.runs.diagnosis.evidence import Evidence as Evidence
@@ -120,7 +121,7 @@ def _approve_experiments(
         f"Diagnostic experiments would take about {total / once:.0f} times the run's computation ({total:.0e}"
         " multiplications)."
     )
-    is_real = evidence.facts["engine"] != "simulator" and evidence.recipe.plan(evidence.size).federated
+    is_real = not is_simulated(evidence.facts) and evidence.recipe.plan(evidence.size).federated
     has_noise = is_real and (privacy.noise_multiplier > 0 or privacy.example_noise_multiplier > 0)
     caution = "Their results come from the clients' data, and the run's epsilon does not cover them." * has_noise
     if confirm is not None:

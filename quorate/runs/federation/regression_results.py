@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
+from quorate.core._run_facts import is_simulated
 from quorate.core.files import write_atomically
 from quorate.runs import run_folder
 from quorate.runs.federation.site_names import name_local_sites
@@ -47,7 +48,7 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
         validations: the pooled metrics with their 95 % intervals for each design, such as "cross_validation".
     """
     recipe, schema = run.recipe, found.fit.model.problem.design.schema
-    is_local = run.facts["engine"] == "simulator" or bool(run.facts.get("here"))
+    is_local = is_simulated(run.facts) or bool(run.facts.get("here"))
     names = name_local_sites(recipe, run.training.task) if is_local else names
     sites = {site: names.get(site, f"client {site}") for site in found.fit.sites}
     regression = summarize_fit(found.fit, sites, recipe.study.min_cell)

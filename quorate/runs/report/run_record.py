@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from quorate.core._run_facts import is_simulated
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.jsonl import read_records
 from quorate.runs.report.methods import RunIdentity, name_runs
@@ -141,7 +142,7 @@ class RunRecord:
     @property
     def virtual(self) -> bool:
         """Whether the run was simulated, so that its times are those of the virtual clock."""
-        return self.facts.get("engine") == "simulator"
+        return is_simulated(self.facts)
 
 
 def load(folder: Path) -> RunRecord:

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from quorate.core import checkpoint, state_names
+from quorate.core._run_facts import is_simulated
 from quorate.core.errors import RunError
 from quorate.core.trees import Tree, branch, leaves
 from quorate.engines.trace import resize_trace_state
@@ -35,7 +36,7 @@ def resize(where: Path, size: int, one_process: bool | None = None) -> list[str]
     """
     recipe = run_folder.read_run_recipe(where)
     facts = run_folder.read(where)
-    one = facts["engine"] == "simulator" if one_process is None else one_process
+    one = is_simulated(facts) if one_process is None else one_process
     return workloads.workload_for_recipe(recipe, int(facts["workers"])).resize_run(where, recipe, size, one)
 
 

@@ -1,0 +1,75 @@
+"""`quorate check` runs the real first step or round, and fails where the run would."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+import quorate
+from quorate.core.errors import QuorateError
+from quorate.runs.forecast import summary
+from quorate.runs.recipe.recipe import resolve
+from quorate.runs.run import simulate
+
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("without_reports")]
+
+
+class NeedsThreeSamples(torch.nn.Linear):
+    def forward(self, x):
+        if self.training and len(x) < 3:
+            raise ValueError("too few samples")
+        return super().forward(x)
+
+
+def failing_metric(output, y):
+    raise ValueError("no such class")
+
+
+def task(samples: int = 40, flaw: str = ""):
+    x = torch.randn(samples + 8, 4, generator=torch.Generator().manual_seed(0))
+    y = x[:, :1].clone()
+    if flaw == "test loss":
+        x[-1] = 1e30
+    metrics = {"score": failing_metric} if flaw == "metric" else {}
+    train = (x[:samples], y[:samples])
+    test = (x[samples:], y[samples:])
+    return quorate.Task(lambda: NeedsThreeSamples(4, 1), torch.nn.functional.mse_loss, train, test, metrics=metrics)
+
+
+def make_recipe(folder, program, settings, **tables):
+    whole = {"workers": 4, "task": {"name": f"{__name__}:task", **settings}, "program": program}
+    return resolve(whole | {"optimizer": {"name": "sgd", "lr": 0.1}, **tables}, "recipe", folder)
+
+
+STEPS = {"name": "synchronous_sgd", "steps": 5, "batch": 5}
+ROUNDS = {"name": "federated", "rounds": 3, "batch": 10}
+
+
+@pytest.mark.parametrize(
+    ("program", "settings", "cause"),
+    [(ROUNDS, {"samples": 48}, "too few samples"), (STEPS, {"flaw": "test loss"}, "test data is not finite")],
+    ids=["short last batch", "final evaluation"],
+)
+def test_check_raises_the_error_of_the_run(program, settings, cause, tmp_path):
+    recipe = make_recipe(tmp_path, program, settings)
+    with pytest.raises(QuorateError, match=cause):
+        simulate(recipe, 4, tmp_path / "run")
+    with pytest.raises(QuorateError, match=cause):
+        summary(recipe)
+
+
+@pytest.mark.parametrize(
+    ("program", "settings", "warning"),
+    [(ROUNDS, {"samples": 41}, "will fail in its last batch, of size 1"), (STEPS, {"flaw": "metric"}, "no such class")],
+    ids=["one client", "one metric"],
+)
+def test_check_warns_of_a_failure_that_the_run_survives(program, settings, warning, tmp_path):
+    lines = summary(make_recipe(tmp_path, program, settings))
+    assert [label for label, text in lines if warning in text] == ["warning"]
+
+
+def test_check_writes_no_file_and_spends_no_privacy_budget(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    privacy = {"clip_norm": 0.1, "noise_multiplier": 1.0, "noise": "local", "ledger": "ledger.jsonl"}
+    summary(make_recipe(tmp_path, ROUNDS, {}, privacy=privacy))
+    assert list(tmp_path.iterdir()) == []
