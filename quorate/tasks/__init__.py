@@ -27,6 +27,7 @@ from torch import Tensor, nn
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.normalizer import IGNORED
 from quorate.core.settings import BufferSettings, EarlyStoppingSettings, TrainingSettings
+from quorate.tasks._properties import TaskProperties as TaskProperties
 from quorate.tasks.data import Data as Data
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core.errors import RecipeError
-from quorate.tasks import Data, Task, accuracy
+from quorate.tasks import Data, Task, TaskProperties, accuracy
 from quorate.tasks.readers import find
 from quorate.tasks.readers.census import CATEGORIES, UNKNOWN, Census, read_census
 
@@ -29,6 +29,7 @@ SENSITIVE = ("marital-status", "race", "sex")
 """Attributes that an audit tries to guess."""
 
 
+@TaskProperties(sample="one row of the table")
 def adult(
     *,
     data: Path | None = None,

@@ -17,7 +17,7 @@ from torch.nn import functional
 
 from quorate.core._auc import compute_exact_auc
 from quorate.core.errors import DataError, RecipeError
-from quorate.tasks import Data, Task
+from quorate.tasks import Data, Task, TaskProperties
 from quorate.tasks.readers import LIMIT, find
 from quorate.tasks.readers.click_logs import read_criteo, read_one_hot
 from quorate.tasks.readers.hashing import require_bits
@@ -55,6 +55,7 @@ class FactorizationMachine(nn.Module):
         return output + (v.sum(dim=-2).square() - v.square().sum(dim=-2)).sum(dim=-1) / 2
 
 
+@TaskProperties(sample="one row of the log, not a user")
 def clicks(
     *,
     data: Path | None = None,

@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.core.registry import ADDED
-from quorate.tasks import Data, Task
+from quorate.tasks import Data, Task, TaskProperties
 from quorate.tasks.columns import measures
 from quorate.tasks.columns.encoding import Feature, build_classes, encode_labels
 from quorate.tasks.data.absent import AbsentData
@@ -38,6 +38,7 @@ _SIZE = 64  # pixels, by default
 Colours = Literal["colour", "grey"]
 
 
+@TaskProperties(sample="one image", reads_images=True, untrained_model="cnn")
 def images(
     *,
     recipe_folder: Path,

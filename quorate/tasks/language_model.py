@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
 import torch
@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.core.registry import ADDED
-from quorate.tasks import Data, Task
+from quorate.tasks import Data, Task, TaskProperties
 from quorate.tasks.data import CompactData
 from quorate.tasks.data.absent import AbsentData, require_wanted
 from quorate.tasks.data.held_out import split_indices
@@ -49,6 +49,27 @@ _FEW = 10  # documents, of which each is for training and for the test
 _COMPACT = 1 << 22  # tokens, from which sequences are held in narrow types
 
 
+def _describe_sample(settings: Mapping[str, Any], tokens: int) -> str:
+    """Describe what one sample is."""
+    if settings.get("unit") == "document":
+        return "one text"
+    return f"one sequence of {tokens} tokens, not a text"
+
+
+def _count_parameters(settings: Mapping[str, Any]) -> int:
+    """Estimate the number of parameters of a new transformer; 0 for a pretrained one, whose size no setting gives."""
+    if settings.get("model", "gpt") != "gpt":
+        return 0
+    return int(12 * settings["layers"] * settings["width"] ** 2)  # attention, and a hidden layer of 4 x width
+
+
+@TaskProperties(
+    sample=_describe_sample,
+    has_sequences=True,
+    generates_text=True,
+    untrained_model="gpt",
+    count_parameters=_count_parameters,
+)
 def language_model(
     *,
     file: str | Sequence[str],

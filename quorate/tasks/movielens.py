@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
-from quorate.tasks import Data, Task
+from quorate.tasks import Data, Task, TaskProperties
 from quorate.tasks.readers import LIMIT, find
 from quorate.tasks.readers.linear_rows import require_l2
 from quorate.tasks.readers.ratings import read_ratings
@@ -47,6 +47,7 @@ class MatrixFactorization(nn.Module):
         return self.mean + biases.squeeze(-1) + fit
 
 
+@TaskProperties(sample="one rating, not a user")
 def movielens(
     *,
     data: Path | None = None,

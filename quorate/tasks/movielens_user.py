@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from quorate.tasks import Data, Task
+from quorate.tasks import Data, Task, TaskProperties
 from quorate.tasks.movielens import INITIAL_STD, root_mean_squared_error, split_ratings
 
 
@@ -39,6 +39,7 @@ class SingleUserFactorization(nn.Module):
         return self.mean + self.user_bias + bias + fit
 
 
+@TaskProperties(sample="one rating, not a user")
 def movielens_user(
     *,
     data: Path | None = None,

@@ -26,7 +26,7 @@ from quorate.core import registry
 from quorate.core.errors import RecipeError, nearest
 from quorate.core.global_generators import after_import
 from quorate.core.normalizer import unwrap_loss
-from quorate.tasks import Task, accuracy, accuracy_of_probabilities, own_loss
+from quorate.tasks import Task, TaskProperties, accuracy, accuracy_of_probabilities, own_loss
 from quorate.tasks.readers import require_folder
 
 _OWN_LOSS = "output.loss"
@@ -43,6 +43,7 @@ _OF_NUMBERS = ("huber_loss", "l1_loss", "mse_loss", "poisson_nll_loss", "smooth_
 """The regression losses, for which accuracy is meaningless."""
 
 
+@TaskProperties(imports_script=True)
 def script(
     *,
     file: str,

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
-from quorate.tasks import Data, Task, accuracy
+from quorate.tasks import Data, Task, TaskProperties, accuracy
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers import LIMIT, find
 from quorate.tasks.readers.plays import read_turns
@@ -41,6 +41,7 @@ class NextCharacter(nn.Module):
         return scores.transpose(-1, -2)
 
 
+@TaskProperties(sample="one window of a speaker's text, not a speaker", has_sequences=True)
 def shakespeare(
     *,
     data: Path | None = None,

@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
+from quorate.tasks import TaskProperties
 from quorate.tasks.clicks import TEST_SHARE, Model, area_under_curve, log_loss, require_factors
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.embeddings import SparseTask
@@ -31,6 +32,7 @@ from quorate.tasks.sparse_clicks import initial_rows
 _FIRST_ROWS = 10_000  # whose share of clicks gives the initial bias
 
 
+@TaskProperties(streams_clicks=True)
 def streamed_clicks(
     *,
     file: str | Sequence[str],

@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from quorate.core.errors import MissingFile, RecipeError
 from quorate.core.registry import ADDED
-from quorate.tasks import Task
+from quorate.tasks import Task, TaskProperties
 from quorate.tasks.columns import ByName, measures, normalize_name
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
@@ -47,6 +47,7 @@ WEIGHT_DECAY = 5.0
 _YEAR_200 = -646_479  # days since 1970
 
 
+@TaskProperties(sample="one row of the table", reads_table=True)
 def table(
     *,
     file: str | Sequence[str],

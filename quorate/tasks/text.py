@@ -22,7 +22,7 @@ from torch.nn import functional
 
 from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.core.registry import ADDED
-from quorate.tasks import Data, Task
+from quorate.tasks import Data, Task, TaskProperties
 from quorate.tasks.columns import ByName, measures
 from quorate.tasks.columns.encoding import Feature, build_classes, encode_labels, list_assumptions
 from quorate.tasks.columns.kinds import Column
@@ -42,6 +42,7 @@ _WORD = re.compile(rf"[\w{_MARKS}]+|[^\w\s]")
 _LONGEST = 1 << 24  # bytes of a file
 
 
+@TaskProperties(sample="one text", untrained_model="words")
 def text(
     *,
     recipe_folder: Path,

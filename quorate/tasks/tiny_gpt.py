@@ -8,16 +8,17 @@ embedding to improve language models", EACL 2017, for the tied head.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core.errors import RecipeError
-from quorate.tasks import Data, Task, accuracy
+from quorate.tasks import Data, Task, TaskProperties, accuracy
 from quorate.tasks.shakespeare import load_sequences
 from quorate.tasks.tensor_parallel import Share, keep_inputs, keep_outputs
 from quorate.tasks.tensor_parallel.attention import attention_of_heads
@@ -167,6 +168,12 @@ def _initialise(layer: Attention | FeedForward, deviation: float, scale: float) 
             nn.init.zeros_(each.bias)
 
 
+def _count_parameters(settings: Mapping[str, Any]) -> int:
+    """Estimate the number of parameters of the transformer."""
+    return int(12 * settings["layers"] * settings["width"] ** 2)  # attention, and a hidden layer of 4 x width
+
+
+@TaskProperties(sample="one window of the text, not a speaker", has_sequences=True, count_parameters=_count_parameters)
 def tiny_gpt(
     *,
     data: Path | None = None,

@@ -28,6 +28,7 @@ from quorate.exchange.sparse_collectives import SparseCollective
 from quorate.exchange.sparse_collectives.gather import gather
 from quorate.programs import Plan
 from quorate.tasks import Task
+from quorate.tasks._properties import find_properties
 from quorate.tasks.data import SKIP
 from quorate.tasks.data_gate import get_gate, list_pretrained_models
 from quorate.training.lr_schedules import Product
@@ -62,12 +63,13 @@ def load_task(
     """
     make = task_function(task, folder, data)
     is_stored = base is not None
-    if base is not None and base.is_old and task["name"] == "images":
+    reads_images = find_properties(task["name"], folder).reads_images
+    if base is not None and base.is_old and reads_images:
         make = partial(make, preprocessing="0.3")
-    for name in list_pretrained_models(task):
+    for name in list_pretrained_models(task, folder):
         from quorate.tasks.models.base_model import find_base_model
 
-        place, base = find_base_model(name, folder, base, takes_images=task["name"] == "images")
+        place, base = find_base_model(name, folder, base, takes_images=reads_images)
         make = partial(make, model=place)
     try:
         with after_import(make.func):
@@ -82,7 +84,7 @@ def load_task(
     if getattr(made, "workload", None) is None:
         raise RecipeError(f"task `{task['name']}` must return a quorate.tasks.Task, got {made!r}")
     require_kind(type(made), task, program, folder)
-    if is_stored and task["name"] == "images" and "pixel_range" in made.settled:
+    if is_stored and reads_images and "pixel_range" in made.settled:
         raise DataError(
             "these images have more than 8 bits, unlike those with which the run began",
             "add their values of black and white to [task] of the run's recipe.toml, such as pixel_range = [0, 4095]",

@@ -61,7 +61,8 @@ from quorate.runs.recipe.schema import (
     refuse_misplaced,
     without_none,
 )
-from quorate.tasks import Task
+from quorate.tasks import Task, TaskProperties
+from quorate.tasks._properties import find_properties
 from quorate.tasks.data.split_options import SplitOptions, use_split_options
 from quorate.tasks.partitions import Partition, with_seed
 from quorate.training.prepared import PreparedTask
@@ -181,7 +182,7 @@ class Recipe:
         """
         plan = self.plan(size)
         if not (plan.divided and divided):
-            sizes.require_transformer(self.tables["task"])
+            sizes.require_transformer(self.tables["task"], self.folder)
         return self.prepare(self._load(data), size, device, divided=divided)
 
     def prepare(self, task: Any, size: int, device: str = "cpu", *, divided: bool = False) -> PreparedTask:
@@ -220,9 +221,14 @@ class Recipe:
         dense: Task = task
         return dense
 
+    @cached_property
+    def task_properties(self) -> TaskProperties:
+        """The properties that the task declares."""
+        return find_properties(self.tables["task"]["name"], self.folder)
+
     def at_one_site(self) -> Recipe:
         """Return the recipe that loads all of a table's files as one site's data, where equal ids mean one person."""
-        if self.tables["task"]["name"] != "table":
+        if not self.task_properties.reads_table:
             return self
         return replace(self, tables={**self.tables, "partition": {"name": "iid"}})
 
@@ -554,11 +560,11 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     if workers < 1:
         raise RecipeError(f"a run needs at least one worker, got workers = {workers}", "workers = 8")
     sizes.require_workers(workers)
-    sizes.require_sizes(whole)
+    sizes.require_sizes(whole, folder)
     if "program" not in whole:
         raise RecipeError(f"recipe `{name}` has no [program]", suggestion("", registry.names("program")))
     is_regression = isinstance(whole["program"], Mapping) and _declares_regression(whole["program"], folder)
-    whole = regression_recipe.add_defaults(whole) if is_regression else whole
+    whole = regression_recipe.add_defaults(whole, folder) if is_regression else whole
     tables: dict[str, Any] = {}
     for kind in PARTS:
         table = whole.get(kind, DEFAULTS.get(kind))

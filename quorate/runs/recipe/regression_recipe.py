@@ -13,6 +13,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.runs.recipe.schema import DEFAULTS, fill_defaults
 from quorate.tasks import Data
+from quorate.tasks._properties import find_properties
 from quorate.tasks.partitions import Partition
 
 _TASK_DEFAULTS = {"test": 0.0, "model": "linear", "l2": 0.0}
@@ -38,14 +39,17 @@ _KEYS_WITHOUT_EFFECT = {
 }
 
 
-def add_defaults(whole: Mapping[str, Any]) -> dict[str, Any]:
+def add_defaults(whole: Mapping[str, Any], folder: Path | None = None) -> dict[str, Any]:
     """Return a recipe's tables with the defaults of a regression: all rows are fitted, and each owner is a site.
+
+    Args:
+        folder: The folder in which a user's task is looked up; None: it is not imported.
 
     Raises:
         RecipeError: If the task is no table.
     """
     task = whole.get("task")
-    if not isinstance(task, Mapping) or task.get("name") != "table":
+    if not isinstance(task, Mapping) or not find_properties(task.get("name"), folder).reads_table:
         raise RecipeError(
             "program `regression` needs the columns of the task `table`",
             '[task]\nname = "table"\nfile = "patients.csv"\ntarget = "outcome"',
@@ -65,7 +69,7 @@ def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, Base
     Raises:
         RecipeError: With the table or key.
     """
-    usual = fill_defaults("task", {"name": "table"}, folder) | _TASK_DEFAULTS | {"preprocessing": "auto"}
+    usual = fill_defaults("task", {"name": tables["task"]["name"]}, folder) | _TASK_DEFAULTS | {"preprocessing": "auto"}
     for key, hint in _TASK_WITHOUT_EFFECT.items():
         if tables["task"].get(key, usual.get(key)) != usual.get(key):
             raise RecipeError(f"program `regression` has no use for `{key}` in [task]", hint)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from math import isfinite
+from pathlib import Path
 from typing import Any
 
 from quorate.core import limits
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
+from quorate.tasks import TaskProperties
+from quorate.tasks._properties import find_properties
 from quorate.training.model_size import require_room
 
 _OF_SETTINGS = {
@@ -32,7 +35,7 @@ _OF_SETTINGS = {
     "federated.epochs": limits.REPETITIONS,
     "volunteers.max_staleness": limits.REPETITIONS,
 }
-"""Limits by the name of a table or a component, and the key; they don't apply to users' own components."""
+"""Limits by the name of a table or a component, and the key; see `_has_limits`."""
 _FINITE = ("lr", "weight_decay", "momentum", "measured_factor", "sigma")
 """Keys for which infinity has no meaning."""
 
@@ -47,15 +50,18 @@ def require_workers(workers: int) -> None:
         raise RecipeError(f"a run may have at most {limits.WORKERS:,} workers, got {workers:,}", "workers = 8")
 
 
-def require_sizes(whole: Mapping[str, Any]) -> None:
+def require_sizes(whole: Mapping[str, Any], folder: Path | None = None) -> None:
     """Refuse numbers in the tables of a recipe that are beyond their limits.
+
+    Args:
+        folder: the folder in which a user's task is looked up; None: it is not imported.
 
     Raises:
         RecipeError: naming the setting and its limit.
     """
     for kind, held in whole.items():
         for table in held if isinstance(held, list) else [held]:
-            if not isinstance(table, Mapping) or ":" in str(table.get("name")):
+            if not isinstance(table, Mapping) or not _has_limits(kind, str(table.get("name")), folder):
                 continue
             for key, value in table.items():
                 own = _OF_SETTINGS.get(f"{kind}.{key}") or _OF_SETTINGS.get(f"{table.get('name')}.{key}")
@@ -67,6 +73,13 @@ def require_sizes(whole: Mapping[str, Any]) -> None:
                 if key in _FINITE or kind == "attack":  # elsewhere, a huge number may stand for "no limit"
                     for each in numbers:
                         _require_float32(kind, key, each)
+
+
+def _has_limits(kind: str, name: str, folder: Path | None) -> bool:
+    """Return whether a component is built in, or a task that declares properties; others' keys may mean anything."""
+    if ":" not in name:
+        return True
+    return kind == "task" and find_properties(name, folder) != TaskProperties()
 
 
 def require_cluster(cluster: Cluster) -> None:
@@ -95,14 +108,18 @@ def _require_float32(kind: str, key: str, number: float) -> None:
         )
 
 
-def require_transformer(task: Mapping[str, Any]) -> None:
-    """Reject a built-in task whose transformer is too large for this machine's memory, though each layer would fit.
+def require_transformer(task: Mapping[str, Any], folder: Path | None = None) -> None:
+    """Reject a task whose declared size is too large for this machine's memory, though each layer would fit.
+
+    Args:
+        folder: the folder in which a user's task is looked up; None: it is not imported.
 
     Raises:
         RecipeError: with the memory that it needs.
     """
-    if task["name"] in ("tiny_gpt", "language_model") and task.get("model", "gpt") == "gpt":
-        parameters = 12 * task["layers"] * task["width"] ** 2  # attention, and a hidden layer of 4 x width
+    count_parameters = find_properties(task["name"], folder).count_parameters
+    if count_parameters is not None:
+        parameters = count_parameters(task)
         require_room(parameters, 4 * parameters)
 
 

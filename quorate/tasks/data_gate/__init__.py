@@ -12,21 +12,26 @@ While `guard.guard_data` is open:
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
+from quorate.tasks._properties import find_properties
 from quorate.tasks.data_gate.gate import DataGate as DataGate
 from quorate.tasks.data_gate.gate import get_gate as get_gate
 from quorate.tasks.data_gate.rules import DataRefused as DataRefused
 from quorate.tasks.data_gate.rules import DataRules as DataRules
 
-_UNTRAINED_MODELS = {"text": "words", "images": "cnn", "language_model": "gpt"}
-"""The tasks that can load a pretrained model, each with the value of `model` for which it loads none."""
 
+def list_pretrained_models(task_table: Mapping[str, Any], folder: Path | None = None) -> list[str]:
+    """Return the pretrained models that a recipe's [task] would load, without loading them.
 
-def list_pretrained_models(task_table: Mapping[str, Any]) -> list[str]:
-    """Return the pretrained models that a recipe's [task] would load, without loading or importing anything."""
-    task, model = str(task_table.get("name")), task_table.get("model")
-    if task not in _UNTRAINED_MODELS or not isinstance(model, str) or model == _UNTRAINED_MODELS[task]:
+    Args:
+        folder: The folder of a recipe whose code may run; None: a user's task is not imported, and lists none.
+    """
+    properties = find_properties(task_table.get("name"), folder)
+    model = task_table.get("model")
+    if properties.untrained_model in (None, model) or not isinstance(model, str):
         return []
-    is_own_code = ":" in model and task != "language_model"
-    return [] if is_own_code else [model]
+    if ":" in model and not properties.generates_text:  # the user's own function
+        return []
+    return [model]
