@@ -141,7 +141,7 @@ def _digest_setup(setup: _Setup, task: Any = None) -> tuple[str, str]:
                 warnings.simplefilter("ignore")  # the run shows those that matter
                 samples = _digest_samples(task)
                 with record_files("") as files:
-                    model = _probe_model(task, table) if isinstance(task, Task) else None
+                    model = _probe_model(task, table, setup.folder) if isinstance(task, Task) else None
                 components = [_find_component(name, setup.folder) for name in setup.components]
                 whole = [task, samples, model, components, _describe_numerics()]
                 digest = digest_object(whole, setup.folders, stale)
@@ -204,7 +204,7 @@ def _digest_samples(task: Any) -> str:
     return digest.hexdigest()
 
 
-def _probe_model(task: Task, table: Mapping[str, Any]) -> list[Any]:
+def _probe_model(task: Task, table: Mapping[str, Any], folder: Path) -> list[Any]:
     """Return values that fingerprint a task's model: weight digests, the initial model, and its outputs on two samples.
 
     The outputs show what can't be seen in the objects, such as a file that a compiled library reads.
@@ -213,7 +213,7 @@ def _probe_model(task: Task, table: Mapping[str, Any]) -> list[Any]:
     found: list[Any] = [digest_path(str(each)) for each in files]
     with global_generators.seed_for_import(__name__):
         try:
-            sizes.require_transformer(table)
+            sizes.require_transformer(table, folder)
             found.append(model := task.model())
             if sum(each.numel() for each in model.parameters() if not is_lazy(each)) <= _MOST_PROBED:
                 x, y = task.train.take_for_evaluation(torch.arange(min(2, len(task.train))))[0]

@@ -91,10 +91,11 @@ def predict(
     """
     from quorate.runs import final_model, run_folder
     from quorate.serving import prediction_files
+    from quorate.tasks._properties import find_run_properties
 
     if private and device not in (None, "cpu"):
         raise RunError("a private prediction computes on the CPU only", "leave out --device")
-    if run_folder.read(run)["task"] == "streamed_clicks":
+    if find_run_properties(run_folder.read(run)).streams_clicks:
         if private or device not in (None, "cpu", "auto") or (client, cluster, protocol) != (None, None, None):
             raise RunError(
                 "a `streamed_clicks` run supports only plain prediction with its single model, on the CPU",

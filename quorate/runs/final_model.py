@@ -33,6 +33,7 @@ from quorate.runs import run_folder, workloads
 from quorate.runs.recipe.builders import VALIDATION
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task, class_dimension, logits
+from quorate.tasks._properties import find_run_properties
 from quorate.tasks.data.absent import without_data
 from quorate.training.gradient import Objective
 from quorate.training.metrics.evaluation import MOST_SAMPLES, outputs_on, samples_at_once
@@ -82,12 +83,13 @@ def load_for_inputs(run: Path, data: Path | None = None, client: int | None = No
     """
     facts = run_folder.read(run)
     data = _data_folder(facts, data)
-    if facts["task"] == "language_model":
+    properties = find_run_properties(facts)
+    if properties.generates_text:
         with suppress(DataError):
             return _load(run, facts, data, client)
         final = _load(run, facts, None, client)  # its texts have changed, or only an earlier version accepts them
         return final._replace(task=replace(final.task, test=Data(final.task.train.x, final.task.train.y)))
-    recipe = run_folder.read_run_recipe(run) if facts["task"] == "table" else None
+    recipe = run_folder.read_run_recipe(run) if properties.reads_table else None
     if recipe is None or not recipe.tables["task"].get("features"):
         return _with_shapes(_load(run, facts, data, client))
     tables = {kind: table for kind, table in recipe.tables.items() if kind != "attack"}

@@ -229,7 +229,7 @@ def with_original_loading(recipe: Recipe, folder: Path, facts: Mapping[str, Any]
     recipe = replace(recipe, is_proven=True) if PROOF in facts else recipe
     if "encryption_library" in facts:
         recipe = replace(recipe, encryption_library=facts["encryption_library"])
-    if "base_model" not in facts and facts.get("task") not in ("language_model", "text", "images"):
+    if "base_model" not in facts and recipe.task_properties.untrained_model is None:
         return recipe
     from quorate.tasks.models.identity import BaseIdentity
 

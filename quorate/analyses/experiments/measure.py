@@ -75,7 +75,7 @@ def require_direction(wanted: Wanted, recipes: Iterable[Recipe], data: Path | No
     tasks = [
         getattr(load_task(each.tables["task"], each.tables["program"], each.folder, data), "metrics", {})
         for each in distinct.values()
-        if name or ":" in each.tables["task"]["name"] or each.tables["task"]["name"] == "script"
+        if name or ":" in each.tables["task"]["name"] or each.task_properties.imports_script
     ]  # the metrics of built-in tasks have well-known names
     if not tasks or len(tasks) < len(distinct):
         return

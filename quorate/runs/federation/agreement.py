@@ -113,14 +113,14 @@ def _tables_to_compare(recipe: Recipe) -> dict[str, Any]:
     """Return the recipe's tables without the entries that may differ between server and clients."""
     tables = {key: table for key, table in recipe.tables.items() if key not in _IGNORED}
     task = {key: value for key, value in tables["task"].items() if key not in _OWN}
-    if task["name"] == "images":
+    if recipe.task_properties.reads_images:
         # Version 0.3 lacks this setting, and must be refused only where it would prepare images in another way.
         is_old = task.pop("preprocessing", None) == "0.3" or (
             recipe.base_model is not None and recipe.base_model.is_old
         )
-        if not is_old and list_pretrained_models(task):
+        if not is_old and list_pretrained_models(task, recipe.folder):
             task["preprocessing"] = "auto"
-    if task["name"] == "table":
+    if recipe.task_properties.reads_table:
         # Earlier versions limit the inputs of a linear model, and must be refused only for that.
         is_old = task.pop("preprocessing", None) == "0.3" or recipe.old_reading or recipe.old_splits
         if not is_old and task.get("model") == "linear":

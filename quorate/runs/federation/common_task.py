@@ -60,12 +60,7 @@ _WAITING = ("cohort", "quorum", "deadline", "gathering", "patience")
 
 def is_settled(recipe: Recipe) -> bool:
     """Return whether the recipe's task has no settings left that must be derived from the data of all sites."""
-    task = recipe.tables["task"]
-    if ":" in task["name"]:
-        return True
-    from quorate.tasks.columns.counting import shares
-
-    return not shares(task, recipe.folder)
+    return not recipe.task_properties.reads_table or bool(recipe.tables["task"].get("features"))
 
 
 def require_settled(recipe: Recipe) -> None:

@@ -55,7 +55,7 @@ def count_privacy_charges(recipe: Recipe, clients: Sequence[str], times: int = R
     from quorate.tasks.columns.counting import shares
 
     task = recipe.tables["task"]
-    if not recipe.privacy.example_noise_multiplier or ":" in task["name"] or not shares(task, recipe.folder):
+    if not recipe.privacy.example_noise_multiplier or not shares(task, recipe.folder):
         return []
     return [Charge(Release(recipe.privacy.count_noise_multiplier), tuple(clients), times, unit="example")]
 

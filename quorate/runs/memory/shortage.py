@@ -178,9 +178,9 @@ def _list_savings(
         yield activations * (1 - now / count), f"accumulate = {count} in [training]"
     if not recipe.gradients.checkpoint_activations:
         yield activations * 0.6, "checkpoint_activations = true in [training]"
-    if task["name"] == "language_model":
+    if recipe.task_properties.generates_text:
         yield (activations + parts.get(estimates.EVALUATION, 0.0)) / 2, "a smaller `length` in [task]"
-        if task["model"] == "gpt":
+        if task.get("model") == recipe.task_properties.untrained_model:
             yield of_trained / 2, "smaller `layers` and `width` in [task]"
         elif not task.get("lora"):
             yield of_trained - parts.get(estimates.TRAINED, 0.0), "[task.lora], which trains adapters only"

@@ -195,7 +195,7 @@ class RecipeProcedure:
 
         The variant is chosen if it alone matches the job's data.
         """
-        if self._recipe.tables["task"]["name"] != "table" or data_root(self.data).hex() == job.data:
+        if not self._recipe.task_properties.reads_table or data_root(self.data).hex() == job.data:
             return self
         old = RecipeProcedure(replace(self._recipe, old_splits=True), self._size, self._data)
         old.rules = "those of earlier versions for splitting tables"

@@ -86,7 +86,7 @@ def collective_name(recipe: Recipe) -> str:
 def _script_warnings(recipe: Recipe) -> list[str]:
     """Return a warning if the task is a script that starts training when it is imported."""
     task = recipe.tables["task"]
-    if task["name"] != "script" or not str(task.get("file")).endswith(".py"):
+    if not recipe.task_properties.imports_script or not str(task.get("file")).endswith(".py"):
         return []
     path = next((place for each in (recipe.folder, Path()) if (place := each / task["file"]).is_file()), None)
     line = None if path is None else training_on_import(path)

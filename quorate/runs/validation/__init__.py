@@ -35,7 +35,7 @@ def has_study(recipe: Recipe) -> bool:
 def add_task_warnings(study: Study, recipe: Recipe) -> Study:
     """Return a study whose last validation warns of settings of [task] that change the meaning of its measures."""
     task = recipe.tables["task"]
-    if not study.validations or task["name"] != "table":
+    if not study.validations or not recipe.task_properties.reads_table:
         return study
     from quorate.tasks.tabular.outcome import warn_of_class_weights
 

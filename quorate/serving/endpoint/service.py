@@ -18,6 +18,7 @@ from quorate.serving.tiers.answer import Answer, format_places
 from quorate.serving.tiers.batching import Batcher, BatchSettings, Busy
 from quorate.serving.tiers.latencies import Latencies
 from quorate.tasks import Data
+from quorate.tasks._properties import find_run_properties
 
 _SECONDS = 60.0  # for an answer, at most
 
@@ -76,7 +77,8 @@ class Service:
         self._compute, self.latencies = compute, Latencies()
         self.floating = isinstance(x, Tensor) and x.is_floating_point()
         """Whether the model takes inputs of floating point."""
-        self._is_table = (final.run / "run.json").exists() and run_folder.read(final.run)["task"] == "table"
+        is_stored = (final.run / "run.json").exists()
+        self._is_table = is_stored and find_run_properties(run_folder.read(final.run)).reads_table
         self._batcher = Batcher(self._compute_batch, settings)
 
     def waiting(self) -> int:

@@ -11,6 +11,7 @@ from safetensors import SafetensorError, safe_open
 from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.core.files import quote_path
 from quorate.runs import final_model, run_folder
+from quorate.tasks._properties import find_run_properties
 from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.rows import Held
 
@@ -20,7 +21,7 @@ PARAMETERS = "parameters.safetensors"
 
 def is_language_model(run: Path) -> bool:
     """Return whether a run has trained a language model, which `load` returns."""
-    return bool(run_folder.read(run)["task"] == TASK)
+    return find_run_properties(run_folder.read(run)).generates_text
 
 
 def load(run: Path, client: int | None = None) -> LanguageModel:

@@ -15,10 +15,10 @@ from quorate.sites.officer.processing import AUDIT, Processing
 from quorate.sites.officer.site_sections import Subject, describe_message_kind, render_message_summary, who_refused
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.exit_gate import DERIVABLE, ENCRYPTED_ROWS, OWN_NOISE, SERVER_NOISE
+from quorate.tasks._properties import find_properties
 
 _PARTIES = {"server": "The server", "network": "Whoever watches the network", "other clients": "The other sites"}
 _LISTED = 100  # messages that are printed; the file beside the page holds all
-_OF_SEQUENCES = ("language_model", "tiny_gpt", "shakespeare")  # tasks whose samples are no rows
 _GUESSING = 0.5  # share of right answers about membership
 
 
@@ -87,11 +87,12 @@ def _summary(found: Processing) -> str:
 def _data_section(found: Processing) -> str:
     """Render the section on the rows, people, columns and files that the training run used."""
     training = found.training
+    has_sequences = training.has_sequences or find_properties(training.task, None).has_sequences
     people = "not counted: the rules name no column that tells people apart (person)"
     rows = [
         ("Kind of task", training.task),
         (
-            "Sequences of text that were trained on" if training.task in _OF_SEQUENCES else "Rows that were trained on",
+            "Sequences of text that were trained on" if has_sequences else "Rows that were trained on",
             units.count(training.rows),
         ),
         ("People", people if training.people is None else units.count(training.people)),
@@ -116,7 +117,7 @@ def _data_section(found: Processing) -> str:
 def _sent_messages_section(found: Processing, reference: str) -> str:
     """Render the section "What left this site"."""
     told = "when this site is connected, with which version; how many rows it has; why it refuses a training or fails"
-    if found.training.task == "table":
+    if found.training.reads_table or find_properties(found.training.task, None).reads_table:
         told += "; which columns it has, and which of them differ from those of others"
         if not _has_features(found):
             told += "; of columns with few different values, those that at least five people have"

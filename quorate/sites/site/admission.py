@@ -115,7 +115,10 @@ def _check_recipe(place: Place, rules: Rules, training: Training, whole: Mapping
     training.epsilon, training.readers = violations.epsilon_limit(recipe), readers(recipe, recipe.workers)
     if rules.limits_epsilon:  # then the exit gate withholds measures
         training.readers = {who: what.replace(MEASURES, "") for who, what in training.readers.items()}
-    named = violations.list_task_files(task), violations.list_task_columns(task), list_pretrained_models(task)
+    training.reads_table = recipe.task_properties.reads_table
+    training.has_sequences = recipe.task_properties.has_sequences
+    models = list_pretrained_models(task, recipe.folder)
+    named = violations.list_task_files(task), violations.list_task_columns(task), models
     training.named = {key: tuple(each) for key, each in zip(("files", "columns", "models"), named, strict=True) if each}
     entries = place.open_account().read().values() if rules.epsilon_year is not None else ()
     old = compute_spent((each for each in entries if not each.is_recent), rules.delta).total

@@ -25,6 +25,8 @@ class Training(BaseModel):
         approved_by: who has approved it, even if the rules have refused it afterwards.
         offered, decided, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
         task: the kind of task.
+        reads_table, has_sequences: what the task declares, so that reports need not import it; see
+            `quorate.tasks.TaskProperties`. Versions before 0.5 did not record them.
         named: the files, columns and pretrained models that the recipe names, under the keys "files", "columns" and
             "models".
         columns: the columns of tables that the task has received.
@@ -57,6 +59,8 @@ class Training(BaseModel):
     started: str = ""
     ended: str = ""
     task: str = ""
+    reads_table: bool = False
+    has_sequences: bool = False
     named: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     columns: tuple[str, ...] = ()
     withheld: tuple[str, ...] = ()

@@ -81,17 +81,18 @@ def find_recipe_violations(recipe: Recipe, rules: Rules, spent: Spent) -> Iterat
     if not recipe.plan(recipe.workers).federated:
         yield f"only programs with rounds are possible here, and `{recipe.tables['program']['name']}` has none"
         return
-    for name in list_pretrained_models(task):
+    for name in list_pretrained_models(task, recipe.folder):
         if not (Path(name).exists() or DataRules(Path(), models=rules.models).allows_model(name)):  # a folder: later
             yield f"`models` does not allow `{name}`"
     for name in list_task_files(task):
         if not rules.allows_file(name):
             yield f"`files` does not allow `{name}`"
+    reads_table = recipe.task_properties.reads_table
     group = str(task.get("group", ""))  # the site's column of people groups rows even if it is withheld
     for name in [*list_task_columns(task), *([group] if group and not _is_in(group, [rules.person]) else [])]:
         if _is_in(name, rules.never):
             yield f"`never` does not allow the column `{name}`"
-        elif task["name"] == "table" and rules.columns and not _is_in(name, rules.columns):  # others may read none
+        elif reads_table and rules.columns and not _is_in(name, rules.columns):  # other tasks may read none
             yield f"`columns` does not allow the column `{name}`"
     purpose = recipe.federation.purpose
     if rules.purposes and purpose not in rules.purposes:

@@ -17,8 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core import registry
-from quorate.core.errors import MissingFile
+from quorate.core.errors import MissingFile, RecipeError
 from quorate.tasks import Data, Task
+from quorate.tasks._properties import find_properties
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.shared import SharedColumn, count_rows, features
@@ -88,8 +89,7 @@ def derive_task_settings(agreed: Sequence[SharedColumn], total: np.ndarray, devi
 
 def shares(task: Mapping[str, Any], folder: Path) -> bool:
     """Return whether a [task] still needs counts from all sites to determine its `features`."""
-    module = sys.modules[registry.find("task", task["name"], folder).__module__]
-    return hasattr(module, SHARES) and not task.get("features")
+    return find_properties(task["name"], folder).reads_table and not task.get("features")
 
 
 def own_columns(task: Mapping[str, Any], folder: Path, data: Path | None) -> tuple[ByName[Column], str]:
@@ -99,4 +99,10 @@ def own_columns(task: Mapping[str, Any], folder: Path, data: Path | None) -> tup
         QuorateError: if they can't be read.
     """
     made = registry.build("task", task, {"data": data, "recipe_folder": folder}, folder)
-    return getattr(sys.modules[made.func.__module__], SHARES)(**made.keywords)  # type: ignore[no-any-return]
+    read_columns = getattr(sys.modules[made.func.__module__], SHARES, None)
+    if read_columns is None:
+        raise RecipeError(
+            f"task `{task['name']}` declares `reads_table`, but its module has no function `{SHARES}`",
+            f"from quorate.tasks.table import {SHARES}",
+        )
+    return read_columns(**made.keywords)  # type: ignore[no-any-return]

@@ -17,18 +17,6 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.data.repeats import find_identical
 from quorate.training.training import Training
 
-_EXAMPLES = {
-    "adult": "one row of the table",
-    "clicks": "one row of the log, not a user",
-    "images": "one image",
-    "movielens": "one rating, not a user",
-    "movielens_user": "one rating, not a user",
-    "shakespeare": "one window of a speaker's text, not a speaker",
-    "table": "one row of the table",
-    "text": "one text",
-    "tiny_gpt": "one window of the text, not a speaker",
-}
-"""The description of one sample, by the name of a built-in task."""
 _DERIVED = "what the task derives from the data before it trains (scales, categories, words)"
 
 
@@ -73,12 +61,10 @@ def describe_scope(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
 
 def _describe_example(recipe: Recipe, training: Training) -> str:
     """Describe the unit that example-level privacy protects in this task, such as "one image"."""
-    task = recipe.tables["task"]
-    if task["name"] != "language_model":
-        return _EXAMPLES.get(task["name"], "one sample of the training data")
-    return (
-        "one text" if task.get("unit") == "document" else f"one sequence of {training.task.tokens} tokens, not a text"
-    )
+    sample = recipe.task_properties.sample
+    if isinstance(sample, str):
+        return sample
+    return sample(recipe.tables["task"], training.task.tokens)
 
 
 def collect_privacy_warnings(recipe: Recipe, training: Training) -> list[str]:
