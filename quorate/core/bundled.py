@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
-from quorate.core.errors import RecipeError, nearest_file, suggestion
+from quorate.core.errors import RecipeError, nearest, nearest_file, suggestion
 
 _PACKAGE = Path(__file__).parent.parent
 
@@ -61,19 +61,20 @@ def _list_bundled_files(kind: str) -> dict[str, Path]:
 
 def _find(what: str, name: str | Path) -> Path:
     """Return the path of a bundled recipe or cluster, or raise an error that suggests a similar name."""
-    files, short = (
-        _list_bundled_files(f"{what}s"),
-        Path(name).as_posix().removeprefix(f"{what}s/").removesuffix(".toml"),
-    )
-    if short not in files:
-        same = [each for each in files if each.rpartition("/")[2] == short.rpartition("/")[2]]
-        hint = f"did you mean `{same[0]}`?" if same else suggestion(short, files)
-        is_near = hint.startswith("did you mean")
-        if Path(name).suffix or not is_near:
-            wanted = Path(name).with_suffix(".toml")
-            own = nearest_file(wanted, (each.name for each in wanted.parent.glob("*.toml")))
-            if own is None and what == "recipe" and not is_near:
-                own = "give the path of a TOML file, or a name that `quorate list` shows"
-            hint = own or hint
-        raise RecipeError(f"there is no {what} `{name}`", hint)
-    return files[short]
+    files = _list_bundled_files(f"{what}s")
+    short = Path(name).as_posix().removeprefix(f"{what}s/").removesuffix(".toml")
+    if short in files:
+        return files[short]
+    problem = f"there is no {what} `{name}`"
+    in_other_folders = [each for each in files if each.rpartition("/")[2] == short.rpartition("/")[2]]
+    similar = in_other_folders[0] if in_other_folders else nearest(short, files)
+    if Path(name).suffix or similar is None:
+        wanted = Path(name).with_suffix(".toml")
+        own_file_hint = nearest_file(wanted, (each.name for each in wanted.parent.glob("*.toml")))
+        if own_file_hint is not None:
+            raise RecipeError(problem, own_file_hint)
+    if similar is not None:
+        raise RecipeError(problem, f"did you mean `{similar}`?")
+    if what == "recipe":
+        raise RecipeError(problem, "give the path of a TOML file, or a name that `quorate list` shows")
+    raise RecipeError(problem, suggestion(short, files))

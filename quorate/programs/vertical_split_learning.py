@@ -206,13 +206,10 @@ def _name_departed_party(names: Sequence[str], rank: int) -> Iterator[None]:
     try:
         yield
     except Departed as error:
-        why = error.problem.partition(": ")[2]
-        problem = f"`{names[error.rank]}` (rank {error.rank}) has left, without which the model can't be trained: {why}"
+        party = f"`{names[error.rank]}` (rank {error.rank})"
+        problem = f"{party} has left, without which the model can't be trained: {error.why}"
         others = [name for name in names[1:] if name != names[rank]]
-        relayed = rank and not error.rank and others  # rank 0 stops if any party does, and the others see only this
-        hint = (
-            f"see the message of `{names[0]}`: it may have stopped because of {' or '.join(others)}"
-            if relayed
-            else None
-        )
+        hint = None
+        if rank != 0 and error.rank == 0 and others:  # rank 0 stops if any party does, and the others see only this
+            hint = f"see the message of `{names[0]}`: it may have stopped because of {' or '.join(others)}"
         raise RunError(problem, hint) from error

@@ -148,6 +148,14 @@ class Rejected(RunError):
     """The server does not know this client, or has revoked it."""
 
 
+class _Unreachable(RunError):
+    """No address of the server answers, for the given reasons."""
+
+    def __init__(self, reasons: str) -> None:
+        super().__init__(f"the server can't be reached: {reasons}")
+        self.reasons = reasons
+
+
 class Connection:
     """A client's connection to a server with a queue.
 
@@ -178,7 +186,7 @@ class Connection:
                 raise RunError("the server's answer is invalid", "install the server's version") from error
             except grpc.aio.AioRpcError as error:
                 problems.append(_explain_rpc_error(error, identity))
-        raise RunError(f"the server can't be reached: {'; '.join(dict.fromkeys(problems))}")
+        raise _Unreachable("; ".join(dict.fromkeys(problems)))
 
 
 def _explain_rpc_error(error: Any, identity: ClientIdentity) -> str:

@@ -11,6 +11,7 @@ import polars as pl
 
 from quorate.core import limits
 from quorate.core.errors import DataError
+from quorate.tasks.columns._notes import FileNote
 from quorate.tasks.data.new_rows import NewRows
 
 EXAMPLE = '{"rows": [{"age": 61, "ward": "east"}, ...]}, with null for a missing value'
@@ -30,7 +31,8 @@ def encode_rows(rows: Any, read_rows: Callable[[Path], NewRows]) -> NewRows:
         raise DataError("`rows` must be a list of at least one object", EXAMPLE)
     limits.require_columns(Path("rows"), len(rows[0]))
     for number, row in enumerate(rows, 1):
-        if differ := row.keys() ^ rows[0].keys():
+        differ = row.keys() ^ rows[0].keys()
+        if differ:
             raise DataError(f"only one of the rows 1 and {number} has `{min(differ)[:100]}`", EXAMPLE)
     with TemporaryDirectory(prefix="quorate-") as folder:
         path = Path(folder) / "rows.parquet"
@@ -44,7 +46,7 @@ def encode_rows(rows: Any, read_rows: Callable[[Path], NewRows]) -> NewRows:
         except DataError as error:
             raise DataError(error.problem.replace(str(path), "rows"), error.hint) from error
     # Notes on the temporary file mean nothing to a client, and may name the server's files.
-    return found._replace(notes=[note for note in found.notes if not note.startswith(f"{path.name}: ")])
+    return found._replace(notes=[note for note in found.notes if not isinstance(note, FileNote)])
 
 
 def _build_column(name: str, values: list[Any]) -> pl.Series:

@@ -22,7 +22,7 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.home import private_home
-from quorate.sites.protocol import Connection, Decision, Notice, Rejected, Report
+from quorate.sites.protocol import Connection, Decision, Notice, Rejected, Report, _Unreachable
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site import violations, work
 from quorate.sites.site.account_copies import AccountCopies
@@ -74,11 +74,14 @@ class Attendant:
         check_options(device, threads)
         resolve_device(device)
         self._options = {name: value for name, value in (("device", device), ("threads", threads)) if value}
-        self._place, self._print = Place(bundle, home, data, code), log
-        self._identity, self.site = ClientIdentity.load(bundle), Site(home)
+        self._place = Place(bundle, home, data, code)
+        self._print = log
+        self._identity = ClientIdentity.load(bundle)
+        self.site = Site(home)
         self.connected = False
         """Whether the last attempt to reach the server succeeded."""
-        self._rules_path, self._rules_time = rules, 0.0
+        self._rules_path = rules
+        self._rules_time = 0.0
         self._rules: Rules | None = None
         self._open: dict[str, bool] = {}  # by the id of each training that waits or runs: whether it runs
         self._reasons = dict[str, str]()  # why trainings are over
@@ -140,7 +143,9 @@ class Attendant:
 
     def _save_setup(self) -> None:
         """Save the site's identity, server addresses, and paths of data and rules in its home folder."""
-        identity, data, rules = self._identity, self._place.data.absolute(), self._rules_path.absolute()
+        identity = self._identity
+        data = self._place.data.absolute()
+        rules = self._rules_path.absolute()
         self.site.set_up(
             Setup(
                 client=identity.name,
@@ -171,8 +176,10 @@ class Attendant:
                 return self._rules
         try:
             changed = self._rules_path.stat().st_mtime if self._rules_path.exists() else 0.0  # before it is read
-            before, self._rules = self._rules, self._load_rules()
-            is_first, self._rules_time = not self._rules_time, changed
+            before = self._rules
+            self._rules = self._load_rules()
+            is_first = not self._rules_time
+            self._rules_time = changed
             if not is_first and before != self._rules:
                 self._log("the rules have changed; they apply from now on, also to a running training run")
                 self._save_setup()
@@ -202,15 +209,19 @@ class Attendant:
         for id in self._open:
             training = self.site.load(id)
             if training is not None and (training.state in ("asked", "accepted") or training.can_be_checked_again):
-                training.approved_by, training.state = training.approver, "offered"
+                training.approved_by = training.approver
+                training.state = "offered"
                 self.site.save(training)
 
     # The connection
 
     async def _poll_server(self) -> None:
         """Repeatedly send this site's decisions to the server, and receive its training offers."""
-        connection, outages = Connection(self._identity, FederationSettings()), OutageLog(self._print)
-        seen, attempt, heard = -1, 0, asyncio.get_running_loop().time()
+        connection = Connection(self._identity, FederationSettings())
+        outages = OutageLog(self._print)
+        seen = -1
+        attempt = 0
+        heard = asyncio.get_running_loop().time()
         while True:
             with suppress_and_report("writing to the site's home", self._print):
                 self.site.write_heartbeat()
@@ -225,13 +236,15 @@ class Attendant:
             except Rejected:
                 raise
             except RunError as error:
-                outages.record_failure(error.problem.replace(" can't be reached", "", 1), heard, None)
+                reason = error.reasons if isinstance(error, _Unreachable) else error.problem
+                outages.record_failure(f"the server: {reason}", heard, None)
                 if self.connected:
                     with suppress(OSError):
                         self.site.note(Problem(error.problem))
                 self.connected = False
                 await back_off(attempt, _PAUSE, _LONGEST)
-                seen, attempt = -1, attempt + 1
+                seen = -1
+                attempt = attempt + 1
                 continue
             finally:
                 for task in (asking, changed):
@@ -240,7 +253,9 @@ class Attendant:
             if not self.connected:
                 self._log(f"connected to federation `{self._identity.federation}` as `{self._identity.name}`")
                 self.connected = True
-            heard, attempt, seen = asyncio.get_running_loop().time(), 0, notice.revision
+            heard = asyncio.get_running_loop().time()
+            attempt = 0
+            seen = notice.revision
             with suppress_and_report("storing the server's offers", self._print):
                 self._copies.receive(notice)  # before anything is decided
                 self._handle_notice(notice)
@@ -275,10 +290,8 @@ class Attendant:
             elif training is not None and offer.id not in self._open and training.can_be_checked_again:
                 training.state = "offered"  # the data or the rules may have changed since
                 self.site.save(training)
-        before, self._open = (
-            self._open,
-            {offer.id: offer.running for offer in notice.trainings if self.site.load(offer.id) is not None},
-        )
+        before = self._open
+        self._open = {offer.id: offer.running for offer in notice.trainings if self.site.load(offer.id) is not None}
         for training in self.site.trainings():
             if training.id not in self._open:
                 self._close_withdrawn_offer(training, training.id in before)
@@ -291,7 +304,9 @@ class Attendant:
         for event in (each for each in self.site.events() if each.get("training") == training.id):
             decision, _, who = str(event.get("text")).partition(" by ")
             if decision == "refused" and who:
-                training.state, training.decided_by, training.why = "refused", who, "a person at this site has refused"
+                training.state = "refused"
+                training.decided_by = who
+                training.why = "a person at this site has refused"
             elif decision == "approved":
                 training.state, training.decided_by, training.why = "offered", "", ""  # is asked again
         return training
@@ -306,9 +321,12 @@ class Attendant:
             self.site.save(training)
             return
         if training.state in ("offered", "asked", "accepted"):
-            training.state, training.why = "cancelled", "the server does not offer it any more"
+            training.state = "cancelled"
+            training.why = "the server does not offer it any more"
         elif training.state == "training" and not before:  # it was over when this process began
-            training.state, training.why, training.ended = "ended", self._why_over(training), now()
+            training.state = "ended"
+            training.why = self._why_over(training)
+            training.ended = now()
         else:
             return
         self.site.save(training)
@@ -365,8 +383,10 @@ class Attendant:
         status = await self._processes.run(work.decide, self._place, training.id, rules)
         decided = self.site.load(training.id)
         if decided is None or (status and decided.state != "refused"):
-            training.approved_by, training.decided_by = training.approver, "rules"
-            training.state, training.why = "refused", f"{violations.UNABLE}the recipe can't be checked here"
+            training.approved_by = training.approver
+            training.decided_by = "rules"
+            training.state = "refused"
+            training.why = f"{violations.UNABLE}the recipe can't be checked here"
             self.site.save(training)
             decided = training
         if decided.state == "asked":
@@ -392,7 +412,8 @@ class Attendant:
     async def _train(self, training: Training, rules: Rules) -> None:
         """Take part in a training run in a separate process, until it ends, is withdrawn, or the rules change."""
         training.accounted = training.accounted or not training.started
-        training.state, training.started = "training", training.started or now()
+        training.state = "training"
+        training.started = training.started or now()
         self.site.save(training)
         self._log("takes part", training)
         self._changed.set()
@@ -422,7 +443,8 @@ class Attendant:
 
     def _has_report(self, training: Training) -> bool:
         """Return whether the officer's report on a training run is at least as new as the run's record."""
-        report, record = self.site.report(training), self.site.recipe(training.id).with_suffix(".json")
+        report = self.site.report(training)
+        record = self.site.recipe(training.id).with_suffix(".json")
         return report.exists() and report.stat().st_mtime_ns >= record.stat().st_mtime_ns
 
     def _rules_unchanged(self, rules: Rules) -> bool:
@@ -433,7 +455,9 @@ class Attendant:
     def _handle_unfinished(self, training: Training, status: object) -> None:
         """Handle a training process that ended without a result, because the server stopped or the process crashed."""
         if training.id not in self._open:
-            training.state, training.why, training.ended = "ended", self._why_over(training), now()
+            training.state = "ended"
+            training.why = self._why_over(training)
+            training.ended = now()
             self._log(Problem(training.why), training)
         elif not self._open[training.id]:
             training.state = "accepted"
@@ -442,6 +466,8 @@ class Attendant:
             failures = self._failures[training.id] = self._failures.get(training.id, 0) + 1
             what = f"its process has ended with status {status}"
             if failures >= _ATTEMPTS:
-                training.state, training.why, training.ended = "failed", f"{what}, {failures} times", now()
+                training.state = "failed"
+                training.why = f"{what}, {failures} times"
+                training.ended = now()
             self._log(Problem(training.why or f"{what}; it begins again"), training)
         self.site.save(training)

@@ -21,6 +21,7 @@ from clevercsv.detect import Detector
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
+from quorate.tasks.columns._notes import NO_HEADER
 from quorate.tasks.columns.layout import SAMPLE, find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_content, open_file
 from quorate.tasks.readers.expansion import require_gzip_expansion
@@ -70,7 +71,7 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
     except (LookupError, UnicodeDecodeError) as error:
         raise DataError(f"`{path}` is not {found}: {error}", "name its encoding, such as cp1250") from error
     if header.row < 0 and not names:
-        notes.append("the table has no header: its columns are called `column 1` and so on")
+        notes.append(NO_HEADER)
     elif header.row > 0 and any(any(row) for row in first[: header.row]):
         notes.append(f"left out the {header.row} lines above the header")
 

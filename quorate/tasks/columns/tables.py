@@ -16,6 +16,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import MISSING, ByName, Table, normalize_name
+from quorate.tasks.columns._notes import FileNote, HeaderNote
 from quorate.tasks.columns.files import clean_codes, read, report_failures
 from quorate.tasks.columns.kinds import Column, parse_columns
 from quorate.tasks.columns.permission import get_table_gate
@@ -160,7 +161,7 @@ def read_rows(
             keeps_codes=keeps_codes,
             is_optional=partial(mapping.holds_for_other_tables, path),
         )
-        notes += [f"{path.name}: {note}" for note in table.notes]
+        notes += [FileNote(f"{path.name}: {note}") for note in table.notes]
         parts.append(
             ByName({columns.resolve_name(name): columns[name] for name in needed or ()}) if only_needed else columns
         )
@@ -254,7 +255,7 @@ def read_columns(
             table.notes.append(f"has no column {', '.join(f'`{name}`' for name in lacking)}, which {site} describes")
             settings = {name: each for name, each in settings.items() if name not in lacking}
     if set(table.columns) <= {each.source for each in settings.values()}:  # the owner has named all columns
-        table.notes[:] = [note for note in table.notes if not note.startswith("the table has no header")]
+        table.notes[:] = [note for note in table.notes if not isinstance(note, HeaderNote)]
     settings = as_texts | dict(settings)
     if partly:
         own = {name: each for name, each in own.items() if table.columns.has(each.source or name)}

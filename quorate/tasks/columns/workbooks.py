@@ -21,6 +21,7 @@ from quorate.core import limits, units
 from quorate.core.errors import DataError, suggestion
 from quorate.core.idle_process import wait_for_hang
 from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
+from quorate.tasks.columns._notes import NO_HEADER
 from quorate.tasks.columns.layout import SAMPLE, Locate, find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_file
 from quorate.tasks.readers.old_reading import is_old_reading
@@ -62,7 +63,7 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
     if len(header.names) > len(empty):
         raise DataError(f"`{path}` has {len(empty)} columns in its sheet `{name}`, not {len(header.names)}", DAMAGED)
     if header.row < 0 and not names:
-        notes.append("the table has no header: its columns are called `column 1` and so on")
+        notes.append(NO_HEADER)
     elif header.row > 0 and any(map(any, first[: header.row])):
         notes.append(f"left out the {header.row} rows above the header")
     numbers = [number for number in rows if number >= header.first]

@@ -31,7 +31,7 @@ from quorate.tasks.language.formats import (
 )
 from quorate.tasks.language.messages import MESSAGES as MESSAGES
 from quorate.tasks.language.messages import Message as Message
-from quorate.tasks.language.messages import UnsupportedChat, parse_nested
+from quorate.tasks.language.messages import _NonTextPart, parse_nested
 from quorate.tasks.language.messages import parse_messages as parse_messages
 from quorate.tasks.language.records import JSON, NESTED, Record, format_suffix, read_records
 from quorate.tasks.language.remarks import Remarks
@@ -66,7 +66,8 @@ def read_documents(
 
     A chat without tools or options is returned as its list of messages.
     """
-    remarks, found = Remarks(), list[Document]()
+    remarks = Remarks()
+    found = list[Document]()
     for document in iterate_documents(data, names, Selection(column=column), owner, separator, remarks):
         if isinstance(content := document.content, bytes):
             document = document._replace(content=content.decode())
@@ -92,7 +93,8 @@ def iterate_documents(
     Raises:
         DataError: if a file can't be read, or there is no document.
     """
-    folder, is_empty = require_folder(data), True
+    folder = require_folder(data)
+    is_empty = True
     expanded = [
         each for name in ([names] if isinstance(names, str) else names) for each in _expand_saved_dataset(folder, name)
     ]
@@ -117,7 +119,8 @@ def iterate_documents(
 
 def _expand_saved_dataset(folder: Path, name: str) -> list[str]:
     """Expand a folder written by `save_to_disk` to the names of its shard files; return any other name as `[name]`."""
-    gate, saved = get_gate(), folder / name
+    gate = get_gate()
+    saved = folder / name
     paths = [each for pattern in ("data-*.arrow", "*/data-*.arrow") for each in sorted(saved.glob(pattern))]
     paths = [each for each in paths if _SHARD.fullmatch(each.name)]
     if not paths or (gate is not None and not all(map(gate.allows_file, paths))):
@@ -135,18 +138,23 @@ def _expand_saved_dataset(folder: Path, name: str) -> list[str]:
 
 def _read_text_file(path: Path, name: str, separator: str, remarks: Remarks) -> Iterator[Document]:
     """Yield the non-empty documents of a plain text file, split at `separator`."""
-    gate, (text, guess), between = get_gate(), read_utf8(path), separator.encode(errors="replace")
+    gate = get_gate()
+    (text, guess) = read_utf8(path)
+    between = separator.encode(errors="replace")
     if guess:
         remarks.add(f"read {{}} files {guess}", f"`{name}`")
     if _RECORD.match(text):
         remarks.add("{} files begin like JSON, but are learnt as plain text; name them .jsonl for records", f"`{name}`")
     # A recipe chooses the separator, so all parts of a file count as one person's.
     (origin,) = _list_origins(None if gate is None else gate.number_files([path]), 1)
-    owner, start, number = str(path.parent), 0, 0
+    owner = str(path.parent)
+    start = 0
+    number = 0
     while start <= len(text):
         end = text.find(between, start) if between else -1
         part = text[start : len(text) if end < 0 else end]
-        start, number = start + len(part) + max(1, len(between)), number + 1
+        start = start + len(part) + max(1, len(between))
+        number = number + 1
         content = part if len(part) > _LONG else part.decode()
         if any(each.strip() for each in ([content] if isinstance(content, str) else decode_in_pieces(part))):
             yield Document(content, owner, origin, f"`{name}`, text {number}" if between else f"`{name}`")
@@ -171,13 +179,19 @@ class _RecordFile:
         self, folder: Path, name: str, selection: Selection, owner: str, whose: int | str, remarks: Remarks
     ) -> None:
         """Prepare to read documents from the table or JSON file `folder / name` under the current data gate."""
-        self._folder, self._name, self._path = folder, name, folder / name
-        self._selection, self._owner, self._whose, self._remarks = selection, owner, whose, remarks
+        self._folder = folder
+        self._name = name
+        self._path = folder / name
+        self._selection = selection
+        self._owner = owner
+        self._whose = whose
+        self._remarks = remarks
         self._gate = get_gate()
 
     def read(self) -> Iterator[Document]:
         """Yield the file's documents."""
-        notes, selection = list[str](), self._selection
+        notes = list[str]()
+        selection = self._selection
         if self._gate is not None:
             named = [self._owner, selection.prompt, "" if selection.column == TEXT else selection.column]
             require_allowed_names(self._gate, self._path, filter(None, named))
@@ -203,7 +217,8 @@ class _RecordFile:
 
         Case and punctuation are ignored in matching.
         """
-        selection, names = self._selection, dict[str, str]()
+        selection = self._selection
+        names = dict[str, str]()
         spelt = {
             normalize_name(each): each
             for each in (*KNOWN_FIELDS, selection.column, selection.prompt, self._owner)
@@ -223,7 +238,8 @@ class _RecordFile:
 
     def _holds_only_texts(self, first: Mapping[str, Any]) -> bool:
         """Return whether a table holds plain texts rather than chats or tokens, judging by one row."""
-        layouts, column = self._selection.list_layouts(first), self._selection.column
+        layouts = self._selection.list_layouts(first)
+        column = self._selection.column
         return layouts == [Layout("text", (column,))] and not isinstance(first[column], list | dict)
 
     def _read_text_column(self) -> Iterator[Document]:
@@ -231,7 +247,8 @@ class _RecordFile:
 
         The usual table reader is used, so that e.g. "n/a" counts as missing.
         """
-        column, owner = self._selection.column, self._owner
+        column = self._selection.column
+        owner = self._owner
         rows = read_rows(self._folder, self._name, texts=[column, *([owner] if owner else [])], literal=True)
         self._remarks.notes += rows.notes
         texts = rows.columns[column].values.cast(pl.String).fill_null("")
@@ -249,18 +266,21 @@ class _RecordFile:
 
         Unsupported or empty records are counted in the remarks.
         """
-        where, fields = f"`{self._name}`, {record.place}", record.fields
-        if (layout := self._selection.choose_layout(fields, where)) is None:
+        where = f"`{self._name}`, {record.place}"
+        fields = record.fields
+        layout = self._selection.choose_layout(fields, where)
+        if layout is None:
             raise self._explain_missing_fields(fields, where)
         if self._owner and self._owner not in fields and format_suffix(self._path) not in JSON:
             raise DataError(f"`{self._name}` has no column `{self._owner}`", suggestion(self._owner, fields))
         try:
             contents = read_content(layout, fields, where)
-        except UnsupportedChat as error:
-            self._remarks.add(f"left out {{}} chats: {error.problem.removeprefix(f'{where}: ')}", where)
+        except _NonTextPart as error:
+            self._remarks.add(f"left out {{}} chats: {error.reason}", where)
             return
         if self._gate is not None and contents:
-            if isinstance(chat := contents[0], Chat):
+            chat = contents[0]
+            if isinstance(chat, Chat):
                 used = [[fields[name] for name in layout.fields], chat.tools, chat.options]
                 require_allowed_keys(self._gate, layout.fields[-1], used, parse_nested)
             elif layout.format == "completion" and self._loses_blanks:
@@ -292,7 +312,8 @@ class _RecordFile:
         if selection.prompt or selection.column != TEXT:
             wanted = [*([selection.prompt] if selection.prompt else wanted[:-1]), selection.column]
         missing = next((each for each in wanted if each not in fields), wanted[-1])
-        problem, hint = f"{where} has no `{missing}`", suggestion(missing, fields)
+        problem = f"{where} has no `{missing}`"
+        hint = suggestion(missing, fields)
         if self._gate is not None:
             require_allowed_names(self._gate, self._path, [missing])
             hint += f"; the rules withhold: {', '.join(self._gate.withheld)}" if self._gate.withheld else ""

@@ -57,6 +57,12 @@ class UnsupportedChat(DataError):
     """A valid chat that the model can't be trained on. The error's problem quotes none of its text; the hint may."""
 
 
+class _NonTextPart(UnsupportedChat):
+    """A message has content other than text. `reason` is the problem without the chat's location."""
+
+    reason = "a message has a part that is not text, such as an image"
+
+
 def parse_messages(given: Any, where: str) -> list[Message]:
     """Validate a chat's JSON list of messages, and convert it to `Message` objects.
 
@@ -171,5 +177,5 @@ def _join_parts(parts: Sequence[Any], where: str) -> str:
     """Concatenate the text parts of a message's content; raise `UnsupportedChat` if a part is not text."""
     texts = [each.get("text") if isinstance(each, Mapping) else each for each in parts]
     if not all(isinstance(each, str) for each in texts):
-        raise UnsupportedChat(f"{where}: a message has a part that is not text, such as an image", _EXAMPLE)
+        raise _NonTextPart(f"{where}: {_NonTextPart.reason}", _EXAMPLE)
     return "".join(map(str, texts))

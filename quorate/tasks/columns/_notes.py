@@ -1,0 +1,18 @@
+"""Kinds of notes on a table that some readers leave out. Like all notes, they are strings."""
+
+from __future__ import annotations
+
+
+class FileNote(str):
+    """A note on how a file was read, as opposed to one on the values of its rows."""
+
+    __slots__ = ()
+
+
+class HeaderNote(str):
+    """A note on the names that columns have got, which is pointless if their owner names them all."""
+
+    __slots__ = ()
+
+
+NO_HEADER = HeaderNote("the table has no header: its columns are called `column 1` and so on")
