@@ -211,11 +211,10 @@ class ClientEvaluator:
     @cached_property
     def _returns_one_tensor(self) -> bool:
         """Whether the model's output can be indexed by samples; a loss may also need several tensors, or an object."""
-        training, initial = self._training, self._training.initial()
-        training.gradient.adopt(initial)
-        return isinstance(
-            compute_output(training.gradient.objective, training.train.x[:1], device=training.device), Tensor
-        )
+        training = self._training
+        with training.gradient.isolate(training.initial()):
+            output = compute_output(training.gradient.objective, training.train.x[:1], device=training.device)
+        return isinstance(output, Tensor)
 
     def _evaluate_separately(self, parameters: Tensor, owns: Sequence[ClientTestData]) -> list[float | None]:
         """Evaluate a model on each client's test data separately, for lazily read data or models that need the targets.

@@ -56,7 +56,7 @@ def try_private_step(training: Training, settings: PrivacySettings) -> None:
         return
     private = PrivateGradient(training.gradient, settings.example_clip_norm, 0.0, 1, system_randomness())
     (marked,) = private.prepend_placeholder([torch.zeros(1, dtype=torch.int64)])
-    with training.gradient.seed_temporarily(training.rand.seed):
+    with training.gradient.isolate(training.initial(), training.rand.seed):
         private(training.initial(), Batch(marked, len(marked), ("trial",), training.rand))
 
 

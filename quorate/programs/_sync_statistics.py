@@ -81,6 +81,7 @@ async def measure_sync_statistics(
         variance = float(await node.all_reduce(await node.compute(squared_distance, before, after), share))
     if "control" not in needs:
         return Statistics(known.step, known.steps, known.learning_rate, variance)
+    samples = samples._replace(is_trial=True)
     began = node.now()
     loss_before, gradient_before = await node.compute(training.gradient, before, samples, samples=samples.size)
     loss_after, gradient_after = await node.compute(training.gradient, after, samples, samples=samples.size)

@@ -132,11 +132,13 @@ def choose_by_measurement(recipe: Recipe, node: ProcessNode, training: PreparedT
     link = measure_link(node)
     parameters, batch = training.initial(), recipe.tables["program"].get("batch", _BATCH)
     samples = training.batch(node.rank, 0, batch)
-    gradient, taken = parameters, list[float]()
-    while not taken or (len(taken) < _REPEATS and sum(taken) < _PATIENCE):
-        began = mark(node.device)
-        _, gradient = training.gradient(parameters, samples)
-        taken.append(seconds_between(began, mark(node.device)))
+    gradient = parameters
+    taken = list[float]()
+    with training.gradient.isolate(parameters):
+        while not taken or (len(taken) < _REPEATS and sum(taken) < _PATIENCE):
+            began = mark(node.device)
+            _, gradient = training.gradient(parameters, samples)
+            taken.append(seconds_between(began, mark(node.device)))
     compute = _steps_until_sync(recipe) * all_reduce_max(node, min(taken))
     costs = _candidate_costs(recipe, node.size, gradient, training.layout)
     found = _broadcast_choice(node, adaptive, choose(costs, link, compute, adaptive.fraction))
@@ -217,9 +219,11 @@ def _estimate_compute_seconds(recipe: Recipe, size: int, training: Training | No
         return _steps_until_sync(recipe) * slowest * samples
     if training is None:
         return 0.0
-    began = time.perf_counter()
-    training.gradient(training.initial(), training.batch(0, 0, batch))
-    return _steps_until_sync(recipe) * (time.perf_counter() - began) * cluster.measured_factor
+    with training.gradient.isolate(training.initial()):
+        began = time.perf_counter()
+        training.gradient(training.initial(), training.batch(0, 0, batch))
+        seconds = time.perf_counter() - began
+    return _steps_until_sync(recipe) * seconds * cluster.measured_factor
 
 
 def _steps_until_sync(recipe: Recipe) -> int:

@@ -31,6 +31,7 @@ from quorate.tasks.data.damaged import DamagedSamples, format_skipped, skipped_f
 from quorate.tasks.data.samples import WrongType
 from quorate.tasks.data_gate import list_pretrained_models
 from quorate.tasks.models.pretrained import without_weights
+from quorate.training._trial_pass import isolate
 from quorate.training.gradient import TaskError, describe_exception
 from quorate.training.prepared import PreparedTask
 
@@ -221,7 +222,8 @@ def _try_first_step(prepared: PreparedRun) -> list[tuple[str, str]]:
     missing = find_missing_data(prepared.training)
     if missing is not None:
         return [("data", f"no training step was tried: {missing}")]
-    return [("warning", each) for each in rehearse(prepared)]
+    with isolate(prepared.training.task.loss):  # a later run builds its own model, but has the same loss
+        return [("warning", each) for each in rehearse(prepared)]
 
 
 def _describe_skipped_samples(training: PreparedTask) -> list[tuple[str, str]]:

@@ -15,6 +15,7 @@ from quorate.runs.engines.simulator import adapt_to_membership, simulate_recipe
 from quorate.runs.open_run import build_run_exchange
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import IntervalRecorder
+from quorate.training._trial_pass import isolate
 from quorate.training.prepared import PreparedTask
 from quorate.training.repeated_gradient import with_repeated_gradients
 from quorate.training.sync_periods import Period
@@ -39,7 +40,8 @@ class ShortSimulations:
         plan, self._exact = recipe.plan(size), not trains
         if isinstance(training, Training) and not (trains or plan.exact or plan.by_columns or plan.divided):
             if self._cluster.seconds_per_sample == "measured":
-                self._cluster = _cluster_with_measured_speed(recipe, training)
+                with training.gradient.isolate(training.initial()):
+                    self._cluster = _cluster_with_measured_speed(recipe, training)
             self._training = with_repeated_gradients(self._training)  # type: ignore[arg-type]
 
     def run(
@@ -57,17 +59,19 @@ class ShortSimulations:
             recorder: the recorder that receives the ranks' commits.
         """
         trace = Trace(self._size)
-        simulate_recipe(
-            self._recipe,
-            self._size,
-            self._training,
-            exchange=self._exchange,
-            settings={"steps": steps, **(periods or {})},
-            cluster=self._cluster,
-            recorder=recorder or IntervalRecorder(self._recipe.record.model_copy(update=dict(intervals or {}))),
-            trace=trace,
-            batching=Batching(exact=self._exact),
-        )
+        tried = self._training.gradient.objective if isinstance(self._training, Training) else self._training.task.loss
+        with isolate(tried):
+            simulate_recipe(
+                self._recipe,
+                self._size,
+                self._training,
+                exchange=self._exchange,
+                settings={"steps": steps, **(periods or {})},
+                cluster=self._cluster,
+                recorder=recorder or IntervalRecorder(self._recipe.record.model_copy(update=dict(intervals or {}))),
+                trace=trace,
+                batching=Batching(exact=self._exact),
+            )
         return trace.summary()
 
 

@@ -82,14 +82,15 @@ def note_unused_parameters(training: PreparedTask, program: Plan | str, exchange
     is_complex = training.layout.dtype.is_complex  # products lose signs of 0
     if is_mean and not plan.recombines_gradients and not is_complex:
         return exchange
-    used, initial = training.gradient, training.initial()
+    used = training.gradient
+    initial = training.initial()
     trial = Gradient(used.objective, used.layout, used.data, used.settings)
+    batch = training.original_batch(0, 0, _SAMPLES)._replace(stream=("trial", 0, 0))
     try:
-        _, gradient = trial(initial.clone(), training.original_batch(0, 0, _SAMPLES)._replace(stream=("trial", 0, 0)))
+        with trial.isolate(initial):
+            _, gradient = trial(initial, batch)
     except QuorateError:  # the first step raises it again, unless only a batch so small has it
         return exchange
-    finally:
-        used.adopt(initial[:])  # the module is common to both
     if not (unused := find_marked(training.layout, gradient)):
         return exchange
     training.layout = replace(training.layout, often_unused=unused)

@@ -1,78 +1,145 @@
-"""Keeps a trial pass through the user's model or loss from changing them."""
+"""Keeps a pass that a plain loop would not make from changing the user's model or loss.
+
+`isolate` is for trials that are made once. `Rollback` is for passes that may be made in every step.
+"""
 
 from __future__ import annotations
 
 import random
-import warnings
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
-from functools import cached_property
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 
 from quorate.core import global_generators
+from quorate.core.memory import scale_size
+from quorate.training._saved_state import (
+    Saved,
+    SavedAttributes,
+    SavedContainer,
+    SavedTensor,
+    has_values,
+    is_small,
+    restore_changed,
+)
+from quorate.training.frozen_state import UndoneWrites
+
+_MOST_COPIED = 1 << 23  # bytes of a model that is copied in advance, which is faster than watching it for writes
 
 
 @contextmanager
 def isolate(
-    module: nn.Module, seed: int, changing: Collection[str] = (), *, keep_attributes: bool = False
+    module: object, seed: int = 0, changing: Collection[str] = (), *, keep_attributes: bool = False
 ) -> Iterator[None]:
-    """Seed the global generators, and afterwards restore them and a module's attributes, buffers and gradients.
+    """Seed the global generators; afterwards restore them, and a module's attributes, parameters and buffers.
 
-    Parameters get their own memory back. Their values are not copied, unless they are named.
+    The tensors of a large model are not copied, unless the pass writes to them.
 
     Args:
-        changing: Names of frozen parameters that the forward pass changes.
+        module: A model, a loss, or an `Objective` of both. Lazy modules must be initialised.
+        changing: Names of parameters and buffers that the forward pass is known to change.
         keep_attributes: Leave plain attributes as the forward pass has set them.
     """
-    attributes = [(each, _Attributes(each)) for each in module.modules()]
-    parameters = [(each, each.data, each.grad, each.requires_grad) for each in module.parameters()]
-    copied: list[Tensor] = [*module.buffers(), *(each for name, each in module.named_parameters() if name in changing)]
-    values = [(each, each.data, each.detach().clone()) for each in copied if not each.is_meta]
-    generators = global_generators.states()
-    device = next((each.device for each in module.parameters() if not each.is_meta), "cpu")
+    attributes = SavedAttributes(module)
+    modules = attributes.modules
+    parameters = [each for owner in modules for each in owner.parameters(recurse=False)]
+    buffers = [each for owner in modules for each in owner.buffers(recurse=False)]
+    device = next((each.device for each in parameters if not each.is_meta), "cpu")
+    with ExitStack() as stack:
+        tensors: list[Tensor] = [*parameters, *buffers]
+        if not keep_attributes:
+            stack.callback(attributes.restore)
+            tensors += attributes.large_tensors
+        stack.enter_context(_preserve_registration(modules, parameters))
+        stack.enter_context(_preserve_values(tensors, _list_written(module, changing)))
+        stack.callback(global_generators.restore, global_generators.states())
+        stack.enter_context(global_generators.seed_temporarily(seed, device))
+        np.random.seed(seed % 2**32)
+        random.seed(seed)
+        yield
+
+
+def _list_written(module: object, changing: Collection[str]) -> list[Tensor]:
+    """Return the named tensors, and those that torch's layers may write to where `UndoneWrites` doesn't see it."""
+    if not isinstance(module, nn.Module):
+        return []
+    written = [each for name, each in (*module.named_parameters(), *module.named_buffers()) if name in changing]
+    written += [each for each in module.buffers() if has_values(each) and is_small(each)]  # running statistics
+    for layer in module.modules():
+        if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None:
+            written.append(layer.weight)
+    return written
+
+
+@contextmanager
+def _preserve_registration(modules: Sequence[nn.Module], parameters: Sequence[nn.Parameter]) -> Iterator[None]:
+    """Give modules their parameters and buffers back on exit, and parameters their memory and gradients."""
+    registries = [each for module in modules for each in (module._parameters, module._buffers)]
+    saved = [SavedContainer(each) for each in registries if isinstance(each, dict)]  # TorchScript has its own type
+    before = [(each, each.data, each.grad, each.requires_grad) for each in parameters]
     try:
-        with global_generators.seed_temporarily(seed, device), warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # the training gives them
-            np.random.seed(seed % 2**32)
-            random.seed(seed)
-            yield
+        yield
     finally:
-        global_generators.restore(generators)
-        for owner, saved in attributes:
-            saved.restore(owner, keep_attributes)
-        for parameter, data, gradient, is_trained in parameters:
-            parameter.data, parameter.grad, parameter.requires_grad = data, gradient, is_trained
-        for tensor, data, value in values:
-            tensor.data = data
-            if not torch.equal(data, value):  # a constant may be an expanded view, which can't be written to
-                data.copy_(value)
+        restore_changed(saved)
+        for parameter, data, gradient, is_trained in before:
+            parameter.data = data
+            parameter.grad = gradient
+            parameter.requires_grad = is_trained
 
 
-class _Attributes:
-    """The attributes of a module, and the contents of those that are lists, dictionaries or sets."""
+@contextmanager
+def _preserve_values(tensors: Sequence[Tensor], written: Sequence[Tensor]) -> Iterator[None]:
+    """Restore the values of tensors on exit; if they are large together, only `written` are copied in advance."""
+    watched = {id(each): each for each in tensors if has_values(each)}
+    if scale_size(sum(each.nbytes for each in watched.values())) <= _MOST_COPIED:
+        written = tensors
+    saved: list[Saved] = [SavedTensor(watched.pop(id(each))) for each in written if id(each) in watched]
+    with ExitStack() as stack:
+        stack.callback(restore_changed, saved)
+        if watched:
+            stack.enter_context(UndoneWrites({str(key): each for key, each in watched.items()}))
+        yield
 
-    def __init__(self, module: nn.Module) -> None:
-        """Snapshot a module's attributes, with shallow copies of its lists, dictionaries and sets."""
-        self._values = dict(vars(module))
-        self._contents = [(each, each.copy()) for each in self._values.values() if type(each) in _CONTAINERS]
 
-    def restore(self, module: nn.Module, only_buffers: bool = False) -> None:
-        """Restore the module's saved attributes, or only its buffers; newly computed cached properties are kept."""
-        now = vars(module)
-        if only_buffers:
-            module._buffers.update(next(content for each, content in self._contents if each is module._buffers))
+class Rollback:
+    """Undoes what recurring passes do to plain attributes; it costs nothing once a pass has changed none.
+
+    Parameters and buffers are left alone: each pass takes them from the flat parameters.
+
+    Args:
+        module: A model, a loss, or an `Objective` of both.
+    """
+
+    def __init__(self, module: object) -> None:
+        self._module = module
+        self._has_state: bool | None = None
+
+    @contextmanager
+    def attempt(self) -> Iterator[Callable[[], None]]:
+        """Undo the pass within the context if it raises an exception, or if the yielded function is called."""
+        if self._has_state is False:
+            yield lambda: None
             return
-        for name in now.keys() - self._values.keys():
-            if not isinstance(getattr(type(module), name, None), cached_property):
-                del now[name]
-        now.update(self._values)
-        for container, content in self._contents:
-            if container or content:
-                container.clear()
-                (container.extend if isinstance(container, list) else container.update)(content)
+        saved = SavedAttributes(self._module)
 
+        def undo() -> None:
+            """Restore the attributes."""
+            if saved.list_changed():
+                self._has_state = True
+                saved.restore()
 
-_CONTAINERS = (list, dict, set, type(nn.Module()._forward_hooks))
+        try:
+            yield undo
+        except Exception:
+            undo()
+            raise
+        if self._has_state is None:
+            self._has_state = bool(saved.list_changed())
+
+    @contextmanager
+    def discard(self) -> Iterator[None]:
+        """Undo the pass within the context in any case."""
+        with self.attempt() as undo:
+            yield
+            undo()

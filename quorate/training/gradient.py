@@ -9,15 +9,15 @@ from __future__ import annotations
 import contextlib
 import inspect
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
+from quorate.core._torch_internals import AnyBatchNorm
 from quorate.core.errors import Diverged, QuorateError
 from quorate.core.global_generators import Drawn, seed_temporarily
 from quorate.core.layout import Layout, copy_to_buffer
@@ -29,6 +29,7 @@ from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
 from quorate.training import call_mode, frozen_state
+from quorate.training._trial_pass import Rollback, isolate
 from quorate.training.backward import Backward
 from quorate.training.call_mode import find_tensors
 from quorate.training.distance_correlation import DistanceCorrelationLoss
@@ -65,6 +66,7 @@ class Batch(NamedTuple):
         parts: number of equal micro-batches whose gradients are accumulated, to save memory.
         normalizers: the loss normalisers of the larger batch that this one is a part of, such as all workers' batches
             together; None if it stands alone.
+        is_trial: whether the gradient serves only a measurement, so that the model's attributes are restored after it.
     """
 
     indices: Tensor
@@ -73,6 +75,7 @@ class Batch(NamedTuple):
     rand: Rand
     parts: int = 1
     normalizers: Normalizers | None = None
+    is_trial: bool = False
 
     @property
     def seed(self) -> int:
@@ -96,8 +99,12 @@ class Objective(nn.Module):
     ) -> None:
         """Combine a model with its loss and penalties, call custom `train` methods, and record all modules' modes."""
         super().__init__()
-        self.model, self.loss, self.l2 = model, loss, l2
-        self.no_peek = DistanceCorrelationLoss(model, distance_correlation) if distance_correlation else None
+        self.model = model
+        self.loss = loss
+        self.l2 = l2
+        self.no_peek: DistanceCorrelationLoss | None = None
+        if distance_correlation:
+            self.no_peek = DistanceCorrelationLoss(model, distance_correlation)
         self._with_own_train = [
             module for module in model.modules() if type(module).train is not nn.Module.train and module.training
         ]
@@ -124,7 +131,8 @@ class Objective(nn.Module):
         if self.loss is not own_loss:
             return {}
         taken = inspect.signature(self.model.forward).parameters
-        return {next((name for name in TARGETS if name in taken), TARGETS[0]): y}
+        keyword = next((name for name in TARGETS if name in taken), TARGETS[0])
+        return {keyword: y}
 
     def forward(self, x: Tensor, y: Tensor, observer: Observer | None = None) -> Tensor:
         """Return the mean loss of a batch, with the l2 penalty and the distance correlation.
@@ -132,7 +140,8 @@ class Objective(nn.Module):
         Args:
             observer: a context that observes the model and its loss; it may reweight the loss, but not the penalties.
         """
-        targets, leakage = self.targets(y), None
+        targets = self.targets(y)
+        leakage = None
         with observer or nullcontext():
             if self.no_peek is None:
                 output = apply(self.model, x, **targets)
@@ -166,7 +175,9 @@ def apply(model: nn.Module, x: Any, **named: Any) -> Any:
     """
     if isinstance(x, Mapping):
         return model(**x, **named)
-    return model(*x, **named) if isinstance(x, tuple) else model(x, **named)
+    if isinstance(x, tuple):
+        return model(*x, **named)
+    return model(x, **named)
 
 
 class Gradient:
@@ -189,31 +200,46 @@ class Gradient:
         buffer_factor: Callable[[Batch], float] | float | None = None,
     ) -> None:
         """Bind the objective's parameters and buffers to the flat layout, and set up the backward pass."""
-        self.objective, self.layout, self.data = objective, layout, data
+        self.objective = objective
+        self.layout = layout
+        self.data = data
         self.settings = settings or TrainingSettings()
         self.buffer_factors = 1.0 if buffer_factor is None else buffer_factor
         named: dict[str, Tensor] = {**dict(objective.named_buffers()), **dict(objective.named_parameters())}
         trained = len(layout.parameters.places)
         self._parameters = [named[name] for name, _, _ in layout.places[:trained]]
         self._buffers = {name: named[name] for name, _, _ in layout.places[trained:]}
+        self._buffer_owners = _list_buffer_owners(objective, self._buffers)
         self._trained = {name: cast(nn.Parameter, named[name]) for name, _, _ in layout.places[:trained]}
         self._backward_pass = Backward(layout, self._trained)
-        self._frozen = FrozenSamples(frozen_parameters(objective, {name for name, _, _ in layout.places}))
+        placed = {name for name, _, _ in layout.places}
+        self._constants = FrozenSamples(
+            {
+                name: each
+                for name, each in named.items()
+                if not (name in placed or each.requires_grad or each.is_quantized)
+            }
+        )
         self.checkpoints: ActivationCheckpoints | None = None
         """The modules whose activations are computed again in the backward pass, if there are any."""
-        if (chosen := self.settings.checkpoint_activations) is not False and chosen:
+        chosen = self.settings.checkpoint_activations
+        if chosen is not False and chosen:
             from quorate.training import activation_checkpointing
 
             changing = [name.removeprefix("model.") for name in self._buffers]
             self.checkpoints = activation_checkpointing.ActivationCheckpoints(objective.model, chosen, changing)
         self.loss_weights = LossWeights(
-            objective.loss, partial(_observe, objective, self._buffers, self.settings), data
+            objective.loss, partial(_observe, objective, tuple(self._buffers), self.settings), data
         )
         """The terms of the loss that need weights where a batch is divided."""
         self._taken = dict[tuple[str | int, ...], tuple[Tensor, Any, Any]]()
         self._adopted: Tensor | None = None
+        self._address = 0  # of the first adopted parameter
         self._buffer_views = dict[str, Tensor]()  # of the adopted parameters
         self._probed = False
+        self._is_isolated = False
+        self.rollback = Rollback(objective)
+        """Restores the attributes of the model and its loss after a pass that is discarded or repeated."""
         self.stochastic = False
         """Whether the module draws random numbers; known after `probe`."""
 
@@ -223,6 +249,14 @@ class Gradient:
         Raises:
             TaskError: if the loss is not a finite scalar with a gradient, or the model or loss raises an exception.
         """
+        if not batch.is_trial:
+            return self._compute_seeded(parameters, batch)
+        self._prepare(parameters, batch)
+        with self.rollback.discard():
+            return self._compute_seeded(parameters, batch)
+
+    def _compute_seeded(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
+        """Compute loss and gradient, with the batch's random numbers if the module draws any."""
         if not self._probed:
             return self._compute_first(parameters, batch)
         if not self.stochastic:
@@ -254,19 +288,38 @@ class Gradient:
             TaskError: in the same cases as `__call__`; the parameters are then unchanged.
         """
         self.probe(parameters, batch)
-        with self.seed_temporarily(batch.seed) if self.stochastic else nullcontext():
+        with ExitStack() as stack:
+            if self.stochastic:
+                stack.enter_context(self.seed_temporarily(batch.seed))
             loss, pieces, unused = self._pieces_and_unused(parameters, batch)
-        views, trained = parameters.split([each.numel() for each in pieces]), len(self._parameters)
+        views = parameters.split([each.numel() for each in pieces])
+        trained = len(self._parameters)
         for place, (view, piece) in enumerate(zip(views, pieces, strict=True)):
             if place >= trained:
                 view -= piece
-            elif self.layout.places[place][0] not in unused:
-                view.add_(piece.add(view, alpha=decay) if decay else piece, alpha=-lr)
+            elif self.layout.places[place][0] in unused:
+                continue
+            elif decay:
+                view.add_(piece.add(view, alpha=decay), alpha=-lr)
+            else:
+                view.add_(piece, alpha=-lr)
         return loss
 
     def seed_temporarily(self, seed: int) -> AbstractContextManager[Drawn]:
         """Return a context that seeds torch's generators for the model's device, and restores them on exit."""
         return seed_temporarily(seed, self._parameters[0].device)
+
+    @contextmanager
+    def isolate(self, parameters: Tensor, seed: int = 0) -> Iterator[None]:
+        """Return a context for trial passes at parameters (d,), which change neither these nor the model or loss."""
+        self.adopt(parameters)  # before the isolation, which would keep the module's earlier parameters in memory
+        was_isolated = self._is_isolated
+        self._is_isolated = True
+        try:
+            with isolate(self.objective, seed, self._buffers):
+                yield
+        finally:
+            self._is_isolated = was_isolated
 
     def probe(self, parameters: Tensor, batch: Batch) -> None:
         """Run a one-time trial pass to find out whether the module draws random numbers.
@@ -278,17 +331,18 @@ class Gradient:
         if self._probed:
             return
         buffers = self._copy_constant_buffers()
-        self.adopt(parameters)
-        with self.seed_temporarily(batch.seed) as drawn, UndoneWrites(self._trained) as writes:
-            _, _, unused = self._pieces_and_unused(parameters, batch)
+        with self.isolate(parameters), self.seed_temporarily(batch.seed) as drawn:
+            with UndoneWrites(self._trained) as writes:
+                _, _, unused = self._pieces_and_unused(parameters, batch)
             self.stochastic = drawn()
-        if untrained := writes.written & unused:
+            self._require_unchanged(buffers)
+        untrained = writes.written & unused
+        if untrained:
             raise TaskError(
                 f"the model changes its parameter `{min(untrained).removeprefix('model.')}` in the forward pass, and"
                 " does not train it, but it has `requires_grad`",
                 "call `requires_grad_(False)` on it where the model is made",
             )
-        self._require_unchanged(buffers)
         self._probed = True
 
     def _copy_constant_buffers(self) -> dict[str, Tensor]:
@@ -298,12 +352,12 @@ class Gradient:
     def _require_unchanged(self, buffers: Mapping[str, Tensor]) -> None:
         """Raise a `TaskError` if a buffer that was assumed to be constant differs from its saved copy."""
         for name, buffer in self.objective.named_buffers():
-            if name not in self._buffers and not torch.equal(buffers[name], buffer):
-                raise TaskError(
-                    f"the model changes its buffer `{name.removeprefix('model.')}` on some batches only, so that it"
-                    " would differ between workers",
-                    "change it in every forward pass in training mode, or keep it outside the module",
-                )
+            if name in self._buffers:
+                continue
+            if name not in buffers:
+                raise _reshaped_buffer_error(name)
+            if not torch.equal(buffers[name], buffer):
+                raise _irregular_buffer_error(name)
 
     def count(self, parameters: Tensor, batch: Batch, *, keep: bool = False) -> list[float]:
         """Return the normaliser of each of `loss_weights.terms` for a batch; see `combine_counts`.
@@ -314,10 +368,14 @@ class Gradient:
         Raises:
             TaskError: if the model or its loss raises an exception.
         """
-        weights, counts, kept = self.loss_weights, list[list[float]](), 0
-        if weights.need_forward:
-            self._prepare(parameters, batch)
-        with self.seed_temporarily(batch.seed) if weights.need_forward else nullcontext():  # it may draw its mask
+        weights = self.loss_weights
+        counts = list[list[float]]()
+        kept = 0
+        with ExitStack() as stack:
+            if weights.need_forward:
+                self._prepare(parameters, batch)
+                stack.enter_context(self.rollback.discard())
+                stack.enter_context(self.seed_temporarily(batch.seed))  # it may draw its mask
             for indices, stream in self.divide(batch):
                 x, y = self._load_samples(indices, batch.rand, stream)
                 kept += sum(each.nbytes for each in find_tensors((x, y)))
@@ -340,12 +398,28 @@ class Gradient:
 
     def adopt(self, parameters: Tensor) -> None:
         """Make the module's parameters views of a flat tensor (d,), which is not copied."""
-        if parameters is not self._adopted:
+        # The end of an isolation gives the module its earlier parameters back.
+        if parameters is not self._adopted or self._parameters[0].data_ptr() != self._address:
             for parameter, view in zip(self._parameters, self.layout.views(parameters).values(), strict=False):
                 parameter.data = view
-            self._adopted, self._buffer_views = parameters, self.layout.buffer_views(parameters)
+            self._adopted = parameters
+            self._address = self._parameters[0].data_ptr()
+            self._buffer_views = self.layout.buffer_views(parameters)
+        self._reattach_buffers()
         for name, view in self._buffer_views.items():
             copy_to_buffer(self._buffers[name], view)
+
+    def _reattach_buffers(self) -> None:
+        """Where a pass has assigned a new tensor to a buffer, move its values into the buffer's original tensor."""
+        for name, owner, attribute in self._buffer_owners:
+            original = self._buffers[name]
+            assigned = getattr(owner, attribute)
+            if assigned is original:
+                continue
+            if assigned is None or assigned.shape != original.shape:
+                raise _reshaped_buffer_error(name)
+            original.copy_(assigned.detach())
+            setattr(owner, attribute, original)
 
     @property
     def sequential(self) -> str | None:
@@ -364,7 +438,9 @@ class Gradient:
             return "layers are unfrozen at a later step"
         if self.objective.no_peek is not None:
             return "distance correlation compares the samples of a batch"
-        return "the model draws random numbers" if self.stochastic else self._backward_pass.sequential
+        if self.stochastic:
+            return "the model draws random numbers"
+        return self._backward_pass.sequential
 
     def _compute(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor, frozenset[str]]:
         """Return the loss, the gradient (d,), and the names of the parameters without a gradient."""
@@ -397,24 +473,18 @@ class Gradient:
     def _compute_pieces(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
         """Return a batch's loss, and its gradient as one flat tensor for each parameter and buffer of the layout."""
         self._prepare(parameters, batch)
-        frozen, whole = self._frozen.read(), batch.normalizers
+        constants = self._constants.read()
+        whole = batch.normalizers
         if whole is None and len(self.divide(batch)) > 1:
             whole = self.loss_weights.assumed or self.normalize(parameters, [batch], keep=True)
-        try:
-            total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
-        except TaskError as error:  # the mean over no labels is NaN
-            if whole is not None or (whole := self._normalizers_if_empty(parameters, batch)) is None:
-                raise
-            try:
-                total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
-            except TaskError:  # that was not the cause
-                raise error from error.__cause__
-        if whole is not None and whole.assumed and not is_neutral and batch.normalizers is None:
-            whole = self.normalize(parameters, [batch], keep=True)
-            total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
-        if whole is not None and "trial" not in batch.stream:
-            self.loss_weights.warn(whole, is_neutral)
-        if (name := self._frozen.find_changed(frozen)) is not None:
+        if whole is None:
+            total, gradients = self._accumulate_unweighted(parameters, batch)
+        else:
+            total, gradients = self._accumulate_weighted(parameters, batch, whole)
+        name = self._constants.find_changed(constants)
+        if name is not None:
+            if name in dict(self.objective.named_buffers()):
+                raise _irregular_buffer_error(name)
             raise TaskError(
                 f"the model changes its frozen parameter `{name.removeprefix('model.')}` in some steps only, or outside"
                 " the forward pass, so that it would differ between workers",
@@ -422,13 +492,40 @@ class Gradient:
             )
         return total, [*gradients, *self._buffer_changes(parameters, batch)]
 
+    def _accumulate_unweighted(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
+        """Return the loss and gradients of a batch that needs normalisers only if a loss term has no labels in it."""
+        try:
+            return self._accumulate(parameters, batch, None)[:2]
+        except TaskError as error:  # the mean over no labels is NaN
+            whole = self._normalizers_if_empty(parameters, batch)
+            if whole is None:
+                raise
+            try:
+                return self._accumulate_weighted(parameters, batch, whole)
+            except TaskError:  # that was not the cause
+                raise error from error.__cause__
+
+    def _accumulate_weighted(self, parameters: Tensor, batch: Batch, whole: Normalizers) -> tuple[float, list[Tensor]]:
+        """Return the loss and gradients of a batch with normalisers; count these if assumed ones prove wrong."""
+        with self.rollback.attempt() as undo:
+            total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
+            if whole.assumed and not is_neutral and batch.normalizers is None:
+                undo()
+                whole = combine_counts([self.count(parameters, batch, keep=True)], [len(batch.indices)])
+                total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
+        if not self._is_isolated:
+            self.loss_weights.warn(whole, is_neutral)
+        return total, gradients
+
     def _normalizers_if_empty(self, parameters: Tensor, batch: Batch) -> Normalizers | None:
         """Return a batch's normalisers if one of them is 0, i.e. a loss term has no labels; otherwise None."""
         try:
             whole = self.normalize(parameters, [batch])
         except TaskError:
             return None
-        return whole if whole is not None and any(self.loss_weights.are_empty(whole)) else None
+        if whole is None or not any(self.loss_weights.are_empty(whole)):
+            return None
+        return whole
 
     def _accumulate(
         self, parameters: Tensor, batch: Batch, whole: Normalizers | None
@@ -436,19 +533,30 @@ class Gradient:
         """Accumulate loss and gradients over a batch's micro-batches; also return whether no term was reweighted."""
         if whole is not None:
             self.adopt(parameters)  # counting may have changed buffers
-        parts, total, gradients, is_neutral = self.divide(batch), 0.0, list[Tensor](), True
+        parts = self.divide(batch)
+        total = 0.0
+        gradients = list[Tensor]()
+        is_neutral = True
         self._backward_pass.begin_sum()
         for indices, stream in parts:
-            share = len(indices) / len(batch.indices) if len(parts) > 1 else 1.0
+            share = 1.0
+            if len(parts) > 1:
+                share = len(indices) / len(batch.indices)
             x, y = self._load_samples(indices, batch.rand, stream)
-            weighting = None if whole is None else Weighting(self.loss_weights.terms, y, len(indices), whole)
+            weighting = None
+            if whole is not None:
+                weighting = Weighting(self.loss_weights.terms, y, len(indices), whole)
             try:
                 value, found = self._backward(x, y, share, weighting)
             except TaskError as error:
                 raise _blame_non_finite_sample(error, x, y, indices) from error.__cause__
-            total, is_neutral = total + value * share, is_neutral and (weighting is None or weighting.is_neutral)
-            is_sum = not gradients or self._backward_pass.is_adding
-            gradients = found if is_sum else [each + new for each, new in zip(gradients, found, strict=True)]
+            total += value * share
+            if weighting is not None and not weighting.is_neutral:
+                is_neutral = False
+            if not gradients or self._backward_pass.is_adding:
+                gradients = found
+            else:
+                gradients = [each + new for each, new in zip(gradients, found, strict=True)]
         return total, gradients, is_neutral
 
     def _freeze(self, step: int) -> None:
@@ -471,7 +579,8 @@ class Gradient:
 
     def _load_samples(self, indices: Tensor, rand: Rand, stream: tuple[str | int, ...]) -> tuple[Any, Any]:
         """Return the inputs and targets of samples, from the cache that `count` fills or from the training data."""
-        if (kept := self._taken.pop(stream, None)) is not None and torch.equal(kept[0], indices):
+        kept = self._taken.pop(stream, None)
+        if kept is not None and torch.equal(kept[0], indices):
             return kept[1:]
         try:
             return self.data.take(indices, rand, stream)
@@ -484,13 +593,18 @@ class Gradient:
         """Return the loss, and each parameter's flat gradient times `share`; with float16, retry after an overflow."""
         if self.settings.precision != "float16":
             return self._forward_backward(x, y, share, 1.0, weighting)
+        self._reattach_buffers()
         held = [*self.objective.buffers(), *self._buffers.values()]
-        scale, buffers = self.settings.loss_scale, [buffer.clone() for buffer in held]
+        buffers = [buffer.clone() for buffer in held]
+        scale = self.settings.loss_scale
         while True:
-            value, gradients = self._forward_backward(x, y, share, scale, weighting)
-            if scale < 1 or all(bool(each.isfinite().all()) for each in gradients):
-                return value, gradients
+            with self.rollback.attempt() as undo:
+                value, gradients = self._forward_backward(x, y, share, scale, weighting)
+                if scale < 1 or all(bool(each.isfinite().all()) for each in gradients):
+                    return value, gradients
+                undo()
             scale /= 2
+            self._reattach_buffers()
             for buffer, before in zip(held, buffers, strict=True):
                 buffer.copy_(before)
 
@@ -501,7 +615,10 @@ class Gradient:
 
         Return the loss, and the unscaled gradients times `share`.
         """
-        with report_failure(), self.checkpoints.apply(weighting is not None) if self.checkpoints else nullcontext():
+        checkpointing: AbstractContextManager[None] = nullcontext()
+        if self.checkpoints is not None:
+            checkpointing = self.checkpoints.apply(is_weighted=weighting is not None)
+        with report_failure(), checkpointing:
             loss = self._loss(x, y, weighting)
         value = require_scalar(loss).item()
         require_finite(value)
@@ -519,8 +636,10 @@ class Gradient:
             raise TaskError(f"the gradient of the loss failed: {describe_exception(error)}") from error
         if self.checkpoints is not None:
             self.checkpoints.verify()
-        flat = [(gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1) for gradient in gradients]
-        return value, [gradient / scale for gradient in flat] if scale != 1 else flat
+        flat = [_flatten(gradient) for gradient in gradients]
+        if scale != 1:
+            flat = [gradient / scale for gradient in flat]
+        return value, flat
 
     def _loss(self, x: Any, y: Any, observer: Observer | None = None) -> Any:
         """Run the model and its loss on a batch, in the configured precision."""
@@ -528,7 +647,9 @@ class Gradient:
 
     def buffer_factor(self, batch: Batch) -> float:
         """Return the factor by which a batch's buffer changes are scaled."""
-        return self.buffer_factors(batch) if callable(self.buffer_factors) else self.buffer_factors
+        if callable(self.buffer_factors):
+            return self.buffer_factors(batch)
+        return self.buffer_factors
 
     def _buffer_changes(self, parameters: Tensor, batch: Batch) -> list[Tensor]:
         """Return each buffer's old value minus its new value, flattened.
@@ -537,10 +658,49 @@ class Gradient:
         """
         if not self._buffers:
             return []
-        views = self._buffer_views if parameters is self._adopted else self.layout.buffer_views(parameters)
+        self._reattach_buffers()
+        views = self._buffer_views
+        if parameters is not self._adopted:
+            views = self.layout.buffer_views(parameters)
         factor = self.buffer_factor(batch)
         changes = [(views[name] - buffer.to(parameters.dtype)).reshape(-1) for name, buffer in self._buffers.items()]
-        return changes if factor == 1 else [change * factor for change in changes]
+        if factor == 1:
+            return changes
+        return [change * factor for change in changes]
+
+
+def _flatten(gradient: Tensor) -> Tensor:
+    """Return a parameter's gradient as a dense vector."""
+    if gradient.is_sparse:
+        gradient = gradient.to_dense()
+    return gradient.reshape(-1)
+
+
+def _list_buffer_owners(objective: Objective, names: Collection[str]) -> list[tuple[str, nn.Module, str]]:
+    """Return the full name, the module and the attribute of each of the named buffers."""
+    return [
+        (f"{prefix}.{attribute}", module, attribute)
+        for prefix, module in objective.named_modules()
+        for attribute, _ in module.named_buffers(recurse=False)
+        if f"{prefix}.{attribute}" in names
+    ]
+
+
+def _irregular_buffer_error(name: str) -> TaskError:
+    """Return the error for a changed buffer that the trial pass took for a constant."""
+    return TaskError(
+        f"the model changes its buffer `{name.removeprefix('model.')}` on some batches only, so that it would differ"
+        " between workers",
+        "change it in every forward pass in training mode, or keep it outside the module",
+    )
+
+
+def _reshaped_buffer_error(name: str) -> TaskError:
+    """Return the error for a buffer that can't have a fixed place in the flat parameters."""
+    return TaskError(
+        f"the forward pass creates the buffer `{name.removeprefix('model.')}`, or changes its shape",
+        "register it with its final shape in `__init__`; or keep a cache in a plain attribute",
+    )
 
 
 @contextmanager
@@ -552,37 +712,37 @@ def report_failure() -> Iterator[None]:
         raise
     except Exception as error:
         problem = f"the model or its loss failed: {describe_exception(error)}"
-        of_classes = "Long" in problem and "Float" in problem
-        raise TaskError(problem, "class labels must be integers: `y.long()`" if of_classes else None) from error
+        hint = None
+        if "Long" in problem and "Float" in problem:
+            hint = "class labels must be integers: `y.long()`"
+        raise TaskError(problem, hint) from error
 
 
 def _compute_loss(objective: Objective, settings: TrainingSettings, x: Any, y: Any, observer: Observer | None) -> Any:
     """Run the objective on a batch, under autocast unless the configured precision is float32."""
-    arguments = (x, y) if observer is None else (x, y, observer)
+    arguments = [x, y]
+    if observer is not None:
+        arguments.append(observer)
     if settings.precision == "float32":
         return objective(*arguments)
-    with torch.autocast(next(objective.parameters()).device.type, getattr(torch, settings.precision)):
+    device = next(objective.parameters()).device
+    with torch.autocast(device.type, getattr(torch, settings.precision)):
         return objective(*arguments)
 
 
 def _observe(
     objective: Objective,
-    buffers: Mapping[str, Tensor],
+    changing: Collection[str],
     settings: TrainingSettings,
     x: Any,
     y: Any,
     observer: Observer | None,
 ) -> None:
-    """Compute the loss under an observer, then restore the buffers and torch's random state."""
-    before = [each.clone() for each in buffers.values()]
+    """Compute the loss under an observer, in a trial pass."""
     if not objective.training:
         objective.resume_training()
-    try:
-        with seed_temporarily(0, next(objective.parameters()).device):
-            _compute_loss(objective, settings, x, y, observer)
-    finally:
-        for buffer, value in zip(buffers.values(), before, strict=True):
-            buffer.copy_(value)
+    with isolate(objective, changing=changing):
+        _compute_loss(objective, settings, x, y, observer)
 
 
 def changing_buffers(objective: Objective, data: Data, rand: Rand, *, has_tokens: bool = False) -> frozenset[str]:
@@ -596,8 +756,11 @@ def changing_buffers(objective: Objective, data: Data, rand: Rand, *, has_tokens
     has_buffers = any(True for _ in objective.buffers())
     if not has_buffers and not frozen_parameters(objective):
         return frozenset()
+    samples = 2
+    if has_buffers and not has_tokens:
+        samples = _TRIAL
     # If the pass fails, the error is raised again by the first gradient, with its place.
-    return _trial_pass(objective, data, rand, _TRIAL if has_buffers and not has_tokens else 2) or frozenset()
+    return _trial_pass(objective, data, rand, samples) or frozenset()
 
 
 def smallest_batch(objective: Objective, data: Data, rand: Rand) -> int:
@@ -605,31 +768,40 @@ def smallest_batch(objective: Objective, data: Data, rand: Rand) -> int:
 
     It is 2 for batch normalisation of vectors: one sample has no variance, and torch refuses it.
     """
-    if not any(isinstance(each, _BatchNorm) for each in objective.modules()) or len(data) < 2:
+    if not any(isinstance(each, AnyBatchNorm) for each in objective.modules()) or len(data) < 2:
         return 1
-    fails = [_trial_pass(objective, data, rand, samples) is None for samples in (1, 2)]
-    return 2 if fails == [True, False] else 1
+    if _trial_pass(objective, data, rand, 1) is not None:
+        return 1
+    if _trial_pass(objective, data, rand, 2) is None:  # it fails for another reason
+        return 1
+    return 2
 
 
 def _trial_pass(objective: Objective, data: Data, rand: Rand, samples: int) -> frozenset[str] | None:
     """Run a trial forward pass, undo it, and return the buffers and frozen parameters it changed; None on failure."""
     before = {name: buffer.clone() for name, buffer in objective.named_buffers()}
-    device = next((each.device for each in objective.parameters()), "cpu")
     frozen = frozen_parameters(objective)
     objective.resume_training()
-    try:
-        with torch.no_grad(), seed_temporarily(rand.seed, device):
-            x, _ = data.take(torch.arange(min(len(data), samples)), rand, ("trial",))
+    with isolate(objective, rand.seed), torch.no_grad():
+        try:
+            x, y = data.take(torch.arange(min(len(data), samples)), rand, ("trial",))
             with UndoneWrites(dict(objective.named_parameters())) as writes:
-                apply(objective.model, x)
-        changed = {name for name, buffer in objective.named_buffers() if not torch.equal(before[name], buffer)}
-        return frozenset(changed | (writes.written & frozen.keys()))
-    except Exception:
-        return None
-    finally:
-        with torch.no_grad():
-            for name, buffer in objective.named_buffers():
-                buffer.copy_(before[name])
+                output = apply(objective.model, x)
+                if any(name.startswith("loss.") for name in (*before, *frozen)):
+                    _try_loss(objective, output, y)
+            after = dict(objective.named_buffers())
+            changed = {name for name, buffer in before.items() if not torch.equal(buffer, after[name])}
+        except Exception:
+            return None
+    return frozenset(changed | (writes.written & frozen.keys()))
+
+
+def _try_loss(objective: Objective, output: Any, y: Any) -> None:
+    """Call the loss as a training step would, on an output that was computed without gradients."""
+    with contextlib.suppress(Exception), torch.enable_grad():  # the first gradient reports a failure
+        if isinstance(output, Tensor):
+            output = output.detach().requires_grad_().clone()
+        objective.loss(output, y)
 
 
 def _blame_non_finite_sample(error: TaskError, x: Any, y: Any, indices: Tensor) -> TaskError:
@@ -646,7 +818,9 @@ def _blame_non_finite_sample(error: TaskError, x: Any, y: Any, indices: Tensor) 
 def require_scalar(loss: Any) -> Tensor:
     """Return the loss; raise a `TaskError` if it is not a floating-point scalar tensor."""
     if not isinstance(loss, Tensor) or loss.dim() != 0 or not loss.is_floating_point():
-        shape = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else repr(type(loss).__name__)
+        shape = repr(type(loss).__name__)
+        if isinstance(loss, Tensor):
+            shape = f"a tensor of shape {tuple(loss.shape)}"
         raise TaskError(f"the loss must be a scalar tensor, got {shape}", "end the loss with `.mean()`")
     return loss
 
@@ -692,5 +866,8 @@ def describe_exception(error: BaseException) -> str:
     """Describe an exception in one line, with the innermost source line outside torch."""
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if "/torch/" not in frame.filename]
     frames = [frame for frame in frames if frame.filename not in _PASSING]
-    place = f" (at {frames[-1].filename}:{frames[-1].lineno})" if frames else ""
-    return f"{type(error).__name__}: {str(error).splitlines()[0] if str(error) else ''}{place}"
+    first_line = next(iter(str(error).splitlines()), "")
+    description = f"{type(error).__name__}: {first_line}"
+    if not frames:
+        return description
+    return f"{description} (at {frames[-1].filename}:{frames[-1].lineno})"

@@ -17,14 +17,14 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
+from quorate.core._torch_internals import make_fake_mode, tree_map_only
 from quorate.core.errors import QuorateError
-from quorate.core.global_generators import seed_temporarily
 from quorate.core.memory import is_large
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task
 from quorate.tasks.models.frozen_weights import FrozenWeight
+from quorate.training._trial_pass import isolate
 from quorate.training.allocations import Allocations
 from quorate.training.call_mode import find_tensors
 from quorate.training.gradient import Objective, apply, describe_exception
@@ -135,7 +135,7 @@ def _trace(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) ->
         raise NotTraced("the training data are not on this machine")
     tensors = [*model.parameters(), *model.buffers()]
     try:
-        with _suppress_warnings(), seed_temporarily(0, "cpu"):
+        with _suppress_warnings(), isolate(task.loss):  # the passes use copies of modules
             if count_bytes(model) <= SMALL and all(each.is_cpu for each in tensors):
                 try:
                     return _trace_real(task, model, data, samples, run)
@@ -166,9 +166,7 @@ def _trace_real(task: Task, model: nn.Module, data: Data, samples: int, run: _Ru
 
 def _trace_fake(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) -> PassMemory:
     """Measure a pass's memory for `samples` samples, on a copy of the model with fake tensors."""
-    from torch._subclasses.fake_tensor import FakeTensorMode
-
-    mode = FakeTensorMode(allow_non_fake_inputs=True)
+    mode = make_fake_mode()
 
     def make_fake(tensor: Tensor, rows: int | None = None) -> Tensor:
         """Return a fake tensor of the same shape and dtype, with `rows` as its first dimension if given."""

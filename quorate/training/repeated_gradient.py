@@ -38,9 +38,9 @@ class RepeatedGradient(Gradient):
         worker = int(batch.stream[1]) % self._distinct
         if worker not in self._known:
             few = batch.indices[:_SAMPLES]
-            self._known[worker] = self._gradient(
-                self._initial, batch._replace(indices=few, size=len(few), normalizers=None)
-            )
+            small = batch._replace(indices=few, size=len(few), normalizers=None)
+            with self._gradient.isolate(self._initial):
+                self._known[worker] = self._gradient(self._initial, small)
         loss, gradient = self._known[worker]
         return loss, gradient.clone()
 

@@ -8,8 +8,10 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
+from quorate.core._torch_internals import get_storage_id
 from quorate.core.prng import Rand
 from quorate.tasks import Data
+from quorate.training._trial_pass import isolate
 from quorate.training.gradient import apply
 
 _WITH_GRADIENTS = 2.0  # times the activations: the backward pass holds gradients of the same sizes
@@ -21,16 +23,16 @@ def saved_bytes(module: nn.Module, x: Any) -> tuple[Any, float]:
     Args:
         x: the module's input, which may be on the "meta" device; a tensor that two layers save counts once.
     """
-    own = {each.untyped_storage()._cdata for each in (*module.parameters(), *module.buffers())}
+    own = {get_storage_id(each) for each in (*module.parameters(), *module.buffers())}
     kept = dict[int, Tensor]()  # the tensors stay alive, so that no storage gets the number of an earlier one
 
     def keep(tensor: Tensor) -> Tensor:
         """Autograd pack hook: record a saved tensor's storage, unless it belongs to a parameter or buffer."""
-        if tensor.untyped_storage()._cdata not in own:
-            kept.setdefault(tensor.untyped_storage()._cdata, tensor)
+        if get_storage_id(tensor) not in own:
+            kept.setdefault(get_storage_id(tensor), tensor)
         return tensor
 
-    with saved_tensors_hooks(keep, lambda tensor: tensor):
+    with isolate(module), saved_tensors_hooks(keep, lambda tensor: tensor):
         output = apply(module, x)
     return output, float(sum(each.untyped_storage().nbytes() for each in kept.values()))
 
@@ -42,12 +44,8 @@ def bytes_of_sample(module: nn.Module, data: Data, fewest: int, rand: Rand) -> f
         module: the model, in training mode; it is left unchanged.
         fewest: the smallest batch size with which the model can train.
     """
-    before = [buffer.clone() for buffer in module.buffers()]
     kept = []
     for count in (fewest, 2 * fewest):
         x, _ = data.take(torch.arange(count) % len(data), rand, ("memory",))
         kept.append(saved_bytes(module, x)[1])
-    with torch.no_grad():
-        for buffer, value in zip(module.buffers(), before, strict=True):
-            buffer.copy_(value)
     return _WITH_GRADIENTS * (kept[1] - kept[0]) / fewest

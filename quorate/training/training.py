@@ -337,11 +337,10 @@ class Training:
         """The estimated training memory of one more sample in a batch, in bytes."""
         from quorate.training.saved_activations import bytes_of_sample
 
-        objective, rand = self.gradient.objective, self.rand.fold("memory")
+        objective = self.gradient.objective
         self.gradient.adopt(self._initial)
         objective.resume_training()
-        with seed_temporarily(rand.seed, self.device):
-            return bytes_of_sample(objective.model, self.train, self.smallest_batch, rand)
+        return bytes_of_sample(objective.model, self.train, self.smallest_batch, self.rand.fold("memory"))
 
     def divided_weights(self, sizes: Sequence[int]) -> Sequence[float] | None:
         """Return the workers' weights that make an average over `divided_batch` unbiased; None if all are equal."""
@@ -365,7 +364,7 @@ class Training:
     def try_gradient(self, rank: int, step: int, batch: int | Literal["full"]) -> int:
         """Compute a worker's gradient of a step at the initial parameters, and return its number of samples."""
         samples = self.batch(rank, step, batch)
-        self.gradient(self._initial, samples)
+        self.gradient(self._initial, samples._replace(is_trial=True))
         finish(self.device)
         return samples.size
 

@@ -156,8 +156,10 @@ def test_a_buffer_that_changes_later_is_refused():
             self.begun = True
             return super().forward(x)
 
+    prepared = training(classes(Late))
+    prepared.gradient(prepared.initial(), prepared.batch(0, 0, 4))
     with pytest.raises(TaskError, match="changes its buffer `calls` on some batches only"):
-        taken(classes(Late))
+        prepared.gradient(prepared.initial(), prepared.batch(0, 1, 4))
 
 
 def scalar(output, y):

@@ -23,7 +23,8 @@ _OF_A_STEP = 1e-4  # fixed overhead of a step, in seconds
 def flops_per_sample(training: Training) -> float:
     """Return the floating-point operations needed to compute the gradient of one sample."""
     batch = Batch(torch.zeros(MIN_SAMPLES, dtype=torch.int64), MIN_SAMPLES, ("audit",), Rand(0))
-    counted = count_flops(lambda: training.gradient(training.initial(), batch)) / MIN_SAMPLES
+    with training.gradient.isolate(training.initial()):
+        counted = count_flops(lambda: training.gradient(training.initial(), batch)) / MIN_SAMPLES
     return max(counted, 4.0 * training.layout.numel)
 
 

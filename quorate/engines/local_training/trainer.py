@@ -25,6 +25,7 @@ from quorate.engines.local_training.one_by_one import OneByOne
 from quorate.engines.local_training.steps import UpdateRule, group_key, why_not_plain
 from quorate.federated.lazy_updates import LazyUpdate, materialize_tensor
 from quorate.federated.local import LocalWork, Trained, find_gpu
+from quorate.training._trial_pass import Rollback
 from quorate.training.gradient import Gradient
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ class CohortTrainer:
         """Set up the sequential fallback trainer; the compiled model and process pool are created later."""
         self._model: CompiledModel | None = None
         self._one_by_one = OneByOne(self.gradient)
+        self._rollback = Rollback(self.gradient.objective.loss)  # the hand-written passes call no layer
         self._is_compiled = False
         self._pool: ProcessPool | None = None
         self._spent = 0.0
@@ -101,7 +103,8 @@ class CohortTrainer:
                 reason = "a parameter of the model is trained only partly"
         if reason is None:
             try:
-                return self._train_in_chunks(works)
+                with self._rollback.attempt():
+                    return self._train_in_chunks(works)
             except Exception as error:  # whatever it is, the task raises it again one by one if it is the task's own
                 reason = (
                     f"the hand-written backward pass failed: {(str(error) or type(error).__name__).splitlines()[0]}"

@@ -74,7 +74,7 @@ class Batching:
         if isinstance(function, Update) and request.donate:
             return ("update", id(function.layout), id(function.optimizer), args[0].shape, args[3:])
         if isinstance(function, Gradient) and not self.exact:
-            return ("gradient", id(function), args[1].size)
+            return ("gradient", id(function), args[1].size, args[1].is_trial)
         return None
 
     def _run_group(self, kind: str, requests: list[Request]) -> list[Any]:
@@ -105,7 +105,13 @@ class Batching:
             reason = f"the model has more than {_MOST_PARAMETERS:,} parameters"
         if reason is None:
             try:
-                return compute_vectorised(gradient, requests)
+                if not gradient.objective.training:
+                    gradient.objective.resume_training()
+                with gradient.rollback.attempt() as undo:
+                    results = compute_vectorised(gradient, requests)
+                    if requests[0][1].is_trial:
+                        undo()
+                return results
             except Exception as error:  # whatever it is, the task raises it again one by one if it is the task's own
                 reason = (
                     f"torch.vmap does not support the model: {(str(error) or type(error).__name__).splitlines()[0]}"

@@ -23,14 +23,15 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.func import functional_call, grad, vmap
 
+from quorate.core._torch_internals import AnyBatchNorm
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.core.global_generators import seed_temporarily
 from quorate.core.normalizer import compute_normalizer
 from quorate.core.prng import Rand
 from quorate.privacy.differential.example_loss import ExampleLoss
 from quorate.privacy.differential.noise import add_gaussian
 from quorate.privacy.differential.randomness import Randomness, uniform
 from quorate.tasks import Data, own_loss
+from quorate.training._trial_pass import isolate
 from quorate.training.gradient import Batch, Gradient, Objective, TaskError, describe_exception, require_finite
 
 _MEMORY = 1 << 26  # entries of per-sample gradients at a time
@@ -46,7 +47,7 @@ def check_model(model: nn.Module) -> None:
         RecipeError: for the first such layer, with a hint on how to replace it.
     """
     for name, module in model.named_modules():
-        if isinstance(module, nn.modules.batchnorm._BatchNorm):
+        if isinstance(module, AnyBatchNorm):
             kind, channels = type(module).__name__, module.num_features
             groups = next(groups for groups in (32, 16, 8, 4, 2, 1) if channels % groups == 0)
             raise RecipeError(
@@ -212,7 +213,7 @@ class PrivateGradient:
                 held[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
                 return tensor
 
-            with seed_temporarily(0, y.device), saved_tensors_hooks(note, lambda tensor: tensor):
+            with isolate(objective), saved_tensors_hooks(note, lambda tensor: tensor):
                 loss = functional_call(objective, given, (_index_inputs(x, slice(1)), y[:1]))
             _bytes[objective] = max(1, sum(size for place, size in held.items() if place not in shared))
             del loss  # until here, it holds the tensors, so that no two have one place
@@ -237,7 +238,7 @@ class PrivateGradient:
 
         of_one = grad(example_loss, has_aux=True)
         try:
-            with warnings.catch_warnings():
+            with self.gradient.rollback.attempt(), warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "There is a performance drop")  # attention takes examples one by one
                 stacked: tuple[Tensor, Tensor] = vmap(of_one, in_dims=(None, 0, 0), randomness="different")(
                     parameters, x, y

@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
-from quorate.core.global_generators import seed_temporarily
 from quorate.tasks import Task
+from quorate.training._trial_pass import isolate
 
 ACTIVATIONS: dict[str, Callable[[Tensor], Tensor]] = {
     "relu": torch.relu,
@@ -127,7 +127,7 @@ def describe_network(task: Task) -> Network:
     Raises:
         RecipeError: if encrypted proofs don't support its model or its loss.
     """
-    with seed_temporarily(0, "cpu"), torch.inference_mode(False), torch.enable_grad():
+    with torch.inference_mode(False), isolate(task.loss), torch.enable_grad():
         model = task.model()
         layers = _find_layers(model)
         if not task.train.in_memory or task.train.y.shape[1:].numel() != 1:

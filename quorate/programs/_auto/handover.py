@@ -218,7 +218,8 @@ class HandoverNode:
 
         This work is the drift comparison and the state sharing.
         """
-        if self._needs_comparison() and (batch := self._last_batch) is not None:
+        if self._needs_comparison() and self._last_batch is not None:
+            batch = self._last_batch._replace(is_trial=True)
             _, gradient = await self.worker.compute(self._training.gradient, self.parameters, batch, samples=batch.size)
             self.monitor.compare_with_average(gradient)
         if self._needs_sharing():

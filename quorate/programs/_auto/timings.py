@@ -197,7 +197,8 @@ async def measure_speeds(
 
     async def time_gradient(sizes: list[int]) -> float:
         """Return the seconds that this worker needs for a gradient on its batch of `sizes[rank]` samples."""
-        samples, began = training.divided_batch(node.rank, done, sizes, [0] * node.size), node.now()
+        samples = training.divided_batch(node.rank, done, sizes, [0] * node.size)._replace(is_trial=True)
+        began = node.now()
         await node.compute(training.gradient, parameters, samples, samples=samples.size)
         return node.now() - began
 

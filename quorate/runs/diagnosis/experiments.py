@@ -31,6 +31,7 @@ from quorate.runs.open_run import build_program, is_divergence
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.schema import DEFAULTS
 from quorate.runs.recorder import IntervalRecorder
+from quorate.training._layer_counts import count_by_layer
 from quorate.training.training import Training
 
 UNCHANGED = Change("no change")
@@ -99,21 +100,8 @@ class Experiments:
     def _count_multiplications(self, evidence: Evidence) -> tuple[float, float]:
         """Estimate the multiplications of one sample's gradient, and the additional overhead per batch."""
         assert evidence.tested is not None
-        counts = list[float]()
-
-        def count(layer: nn.Module, _: Any, output: Any) -> None:
-            """Record the multiplications of one layer's forward pass; a forward hook."""
-            output = output[0] if isinstance(output, tuple) else output
-            if isinstance(output, Tensor) and output.dim() and not isinstance(layer, nn.Embedding | nn.EmbeddingBag):
-                width = output.shape[1 if isinstance(layer, nn.modules.conv._ConvNd) else -1]
-                counts.append(output.numel() / width * sum(each.numel() for each in layer.parameters(recurse=False)))
-
-        hooks = [each.register_forward_hook(count) for each in self._training.gradient.objective.model.modules()]
-        try:
+        with count_by_layer(self._training.gradient.objective) as counts:
             evidence.tested.first().outputs(self._training.initial())
-        finally:
-            for hook in hooks:
-                hook.remove()
         return 3 * sum(counts), _PER_LAYER * max(len(counts), 3) + 50 * self._training.layout.numel
 
     def _divide_test_samples(self) -> list[Tensor]:

@@ -356,7 +356,8 @@ def _non_finite_sample_error(training: Training, shard: Tensor) -> QuorateError 
     if found is not None:
         sample = shard[[found[0], found[0]]]  # twice: batch normalisation needs two
         try:
-            training.gradient(training.initial(), Batch(sample, 2, ("not finite",), training.rand))
+            with training.gradient.isolate(training.initial()):
+                training.gradient(training.initial(), Batch(sample, 2, ("not finite",), training.rand))
         except TaskError as error:
             return error
     return None

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from quorate.training.call_mode import find_tensors
+from quorate.training._saved_state import SavedAttributes
 from quorate.training.gradient import Objective, TaskError
 
 
@@ -70,27 +70,19 @@ def _find_name(owner: Any, parameters: list[nn.Parameter]) -> str | None:
 
 
 def read_attributes(objective: Objective) -> dict[str, Any]:
-    """Take a snapshot of all modules' plain number and tensor attributes, by name; tensors are recorded by identity."""
-    found = dict[str, Any]()
-    for prefix, module in objective.named_modules():
-        for name, value in vars(module).items():
-            if isinstance(value, int | float):
-                found[f"{prefix}.{name}"] = repr(value)  # NaN equals itself
-            elif value is None or isinstance(value, Tensor | tuple):
-                found[f"{prefix}.{name}"] = [id(each) for each in find_tensors(value)]
-    return found
+    """Take snapshots of the plain attributes of the model and of the loss, by the prefix of their names."""
+    return {"": SavedAttributes(objective.model), "loss.": SavedAttributes(objective.loss)}
 
 
 def find_changed(before: Mapping[str, Any], objective: Objective) -> list[str]:
     """Return the names of the attributes that have changed since `read_attributes`."""
-    now = read_attributes(objective)
-    return [name.removeprefix("model.") for name, value in before.items() if now.get(name) != value]
+    return [(prefix + name).rstrip(".") for prefix, saved in before.items() for name in saved.list_changed()]
 
 
 def describe_state(names: list[str]) -> str:
     """Return the warning about attributes that carry state from one forward pass to the next."""
     return (
         f"the forward pass changes {', '.join(f'`{each}`' for each in names[:3])}, and the next loss depends on that."
-        " Trial passes and all simulated workers change such an attribute, too, and no checkpoint holds it, so that the"
-        " result differs from a plain loop's; make it a buffer, with `register_buffer`"
+        " All simulated workers share such an attribute, and no checkpoint holds it, so that the result can differ from"
+        " a plain loop's; make it a buffer, with `register_buffer`"
     )

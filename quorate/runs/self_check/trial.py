@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -85,7 +86,8 @@ class Trial:
         """
         if is_large(self.training.initial().nbytes):
             release_freed_memory()  # the tensors of the pass before
-        with isolate(self._objective, seed, self._state), self.mode, torch.enable_grad():
+        quiet = warnings.catch_warnings(action="ignore")  # the training gives them
+        with quiet, isolate(self._objective, seed, self._state), self.mode, torch.enable_grad():
             self._objective.resume_training()
             if unpacked and hasattr(self.model, "forward_plain"):
                 vars(self.model)["forward"] = self.model.forward_plain
@@ -183,10 +185,10 @@ class Trial:
 
     def _forward_is_stateful(self) -> bool:
         """Return whether a second forward pass gives another loss, with the same tensors and random numbers."""
-        losses, named = list[float](), dict(self._objective.named_parameters())
+        losses = list[float]()
         with self.isolate(unpacked=True), torch.no_grad(), suppress(Exception):
             for _ in range(2):
-                with isolate(self._objective, 0, self._state, keep_attributes=True), UndoneWrites(named):
+                with isolate(self._objective, 0, self._state, keep_attributes=True):
                     losses.append(self._objective(*self.samples.take(self.batch.indices, self.rand)).item())
         return len(losses) == 2 and not isclose(*losses, rel_tol=1e-5)
 

@@ -15,11 +15,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.core.global_generators import preserve_rng_state
 from quorate.core.normalizer import IGNORED, resolve_reduction, unwrap_loss
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, accuracy, class_dimension, logits, own_loss
 from quorate.tasks.data import to_device
+from quorate.training._trial_pass import isolate
 from quorate.training.gradient import Objective, apply
 from quorate.training.losses.loss_calls import LossCall, LossCalls
 from quorate.training.metrics.accuracy import OF_CLASSES, THRESHOLDS, Accuracy, find_counted_terms, select_class_calls
@@ -49,7 +49,8 @@ def resolve_accuracy(task: Task, objective: Objective) -> Task:
     if data.absent or not len(data) or _is_default_cross_entropy(task, data):
         return task
     try:
-        found, note = _probe(objective, data)
+        with isolate(objective):
+            found, note = _probe(objective, data)
     except _NoAccuracy as reason:
         metrics = {name: metric for name, metric in task.metrics.items() if name not in names}
         return replace(task, metrics=metrics, notes=[*task.notes, f"accuracy is left out: {reason}"])
@@ -74,15 +75,16 @@ def _probe(objective: Objective, data: Data) -> tuple[Accuracy, str]:
         raise _NoAccuracy("the targets are not a single tensor; name a metric of your own")
     objective.eval()
     try:
-        with torch.no_grad(), preserve_rng_state("cpu" if device.type == "meta" else device), LossCalls() as in_model:
+        with torch.no_grad(), LossCalls() as in_model:
             output = apply(objective.model, to_device(x, device), **objective.targets(to_device(y, device)))
     finally:
         objective.resume_training()
     if device.type == "meta":  # only the shape is known
         output = torch.rand(output.shape, dtype=output.dtype, generator=Rand(0).generator())
-    output, in_loss = on_cpu(output), in_model
+    output = on_cpu(output)
+    in_loss = in_model
     if objective.loss is not own_loss:
-        with torch.no_grad(), preserve_rng_state("cpu"), LossCalls() as in_loss:
+        with torch.no_grad(), LossCalls() as in_loss:
             objective.loss(output, y)
     targets = _read_targets(data)
     if isinstance(x, Tensor) and y.is_floating_point() and x.dtype == y.dtype and torch.equal(x, y):

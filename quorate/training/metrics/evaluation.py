@@ -9,11 +9,11 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
-from quorate.core.global_generators import preserve_rng_state
 from quorate.core.normalizer import IGNORED
 from quorate.core.prng import Rand
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data import to_device
+from quorate.training._trial_pass import isolate
 from quorate.training.gradient import Objective, TaskError, apply, describe_exception
 from quorate.training.losses.loss_calls import LossCalls
 from quorate.training.metrics.joined_outputs import concatenate_outputs, on_cpu, output_bytes, output_shapes
@@ -54,7 +54,8 @@ def compute_output(objective: Objective, x: Any, y: Any = None, device: torch.de
 def samples_at_once(objective: Objective, test: Data, device: torch.device | str = "cpu") -> int:
     """Choose the evaluation batch size from the size of the model's output for one sample."""
     try:
-        with preserve_rng_state(device):
+        objective.eval()
+        with isolate(objective):
             x, y = test.take(torch.arange(1), Rand(0), ("trial",))
             size = output_bytes(compute_output(objective, x, y, device))
     except Exception:  # raised again by the evaluation, with its place

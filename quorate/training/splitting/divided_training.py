@@ -15,13 +15,14 @@ from typing import Any, ClassVar, NoReturn, cast
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 
+from quorate.core._torch_internals import AnyBatchOrInstanceNorm, count_writes
 from quorate.core.errors import RecipeError
 from quorate.core.global_generators import seed_temporarily
 from quorate.core.layout import Layout
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, FoundUnits, Units, build_chain
+from quorate.training._trial_pass import isolate
 from quorate.training.call_mode import find_tensors
 from quorate.training.frozen_state import UndoneWrites, frozen_parameters
 from quorate.training.gradient import Batch, Objective, apply, build_model, describe_exception, report_failure
@@ -75,14 +76,17 @@ class DividedTraining(Training):
         found = {
             f"{prefix}.{name}"
             for prefix, module in objective.named_modules()
-            if isinstance(module, _NormBase) and module.training
+            if isinstance(module, AnyBatchOrInstanceNorm) and module.training
             for name, _ in module.named_buffers(recurse=False)
         }
-        before = {name: buffer._version for name, buffer in objective.named_buffers()}
-        writes = UndoneWrites(frozen := frozen_parameters(objective.model))
+        buffers = dict(objective.named_buffers())
+        before = {name: count_writes(buffer) for name, buffer in buffers.items()}
+        frozen = frozen_parameters(objective.model)
+        writes = UndoneWrites(frozen)
         if before.keys() - found or frozen:
             objective.resume_training()
-            with suppress(Exception), writes:  # a model that can't be followed is refused when its units are looked for
+            # A model that can't be followed is refused when its units are looked for.
+            with isolate(objective), suppress(Exception), writes:
                 apply(objective.model, self._meta_inputs(2))
         if writes.written:
             raise RecipeError(
@@ -90,7 +94,7 @@ class DividedTraining(Training):
                 " possible if it is divided among workers",
                 'make it a buffer, by `register_buffer`; or name = "synchronous_sgd" in [program]',
             )
-        return found | {name for name, buffer in objective.named_buffers() if buffer._version != before[name]}
+        return found | {name for name, buffer in buffers.items() if count_writes(buffer) != before[name]}
 
     @property
     def _whole(self) -> nn.Module:
@@ -173,9 +177,10 @@ class DividedTraining(Training):
     def outputs_like(self, samples: int) -> Sequence[Activations]:
         """Return each unit's output for a batch of the given size, as meta tensors."""
         if samples not in self._outputs:
-            x, found = self._meta_inputs(samples), list[Activations]()
+            x = self._meta_inputs(samples)
+            found = list[Activations]()
             self._whole.eval()
-            with torch.no_grad():
+            with isolate(self._whole), torch.no_grad():
                 for name, unit in self.units.items():
                     try:
                         x = apply(unit, x)
@@ -257,12 +262,13 @@ class DividedTraining(Training):
         """Run the loss on a constant stand-in for the model's output, under an observer that counts its terms."""
         inputs = next(find_tensors(x))
         like = self.outputs_like(len(inputs))[-1]
-        with seed_temporarily(0, self.device), observer or nullcontext():
-            output = map_activations(lambda each: inputs.new_full(each.shape, _ANY_OUTPUT, dtype=each.dtype), like)
-            output = map_activations(lambda each: each.requires_grad_(each.is_floating_point()), output)
-            loss = self.task.loss(cast(Tensor, output), y)
-        if observer is not None:
-            observer.finish(loss, output)
+        with isolate(self.task.loss), seed_temporarily(0, self.device):
+            with observer or nullcontext():
+                output = map_activations(lambda each: inputs.new_full(each.shape, _ANY_OUTPUT, dtype=each.dtype), like)
+                output = map_activations(lambda each: each.requires_grad_(each.is_floating_point()), output)
+                loss = self.task.loss(cast(Tensor, output), y)
+            if observer is not None:
+                observer.finish(loss, output)
 
     def count(self, parameters: Tensor, batch: Batch, keep: bool = True) -> list[float]:
         """Return the normaliser of each term of the loss for a batch, which does not depend on the parameters."""

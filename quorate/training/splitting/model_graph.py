@@ -21,6 +21,8 @@ from torch.utils import _pytree
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.tasks.units import Chain, build_chain
+from quorate.training._saved_state import SavedAttributes
+from quorate.training._trial_pass import isolate
 from quorate.training.gradient import describe_exception
 
 _VALUE = "value"  # of a node, on the device "meta"
@@ -88,18 +90,17 @@ def trace(model: nn.Module, example: Any, trained: Collection[str]) -> ModelGrap
     Raises:
         Untraceable: if the control flow depends on the data, or on whether the model is in training mode.
     """
-    modes = [(module, module.training) for module in model.modules()]
-    try:
-        entered, found = list[str](), _trace_both_modes(model, example, ())
-        while (largest := _find_dominant_layer(model, found)) is not None:
+    with isolate(model):
+        entered = list[str]()
+        found = _trace_both_modes(model, example, ())
+        largest = _find_dominant_layer(model, found)
+        while largest is not None:
             entered.append(largest)
             try:
                 found = _trace_both_modes(model, example, entered)
             except Untraceable:
                 break
-    finally:
-        for module, mode in modes:
-            module.training = mode
+            largest = _find_dominant_layer(model, found)
     (result,) = found.output_node().args
     if not isinstance(result, fx.Node) or not isinstance(result.meta[_VALUE], Tensor):
         raise Untraceable(
@@ -122,7 +123,15 @@ def _trace_both_modes(model: nn.Module, example: Any, entered: Collection[str]) 
     model.eval()
     evaluated = _trace_graph(model, example, entered)
     model.train()
+    attributes = SavedAttributes(model)
     trained = _trace_graph(model, example, entered)
+    changed = attributes.list_changed()
+    if changed and _describe_nodes(trained) != _describe_nodes(_trace_graph(model, example, entered)):
+        raise Untraceable(
+            f"`{type(model).__name__}.forward` changes `{changed[0]}`, and its next pass computes something else, so it"
+            " can't be cut",
+            "move this state into a layer of an `nn.Sequential`",
+        )
     if _describe_nodes(evaluated) != _describe_nodes(trained):
         raise Untraceable(
             f"`{type(model).__name__}.forward` behaves differently in training and in evaluation, so it can't be cut",

@@ -8,6 +8,7 @@ parameters. Split and unsplit passes, and a single process that computes the who
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -21,6 +22,7 @@ from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, tie
+from quorate.training._trial_pass import Rollback
 from quorate.training.gradient import (
     Batch,
     Gradient,
@@ -285,7 +287,8 @@ class ModelStage:
         stream = (*batch.stream, self._unit_names[id(unit)])
         with seed_temporarily(batch._replace(stream=stream).seed, self._training.device) as drawn:
             try:
-                found = apply(unit, x)
+                with nullcontext() if id(unit) in self._stochastic else Rollback(unit).attempt():
+                    found = apply(unit, x)
             except RuntimeError as error:
                 if "in-place" not in str(error):
                     raise

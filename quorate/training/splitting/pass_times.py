@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from quorate.core.device_time import mark, seconds_between
 from quorate.core.errors import RecipeError
+from quorate.training._trial_pass import isolate
 from quorate.training.gradient import apply, describe_exception
 from quorate.training.splitting.activations import Activations, activation_tensors, map_activations
 from quorate.training.splitting.divided_training import DividedTraining
@@ -48,7 +49,8 @@ def measure_unit_times(training: DividedTraining, batch: int) -> dict[str, UnitT
         RecipeError: if a unit fails.
     """
     sizes = max(2, batch // 8), max(3, batch)
-    found, known = dict[str, UnitTimes](), dict[Hashable, UnitTimes]()
+    found = dict[str, UnitTimes]()
+    known = dict[Hashable, UnitTimes]()
     entering = {size: [None, *training.outputs_like(size)] for size in sizes}
     for number, (name, unit) in enumerate(training.units.items()):
         like = entering[sizes[0]][number]
@@ -61,8 +63,9 @@ def measure_unit_times(training: DividedTraining, batch: int) -> dict[str, UnitT
         if key not in known:
             module = training.unit(training.build([name]), name)
             try:
-                inputs = [_make_unit_input(training, entering[size][number], size) for size in sizes]
-                small, large = (_time_passes(module, each, training.device) for each in inputs)
+                with isolate(module):
+                    inputs = [_make_unit_input(training, entering[size][number], size) for size in sizes]
+                    small, large = (_time_passes(module, each, training.device) for each in inputs)
             except Exception as error:
                 raise RecipeError(f"unit `{name}` of the model failed: {describe_exception(error)}") from error
             known[key] = UnitTimes(*(_fit_pass_time(sizes, pair) for pair in zip(small, large, strict=True)))

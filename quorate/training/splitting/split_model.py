@@ -19,6 +19,7 @@ from torch.func import functional_call
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.layout import Layout, copy_to_buffer
 from quorate.tasks.data import to_device
+from quorate.training._trial_pass import isolate
 from quorate.training.distance_correlation import DistanceCorrelationLoss
 from quorate.training.gradient import Batch, Gradient, TaskError, apply, describe_exception, require_finite
 from quorate.training.multiplications import multiplications
@@ -340,12 +341,13 @@ def _is_plain_sequence(training: Training, model: nn.Module, layers: Mapping[str
     inside = {key for name, layer in layers.items() for key in _local_names(name, layer, False)}
     if not all(name in inside for name, _, _ in training.layout.places):
         return False
-    with torch.no_grad():
+    with isolate(model), torch.no_grad():
         try:
             for layer in layers.values():
                 output = apply(layer, output)
         except Exception:  # they don't fit together
             return False
+    with isolate(model), torch.no_grad():
         return isinstance(output, Tensor) and torch.equal(apply(model, x), output)
 
 

@@ -174,7 +174,6 @@ def test_the_check_of_a_random_model_says_what_it_could_not_compare_and_leaves_n
     recipe = build_recipe(make_task(Noisy), make_tables())
     training = recipe.training(2, None)
     model, initial = training.gradient.objective.model, training.initial().clone()
-    del model.last
     before = copy.deepcopy(model.state_dict()), model.calls, list(model.seen)
     generators = torch.get_rng_state(), np.random.get_state()[1].copy(), random.getstate()
     findings = run_self_check(recipe, 2, training, simulated=True).findings

@@ -99,7 +99,7 @@ class ShortFederations:
         clients = make_client(partial(recipe.program, **length), training, self._exchange, self._size)
         recorder, train = IntervalRecorder(recipe.record), None if self.trains else self._imitate_training
         simulator = build_federation_simulator(recipe, clients, recorder=recorder, trace=trace, train=train)
-        with collecting_less_garbage(10_000), ignore_rounding():
+        with training.gradient.isolate(training.initial()), collecting_less_garbage(10_000), ignore_rounding():
             simulator.run(build_program(recipe, self._size, training, self._exchange, length))
         return trace.summary()
 

@@ -125,7 +125,8 @@ def _estimate_update_norm(recipe: Recipe, training: Training) -> float:
     if not _has_data(recipe, training):
         return math.inf
     _, steps = batch_size_and_steps(sum(sizes) / max(1, len(sizes)), program.get("batch", 10), program.get("epochs", 1))
-    _, gradient = training.gradient(training.initial(), training.batch(0, 0, _SAMPLES))
+    with training.gradient.isolate(training.initial()):
+        _, gradient = training.gradient(training.initial(), training.batch(0, 0, _SAMPLES))
     return max(lr * steps * float(gradient.norm()), 1e-30)
 
 

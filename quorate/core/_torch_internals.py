@@ -1,0 +1,82 @@
+"""The private interfaces of PyTorch that Quorate uses, which any release of PyTorch may change.
+
+`tests/core/test_torch_internals.py` tests the behaviour that is needed of each. Three modules subclass `Tensor`, and
+use its private hooks in place: `quorate.tasks.models.frozen_weights`, `quorate.federated.lazy_updates` and
+`quorate.engines.own_loop.local_gradients`. `quorate.engines.local_training.matmul` checks a private kernel before it
+uses it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
+from torch.nn.modules.conv import _ConvNd
+from torch.nn.modules.dropout import _DropoutNd
+from torch.utils import _python_dispatch, _pytree
+
+if TYPE_CHECKING:
+    from torch._subclasses.fake_tensor import FakeTensorMode
+    from torch.distributed import ProcessGroup, Store
+
+# Other libraries derive their layers from these bases, so that a list of the public classes would miss some.
+AnyBatchNorm = _BatchNorm
+AnyBatchOrInstanceNorm = _NormBase
+AnyConvolution = _ConvNd
+AnyDropout = _DropoutNd
+
+TorchDispatchMode = _python_dispatch.TorchDispatchMode
+
+tree_flatten = _pytree.tree_flatten
+tree_leaves = _pytree.tree_leaves
+tree_map_only = _pytree.tree_map_only
+tree_unflatten = _pytree.tree_unflatten
+
+
+def get_storage_id(tensor: Tensor) -> int:
+    """Return a number that all views of a storage share; unlike its address, it exists on the device "meta"."""
+    return int(tensor.untyped_storage()._cdata)
+
+
+def count_writes(tensor: Tensor) -> int:
+    """Return how often a tensor was changed in place, also on the device "meta"."""
+    return tensor._version
+
+
+def copy_each(targets: list[Tensor], sources: list[Tensor]) -> None:
+    """Copy each source into its target; on a GPU, with few kernels."""
+    torch._foreach_copy_(targets, sources)
+
+
+def make_fake_mode() -> FakeTensorMode:
+    """Return a context in which new tensors have shapes but no memory; they can be combined with real ones."""
+    from torch._subclasses.fake_tensor import FakeTensorMode
+
+    return FakeTensorMode(allow_non_fake_inputs=True)
+
+
+def get_backward_pass_id() -> int:
+    """Return the number of the backward pass that is running; -1 outside of one."""
+    return torch._C._current_graph_task_id()
+
+
+def call_after_backward(function: Callable[[], None]) -> None:
+    """Call a function when the running backward pass has computed all gradients."""
+    torch.autograd.Variable._execution_engine.queue_callback(function)
+
+
+def get_default_store() -> Store:
+    """Return the key-value store of the default process group."""
+    from torch.distributed.distributed_c10d import _get_default_store
+
+    return _get_default_store()
+
+
+def abort_process_group(group: ProcessGroup | None = None) -> None:
+    """Destroy a process group without waiting for its operations; None for all groups."""
+    from torch.distributed.distributed_c10d import _abort_process_group
+
+    _abort_process_group(group)
