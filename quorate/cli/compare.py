@@ -271,5 +271,7 @@ def _compare_single_runs(
     if as_json:
         results = [run_folder.read(each)["result"] for each in folders]
         if leakage:
-            results = [result | {"leakage": each.as_json()} for result, each in zip(results, found, strict=True)]
+            results = [
+                (result or {}) | {"leakage": each.as_json()} for result, each in zip(results, found, strict=True)
+            ]
         print(to_json(results))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -113,7 +114,7 @@ Track = Annotated[
 ]
 
 
-def print_result(result: dict[str, Any], facts: dict[str, Any], as_json: bool, *, again: bool = False) -> None:
+def print_result(result: dict[str, Any], facts: Mapping[str, Any], as_json: bool, *, again: bool = False) -> None:
     """Print a run's result.
 
     Args:

@@ -44,6 +44,8 @@ class RunFacts(TypedDict, total=False):
     skipped: dict[str, Any]
     self_check: dict[str, Any]
     hostile: list[int]
+    adaptive: dict[str, Any]
+    pipeline: dict[str, Any]
     choice: list[dict[str, Any]]
 
     # How it has ended

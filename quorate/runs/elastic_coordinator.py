@@ -113,7 +113,7 @@ def coordinate(where: Path, size: int, minimum: int, options: Options) -> dict[s
             raise workers.root_cause()
     epochs = [each for each in read_events(where) if "epoch" in each]
     stalls = [each["stall"] for each in read_events(where) if "stall" in each]
-    result = dict(facts["result"]) | {"epochs": len(epochs), "stalls": stalls}
+    result = run_folder.recorded_result(where) | {"epochs": len(epochs), "stalls": stalls}
     run_folder.update(where, {"result": result})
     return result
 

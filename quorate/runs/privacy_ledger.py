@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from secrets import token_hex
 from tempfile import TemporaryDirectory
+from typing import Final
 
 from quorate.core._run_facts import is_simulated
 from quorate.core.prng import Rand
@@ -22,7 +23,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.run_folder import is_over as is_over
 
 LEDGER = "privacy.jsonl"
-_RUN = "privacy_run"  # in `run.json`: the run's name in the ledger
+_RUN: Final = "privacy_run"  # in `run.json`: the run's name in the ledger
 _LIMIT = run_folder.SPENT_BUDGET  # in `run.json`: the limit that has ended the run
 Charged = Callable[[Sequence[Charge]], None]
 

@@ -357,7 +357,7 @@ def _take_part(
                 error.add_note(run_folder.describe_stopped_run(where))
             raise
         if rank == 0:
-            return dict(run_folder.read(where)["result"])
+            return run_folder.recorded_result(where)
         if holds:
             run_folder.update(where, {"status": "finished"})
     return {}

@@ -35,7 +35,7 @@ class Run:
     @property
     def facts(self) -> dict[str, Any]:
         """The content of `run.json`: how the run was started, its status and its result."""
-        return run_folder.read(self.folder)
+        return dict(run_folder.read(self.folder))
 
     @property
     def status(self) -> str:

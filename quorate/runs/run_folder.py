@@ -382,10 +382,13 @@ def recorded_result(folder: Path) -> dict[str, Any]:
 def is_over(folder: Path) -> bool:
     """Return whether a run has finished for good; one that ran out of privacy budget can continue with a larger one."""
     facts = read(folder)
-    if facts["status"] != "finished" or facts.get(SPENT_BUDGET) is None:
-        return bool(facts["status"] == "finished")
+    if facts["status"] != "finished":
+        return False
+    spent = facts.get(SPENT_BUDGET)
+    if spent is None:
+        return True
     limit = read_run_recipe(folder).privacy.max_epsilon
-    return limit is not None and limit <= facts[SPENT_BUDGET]
+    return limit is not None and limit <= spent
 
 
 def update(folder: Path, changes: Mapping[str, Any]) -> None:

@@ -114,9 +114,12 @@ def test_attack_advice_and_audit_train_the_model_of_a_run(case, tmp_path, monkey
     recipe = resolve(CASES[case], "recipe", tmp_path)
 
     assert simulate_cell(recipe, None)["loss"] == result["loss"]
-    assert (
-        run_folder.sha256(parameters_of_audit(recipe, tmp_path / "audit", monkeypatch)) == result["parameters_sha256"]
-    )
+    if case == "crash":
+        with pytest.raises(RecipeError, match="divided anew"):
+            audits.audit(recipe, tmp_path / "audit", None)
+    else:
+        audited = parameters_of_audit(recipe, tmp_path / "audit", monkeypatch)
+        assert run_folder.sha256(audited) == result["parameters_sha256"]
     if case not in ("early stopping", "federated fallback"):  # advice replaces the first, and refuses the second
         assert loss_of_advice(recipe) == result["loss"]
 

@@ -45,6 +45,7 @@ from quorate.runs.federation.simulation import build_federation_simulator, build
 from quorate.runs.open_run import build_program
 from quorate.runs.privacy_ledger import epsilons, with_budget
 from quorate.runs.recipe.recipe import Recipe
+from quorate.training.elastic_sampler import ElasticTraining
 from quorate.training.own_code import refuse_steps
 from quorate.training.training import Training
 
@@ -151,6 +152,11 @@ def _prepare(recipe: Recipe, data: Path | None) -> tuple[Recipe, Training]:
         raise RecipeError(
             "audits are for models that are replicated on all workers, not for embedding tables",
             "a task with a module, such as `movielens`",
+        )
+    if isinstance(training, ElasticTraining):
+        raise RecipeError(
+            "an audit needs to know each worker's samples, but they are divided anew when workers leave or join",
+            "leave out the events in [cluster]",
         )
     if not training.task.train.in_memory:
         raise RecipeError("audits compare with the true samples, and need them in memory", "a task with tensors")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import ceil, inf
-from typing import Self
+from typing import Final, Self
 
 import torch
 from torch import Tensor
@@ -20,7 +20,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
 
-CHOICE = "choice"
+CHOICE: Final = "choice"
 """The key of the committed state that holds the current strategy."""
 GIVEN = ""
 """A placeholder for a codec's or collective's name that means: use the recipe's own."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from math import isfinite
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from torch import Tensor
 
@@ -20,7 +20,7 @@ from quorate.runs.diagnosis.evidence import Evidence as Evidence
 if TYPE_CHECKING:
     from quorate.runs.diagnosis.experiments import Experiments
 
-ENTRY = "diagnosis"
+ENTRY: Final = "diagnosis"
 """The key of the diagnosis in `run.json`."""
 SWITCH = "QUORATE_EXPERIMENTS"
 """The environment variable whose value 0 turns off the experiments at the end of all runs."""

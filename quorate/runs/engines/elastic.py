@@ -78,6 +78,7 @@ class Elastic(Engine):
         """Run the coordinator with the run's recorded options, and return the run's result."""
         facts = run_folder.read(run.where)
         minimum = int(facts["minimum"])
-        recorded = {"respawn": facts["respawn"], "host": facts["host"]}
-        options = replace(self.options, **recorded, log=run.log, progress=run.progress)
+        options = replace(
+            self.options, respawn=facts["respawn"], host=facts["host"], log=run.log, progress=run.progress
+        )
         return coordinate(run.where, run.size, minimum, options)

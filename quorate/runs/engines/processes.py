@@ -85,4 +85,4 @@ class Processes(Engine):
                 for rank in range(size)
             ]
             launch(commands, Path(private), run.recipe.plan(size).may_leave, run.poll, pack_objects(run.recipe))
-        return dict(run_folder.read(where)["result"])
+        return run_folder.recorded_result(where)

@@ -114,7 +114,7 @@ def launch_processes(where: Path, size: int, show: bool, poll: Callable[[], None
         ]
         commands[size] += ["--show"] if show else []
         launch(commands, Path(private), range(size), poll, pack_objects(run_folder.read_run_recipe(where)))
-    return dict(run_folder.read(where)["result"])
+    return run_folder.recorded_result(where)
 
 
 def _create_keys(where: Path, size: int) -> None:

@@ -228,7 +228,7 @@ async def run_server(
         if run_folder.is_over(where):
             with run_folder.lock_folder(where):
                 await notify_absent_clients(where, recipe, identity, address, log, on_listening)
-            return dict(run_folder.read(where)["result"])
+            return run_folder.recorded_result(where)
     require_library(recipe)
     if recipe.availability is not None:
         log("[availability] is ignored: it applies to simulated clients only")
@@ -272,7 +272,7 @@ async def notify_absent_clients(
     rules = SessionRules(
         "", configuration_hashes(recipe), lambda kind: {}, recipe.federation, log, fingerprints_and_limits(recipe)
     )
-    store, measures = where / "federation", metrics_for_clients(run_folder.read(where)["result"])
+    store, measures = where / "federation", metrics_for_clients(run_folder.recorded_result(where))
     await inform_absent_clients(
         store, recipe.workers, rules, identity, address, measures, on_listening, started_again=started_again
     )

@@ -205,7 +205,7 @@ def serve(
     if (where / "run.json").exists():
         _require_same_recipe(where, recipe)
         if run_folder.is_over(where):
-            return dict(run_folder.read(where)["result"])
+            return run_folder.recorded_result(where)
     else:
         run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts | {"batching": "exact"})
     with run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None}):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor
@@ -32,7 +32,8 @@ from quorate.runs.recipe.recipe import Recipe
 if TYPE_CHECKING:
     from quorate.proofs.keys import Signer
 
-KEY, FOLDER = "proof", "proof"
+KEY: Final = "proof"
+FOLDER = "proof"
 """The key of a proof's settings in `run.json`, and its folder in that of the run."""
 
 

@@ -45,7 +45,7 @@ def read_local_copy(where: Path) -> Copy:
     facts = run_folder.read(where)
     steps = [step for step, _ in checkpoint.files(where / "checkpoints", int(facts["workers"]))]
     facts["error"] = None  # which may hold data
-    return Copy(facts, (where / "recipe.toml").read_text(encoding="utf-8"), max(steps, default=0))
+    return Copy(dict(facts), (where / "recipe.toml").read_text(encoding="utf-8"), max(steps, default=0))
 
 
 def exchange_copies(store: Store, rank: int, size: int, mine: Copy, timeout: float) -> list[Copy]:

@@ -126,7 +126,7 @@ class _View:
         """Return a training run's model quality as text, and whether it has a report."""
         where, quality = self.queue.run(entry.name), ""
         try:
-            facts = run_folder.read(where)
+            facts: Mapping[str, Any] = run_folder.read(where)
         except QuorateError:  # it has not begun
             facts = {}
         accuracy, compared = (facts.get("result") or {}).get("accuracy"), facts.get("comparison") or {}

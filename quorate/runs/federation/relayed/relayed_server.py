@@ -151,7 +151,7 @@ async def run_server(
         if facts["status"] == "finished":
             with run_folder.lock_folder(where):
                 await notify_waiting_clients(where, recipe, identity, address, log, on_listening)
-            return dict(facts["result"])
+            return run_folder.recorded_result(where)
     else:
         run_folder.create(where, recipe, ENGINE, recipe.workers, data, prepared | {"id": token_hex(16)})
     with run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None}):
@@ -205,4 +205,4 @@ async def notify_waiting_clients(
     ) as port:
         on_listening(port)
         log(f"the run is finished; clients that connect within {settings.reconnect_grace:g} seconds are informed of it")
-        await server.end(metrics_for_clients(facts["result"]), settings.reconnect_grace)
+        await server.end(metrics_for_clients(run_folder.recorded_result(where)), settings.reconnect_grace)
