@@ -118,7 +118,7 @@ def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
                 )
                 return Checked([("forecast", why)], memory, list_shortages(recipe, memory), refusal)
             if not recipe.plan(size).divided:
-                require_transformer(recipe.tables["task"])
+                require_transformer(recipe.tables["task"], recipe.folder)
             training = recipe.prepare(_identify_weights(recipe, task), size, divided=True)
     except (WrongType, DamagedSamples):
         raise
@@ -149,10 +149,12 @@ def _fits_here(memory: MemoryForecast) -> bool:
 def _identify_weights(recipe: Recipe, task: Any) -> Any:
     """Add the identity of its pretrained base model to a task that was loaded without the weights."""
     table = recipe.tables["task"]
-    for name in list_pretrained_models(table):
+    for name in list_pretrained_models(table, recipe.folder):
         from quorate.tasks.models.base_model import find_base_model
 
-        _, base = find_base_model(name, recipe.folder, recipe.base_model, takes_images=table["name"] == "images")
+        _, base = find_base_model(
+            name, recipe.folder, recipe.base_model, takes_images=recipe.task_properties.reads_images
+        )
         task = replace(task, base_model=base)
     return task
 

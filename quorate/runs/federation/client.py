@@ -297,8 +297,9 @@ async def run_with_task(
                     log(Problem(f"the trained model can't be saved: {error}"))
             return done
 
-    for note in training.task.notes if recipe.tables["task"]["name"] in ("images", "table") else ():
-        log(note)  # such as files or rows that were left out, the class that is the event, or ids that repeat
+    if recipe.task_properties.reads_table or recipe.task_properties.reads_images:
+        for note in training.task.notes:
+            log(note)  # such as files or rows that were left out, the class that is the event, or ids that repeat
     for each in format_skipped(skipped_facts(training.task).get("skipped", {})):
         log(f"left out: {each}")
     samples = clients.samples(identity.number, shard)
