@@ -16,7 +16,6 @@ import pkgutil
 import re
 import sys
 from collections.abc import Mapping
-from contextlib import nullcontext
 from dataclasses import is_dataclass
 from importlib.abc import InspectLoader, MetaPathFinder
 from importlib.machinery import ModuleSpec, SourceFileLoader
@@ -124,16 +123,20 @@ def _read_summaries(kind: str) -> dict[str, str]:
     found = {}
     for module in pkgutil.iter_modules(folder.__path__):
         if not module.ispkg and not module.name.startswith("_") and (kind, module.name) not in _NO_PARTS:
-            text = ast.get_docstring(ast.parse(_read_source(kind, module.name) or "")) or ""
-            found[module.name] = " ".join(text.strip().split("\n\n")[0].split())
+            source = _read_source(kind, module.name) or ""
+            docstring = ast.get_docstring(ast.parse(source)) or ""
+            first_paragraph = docstring.strip().split("\n\n")[0]
+            found[module.name] = " ".join(first_paragraph.split())
     return found
 
 
 @functools.cache
 def _read_source(kind: str, name: str) -> str | None:
     """Return the source code of a component's module; None if there is no such module."""
+    if (kind, name) in _NO_PARTS:
+        return None
     path = f"{package(kind)}.{name}"
-    spec = None if (kind, name) in _NO_PARTS else importlib.util.find_spec(path)
+    spec = importlib.util.find_spec(path)
     if spec is None or spec.submodule_search_locations is not None or not isinstance(spec.loader, InspectLoader):
         return None
     return spec.loader.get_source(path)
@@ -158,9 +161,8 @@ def find(kind: str, name: Any, folder: Path | None = None) -> Any:
     if ":" in name:
         return _load_user_component(kind, name, folder)
     if not exists(kind, name):
-        raise RecipeError(
-            f"unknown {kind} `{name}`", _suggest_other_table(kind, name) or suggestion(name, in_recipes(kind))
-        )
+        hint = _suggest_other_table(kind, name) or suggestion(name, in_recipes(kind))
+        raise RecipeError(f"unknown {kind} `{name}`", hint)
     try:
         return load_component(package(kind), name)
     except ModuleNotFoundError as error:
@@ -182,9 +184,12 @@ def files(package: str) -> list[str]:
 def load_component(package: str, name: str) -> Any:
     """Import the module `package.name`, and return its class with that name in title case, or else its function."""
     module = importlib.import_module(f"{package}.{name}")
-    made = getattr(module, "".join(word.title() for word in name.split("_")), None)
-    is_imported = getattr(made, "__module__", None) != module.__name__ and hasattr(module, name)
-    return getattr(module, name) if made is None or is_imported else made
+    class_name = "".join(word.title() for word in name.split("_"))
+    component_class = getattr(module, class_name, None)
+    is_imported = getattr(component_class, "__module__", None) != module.__name__
+    if component_class is None or (is_imported and hasattr(module, name)):
+        return getattr(module, name)
+    return component_class
 
 
 def _suggest_other_table(kind: str, name: str) -> str | None:
@@ -192,13 +197,17 @@ def _suggest_other_table(kind: str, name: str) -> str | None:
     found = [other for other in KINDS if other not in (kind, "downlink") and exists(other, name)]
     if not found:
         return None
-    more = ', and name = "federated" in [program]' if found[0] == "algorithm" and kind == "program" else ""
-    return f'`{name}` is {_with_article(found[0])}: name = "{name}" in [{found[0]}]{more}'
+    table = found[0]
+    hint = f'`{name}` is {_with_article(table)}: name = "{name}" in [{table}]'
+    if table == "algorithm" and kind == "program":
+        hint += ', and name = "federated" in [program]'
+    return hint
 
 
 def _with_article(kind: str) -> str:
     """Return a kind's name in words, preceded by "a" or "an"."""
-    return ("an " if kind[0] in "aeiou" else "a ") + kind.replace("_", " ")
+    article = "an" if kind[0] in "aeiou" else "a"
+    return f"{article} {kind.replace('_', ' ')}"
 
 
 def attribute(kind: str, name: str, folder: Path | None) -> Any:
@@ -210,27 +219,25 @@ def attribute(kind: str, name: str, folder: Path | None) -> Any:
     Raises:
         RecipeError: if the module does not exist, or has no such attribute.
     """
-    where, _, what = name.rpartition(":")
-    module = (
-        _import_user_file(kind, name, Path(where), folder)
-        if where.endswith(".py")
-        else _import_user_module(kind, name, where)
-    )
-    if not hasattr(module, what):
+    location, _, member = name.rpartition(":")
+    if location.endswith(".py"):
+        module = _import_user_file(kind, name, Path(location), folder)
+    else:
+        module = _import_user_module(kind, name, location)
+    if not hasattr(module, member):
         public = [each for each in vars(module) if not each.startswith("_")]
-        raise RecipeError(f"{kind} `{name}`: `{where}` holds no `{what}`", suggestion(what, public))
-    return getattr(module, what)
+        raise RecipeError(f"{kind} `{name}`: `{location}` holds no `{member}`", suggestion(member, public))
+    return getattr(module, member)
 
 
 def _load_user_component(kind: str, name: str, folder: Path | None) -> Any:
     """Load a user's component, and check that it is callable and that its annotations can be evaluated."""
     part = attribute(kind, name, folder)
     if not callable(part):
-        what = "it, as `def make_optimizer(model)` does" if kind == "optimizer" else "it"
-        raise RecipeError(
-            f"{kind} `{name}` must be a function or class, but is a `{type(part).__name__}`",
-            f"name a function that returns {what}",
-        )
+        hint = "name a function that returns it"
+        if kind == "optimizer":
+            hint += ", as `def make_optimizer(model)` does"
+        raise RecipeError(f"{kind} `{name}` must be a function or class, but is a `{type(part).__name__}`", hint)
     try:
         inspect.signature(part)
         get_type_hints(_annotation_owner(part))
@@ -238,7 +245,9 @@ def _load_user_component(kind: str, name: str, folder: Path | None) -> Any:
         raise RecipeError(
             f"{kind} `{name}` can't be used: {short(error)}", "name a function whose annotations can be read"
         ) from error
-    return _with_settings(part) if kind == "task" and inspect.isfunction(part) else part
+    if kind == "task" and inspect.isfunction(part):
+        return _with_settings(part)
+    return part
 
 
 @functools.cache
@@ -253,25 +262,33 @@ def _with_settings(part: Any) -> Any:
     def call_with_keywords(**settings: Any) -> Any:
         return part(**settings)
 
-    keywords = [
-        each.replace(kind=inspect.Parameter.KEYWORD_ONLY) if each.kind is named else each
-        for each in signature.parameters.values()
-    ]
+    parameters = []
+    for parameter in signature.parameters.values():
+        if parameter.kind is named:
+            parameter = parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)
+        parameters.append(parameter)
     order = inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.VAR_KEYWORD
-    call_with_keywords.__signature__ = signature.replace(  # type: ignore[attr-defined]
-        parameters=sorted(keywords, key=lambda each: order.index(each.kind))
-    )
+    parameters.sort(key=lambda each: order.index(each.kind))
+    call_with_keywords.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     return call_with_keywords
 
 
+def _find_user_file(kind: str, name: str, path: Path, folder: Path | None) -> Path:
+    """Return the absolute path of a user's Python file, looking in `folder` and then in the working directory."""
+    places = [Path.cwd() / path]
+    if folder is not None and folder / path not in places:
+        places.insert(0, folder / path)
+    for place in places:
+        if place.is_file():
+            return place.resolve()
+    present = {file.name for place in places if place.parent.is_dir() for file in place.parent.glob("*.py")}
+    tried = " or ".join(map(str, places))
+    raise RecipeError(f"{kind} `{name}`: there is no file {tried}", nearest_file(path, present))
+
+
 def _import_user_file(kind: str, name: str, path: Path, folder: Path | None) -> ModuleType:
-    """Import a user's Python file once, looking in `folder` and then in the working directory."""
-    places = list(dict.fromkeys(place / path for place in ([folder] if folder else []) + [Path.cwd()]))
-    found = next((place.resolve() for place in places if place.is_file()), None)
-    if found is None:
-        present = {file.name for place in places if place.parent.is_dir() for file in place.parent.glob("*.py")}
-        similar = nearest_file(path, present)
-        raise RecipeError(f"{kind} `{name}`: there is no file {' or '.join(map(str, places))}", similar)
+    """Import a user's Python file, unless this process has done so already."""
+    found = _find_user_file(kind, name, path, folder)
     key = f"{_OWN}{found.stem}_{abs(hash(str(found)))}"
     if key not in sys.modules:
         if str(found.parent) not in sys.path:
@@ -309,9 +326,8 @@ class OwnFiles:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the paths of the user's imported files, so that unpickling installs an import finder for them."""
-        return _install_file_finder, (
-            {name: each.__file__ for name, each in sys.modules.items() if name.startswith(_OWN)},
-        )
+        paths = {name: module.__file__ for name, module in sys.modules.items() if name.startswith(_OWN)}
+        return _install_file_finder, (paths,)
 
 
 def _install_file_finder(files: Mapping[str, str]) -> OwnFiles:
@@ -332,7 +348,9 @@ def _install_file_finder(files: Mapping[str, str]) -> OwnFiles:
 def _import_user_module(kind: str, name: str, where: str) -> ModuleType:
     """Import a user's module by name, converting any failure into an error that names the component."""
     try:
-        with nullcontext() if where in sys.modules else track_inputs():
+        if where in sys.modules:
+            return importlib.import_module(where)
+        with track_inputs():
             return importlib.import_module(where)
     except ImportError as error:
         raise RecipeError(
@@ -346,12 +364,17 @@ def _import_user_module(kind: str, name: str, where: str) -> ModuleType:
 
 def failure(what: str, error: BaseException) -> QuorateError:
     """Convert an exception from user code into a `RecipeError`, or into a `DataError` if it is an `OSError`."""
-    return (DataError if isinstance(error, OSError) else RecipeError)(f"{what}: {short(error)}")
+    problem = f"{what}: {short(error)}"
+    if isinstance(error, OSError):
+        return DataError(problem)
+    return RecipeError(problem)
 
 
 def _exit_error(what: str, error: SystemExit) -> RecipeError:
     """Build the error for a module that exits during import, as `argparse` does when it rejects the arguments."""
-    reason = f"exit status {error.code or 0}" if isinstance(error.code, int | None) else str(error.code)
+    reason = str(error.code)
+    if isinstance(error.code, int | None):
+        reason = f"exit status {error.code or 0}"
     return RecipeError(
         f"{what} exits while it is imported: {reason}",
         'move script-only code, such as `parse_args()`, below `if __name__ == "__main__":`',
@@ -366,8 +389,9 @@ def short(error: BaseException) -> str:
 def _annotation_owner(part: Any) -> Any:
     """Return the object whose annotations describe a component's settings: the component, or its `__init__`."""
     # The annotations of a dataclass may be those of a base class, and only readable in the module of that.
-    as_it_is = not inspect.isclass(part) or issubclass(part, BaseModel) or is_dataclass(part)
-    return part if as_it_is else part.__init__
+    if not inspect.isclass(part) or issubclass(part, BaseModel) or is_dataclass(part):
+        return part
+    return part.__init__
 
 
 def component_name(instance: Any) -> str:
@@ -400,25 +424,25 @@ class Setting(NamedTuple):
 
 def describe_settings(part: Any) -> list[Setting]:
     """Return a component's settings with their types, defaults and descriptions from its docstring."""
-    hints, texts = (
-        get_type_hints(_annotation_owner(part), include_extras=True),
-        docstring_entries("Args", inspect.getdoc(part)),
-    )
-    for shared in get_type_hints(inspect.unwrap(part)).values() if inspect.isfunction(part) else ():
-        if is_dataclass(shared):  # settings that several parts have
-            texts = docstring_entries("Args", inspect.getdoc(shared)) | texts
-    of_class = inspect.isclass(part) and not is_dataclass(part)  # an optimizer
-    accepted = dict(inspect.signature(part).parameters) if of_class else settings(part)
-    return [
-        Setting(
-            name,
-            _type_name(hints.get(name, Any)),
-            "" if each.default is inspect.Parameter.empty else _format_default(each.default),
-            texts.get(name, ""),
-        )
-        for name, each in accepted.items()
-        if name not in (*getattr(part, "given", ()), *GIVEN) and not (of_class and name == "params")
-    ]
+    hints = get_type_hints(_annotation_owner(part), include_extras=True)
+    descriptions = docstring_entries("Args", inspect.getdoc(part))
+    if inspect.isfunction(part):
+        for shared in get_type_hints(inspect.unwrap(part)).values():
+            if is_dataclass(shared):  # settings that several components have
+                descriptions = docstring_entries("Args", inspect.getdoc(shared)) | descriptions
+    supplied = {*getattr(part, "given", ()), *GIVEN}
+    if inspect.isclass(part) and not is_dataclass(part):  # an optimizer
+        accepted = dict(inspect.signature(part).parameters)
+        supplied.add("params")
+    else:
+        accepted = settings(part)
+    described = []
+    for name, parameter in accepted.items():
+        if name not in supplied:
+            type_name = _type_name(hints.get(name, Any))
+            default = _format_default(parameter.default)
+            described.append(Setting(name, type_name, default, descriptions.get(name, "")))
+    return described
 
 
 def common_keys(kind: str, part: Any) -> dict[str, str]:
@@ -426,18 +450,19 @@ def common_keys(kind: str, part: Any) -> dict[str, str]:
 
     These keys are common to all components of the kind; the `Keys:` section of the package's docstring describes them.
     """
-    accepted, keys = settings(part), docstring_entries("Keys", importlib.import_module(package(kind)).__doc__)
-    return {
-        name: text
-        for name, text in keys.items()
-        if name not in accepted and (name not in _IN_PLACE_OF or _IN_PLACE_OF[name] in accepted)
-    }
+    accepted = settings(part)
+    keys = docstring_entries("Keys", importlib.import_module(package(kind)).__doc__)
+    for key, replaced in _IN_PLACE_OF.items():
+        if replaced not in accepted:
+            keys.pop(key, None)
+    return {name: text for name, text in keys.items() if name not in accepted}
 
 
 def docstring_entries(title: str, docstring: str | None) -> dict[str, str]:
     """Return the entries of a section of a docstring, such as `Args:`."""
     _, _, section = (docstring or "").partition(f"{title}:\n")
-    found, last = dict[str, str](), ""
+    found = dict[str, str]()
+    last = ""
     for line in section.split("\n\n")[0].splitlines():
         entry = re.match(r"    (\w+(?:, \w+)*): (.*)", line)
         if entry:
@@ -456,14 +481,19 @@ def _type_name(hint: Any) -> str:
         return " | ".join(json.dumps(value) for value in get_args(hint))
     if get_origin(hint) in (Union, UnionType):
         return " | ".join(_type_name(each) for each in get_args(hint) if each is not type(None))
-    name = str(hint) if get_origin(hint) else getattr(hint, "__name__", str(hint))
+    name = str(hint)
+    if get_origin(hint) is None:
+        name = getattr(hint, "__name__", name)
     return re.sub(r"[\w.]+\.(\w+)", r"\1", name)
 
 
 def _format_default(value: Any) -> str:
-    """Format a default value as it is written in a recipe; "" for None."""
-    line = _format_setting("", value)
-    return ("" if value is None else str(getattr(value, "__name__", value))) if line is None else line.split("= ", 1)[1]
+    """Format a default value as it is written in a recipe; "" for None, or if there is no default."""
+    if value is None or value is inspect.Parameter.empty:
+        return ""
+    if _fits_in_recipe(value):
+        return json.dumps(value)
+    return str(getattr(value, "__name__", value))
 
 
 def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -491,9 +521,8 @@ def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any
         if key in given:
             values[key] = given[key]
         elif key in table:
-            values[key] = convert_value(
-                f"[{kind}] `{key}`", hints.get(key, Any), table[key], _format_setting(key, parameter.default)
-            )
+            example = _format_setting(key, parameter.default)
+            values[key] = convert_value(f"[{kind}] `{key}`", hints.get(key, Any), table[key], example)
         elif parameter.default is inspect.Parameter.empty:
             raise RecipeError(f"`{label}` needs `{key}`, which is missing in [{kind}]")
         else:
@@ -503,8 +532,16 @@ def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any
 
 def _format_setting(key: str, value: Any) -> str | None:
     """Return the recipe line `key = value`; None if the value can't be written in a recipe."""
-    plain = isinstance(value, bool | int | str | tuple) or (isinstance(value, float) and isfinite(value))
-    return f"{key} = {json.dumps(value)}" if plain else None
+    if not _fits_in_recipe(value):
+        return None
+    return f"{key} = {json.dumps(value)}"
+
+
+def _fits_in_recipe(value: Any) -> bool:
+    """Return whether a value can be written in a recipe, in the same way as in JSON."""
+    if isinstance(value, float):
+        return isfinite(value)
+    return isinstance(value, bool | int | str | tuple)
 
 
 def _adapter(hint: Any) -> TypeAdapter[Any]:
@@ -535,15 +572,18 @@ def convert_value(label: str, hint: Any, value: Any, instead: str | None = None)
     except PydanticSchemaGenerationError as error:  # pragma: no cover - a part with an annotation that can't be read
         raise RecipeError(f"{label} can't be set from a recipe") from error
     except ValidationError as error:
-        if error.errors()[0]["type"] == "extra_forbidden":
-            key = str(error.errors()[0]["loc"][-1])
+        first = error.errors()[0]
+        if first["type"] == "extra_forbidden":
+            key = str(first["loc"][-1])
             known = [name for each in (hint, *get_args(hint)) for name in getattr(each, "model_fields", ())]
             raise RecipeError(f"{label}: unknown key `{key}`", suggestion(key, known)) from error
-        wanted = error.errors()[0]["msg"].removeprefix("Value error, ")
-        if error.errors()[0]["type"] != "value_error" or repr(value) not in wanted:
+        is_from_validator = first["type"] == "value_error"
+        wanted = first["msg"].removeprefix("Value error, ")
+        if not is_from_validator or repr(value) not in wanted:
             wanted += f", got {value!r}"
-        if error.errors()[0]["type"] != "value_error":
-            instead = suggest_unquoted(label.rpartition(" ")[2].strip("`"), value) or instead
+        if not is_from_validator:
+            key = label.rpartition(" ")[2].strip("`")
+            instead = suggest_unquoted(key, value) or instead
         raise RecipeError(f"{label}: {wanted[:1].lower()}{wanted[1:]}", instead) from error
 
 
@@ -552,12 +592,14 @@ def build(
 ) -> Any:
     """Build a component from a recipe's table: an instance, e.g. of a codec, or a function with its settings bound."""
     part: Any = find(kind, table.get("name"), folder)
-    is_pair = is_dataclass(part)
+    is_class = is_dataclass(part)
     rest = {key: value for key, value in table.items() if key != "name"}
     values = fill(kind, part, rest, given or {})
-    if is_pair:
+    if is_class:
         try:
             return part(**values)
         except ValueError as error:
             raise RecipeError(f"{kind} `{table['name']}`: {error}") from error
-    return functools.partial(part, **values) if values else part
+    if not values:
+        return part
+    return functools.partial(part, **values)

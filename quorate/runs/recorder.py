@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing, nullcontext
+from contextlib import closing
 from dataclasses import dataclass, field
 from math import isnan
 from pathlib import Path
@@ -120,51 +120,78 @@ class RunRecorder:
         self._writable: Tree | None = None
         self.restores_writable = initial is not None
         """Whether the ranks may write to the state that `restore` returns."""
-        self._write, self._model, self._stop = write, model, stop
-        self._more, self._best, self._reported, self._counters = more, best, reported, counters
-        self._folder, self._ranks, self._settings = folder, ranks, settings
-        self._training, self._trace, self._resumed, self._progress = training, trace, resumed, progress
-        self._writer, self._writers = (0, 1) if len(ranks) == size else (ranks[0], size)
-        self._began, self._ended, self._last_step = time.perf_counter(), 0.0, last
-        self._wall_before, after = 0.0, 0
+        self._write = write
+        self._model = model
+        self._stop = stop
+        self._more = more
+        self._best = best
+        self._reported = reported
+        self._counters = counters
+        self._folder = folder
+        self._ranks = ranks
+        self._settings = settings
+        self._training = training
+        self._trace = trace
+        self._resumed = resumed
+        self._progress = progress
+        if len(ranks) == size:
+            self._writer = 0
+            self._writers = 1
+        else:
+            self._writer = ranks[0]
+            self._writers = size
+        self._began = time.perf_counter()
+        self._ended = 0.0
+        self._last_step = last
+        self._wall_before = 0.0
         self._interval: list[float] = []
+        self._joint: dict[str, float] | None = None
+        self.steps = 0
+        """Steps that all of these ranks have done."""
         if resumed is not None:
-            facts, after = resumed.facts[-1], resumed.step
-            try:
-                self._wall_before, self._interval = float(facts["wall_seconds"]), list(facts["interval"])
-                trace.load(facts["trace"])
-                if counters is not None:
-                    counters.resume(facts.get("measured_joules"))
-                if best is not None and best.parameters is None and "best" in facts:
-                    best.load(folder / "checkpoints", facts["best"])
-                    if best.parameters is not None:
-                        best.parameters = best.parameters.to(training.initial().device)
-            except (LookupError, TypeError, ValueError) as error:
-                raise QuorateError(
-                    f"the checkpoint of step {after} does not belong to a run: it lacks {error}"
-                ) from error
+            self._load_facts(resumed)
         events = folder / "tensorboard" if self._writer == 0 else None
-        self._metrics = Metrics(metrics_path(folder, self._writer), events, after)
-        seen = Metrics(folder / "histogram.jsonl", None, after) if settings.histogram and self._writer == 0 else None
-        self._histograms = Histograms(seen, settings.histogram)
+        self._metrics = Metrics(metrics_path(folder, self._writer), events, self.steps)
+        histogram_file = None
+        if settings.histogram and self._writer == 0:
+            histogram_file = Metrics(folder / "histogram.jsonl", None, self.steps)
+        self._histograms = Histograms(histogram_file, settings.histogram)
         self.watch = self._histograms.watch
         """A callback that receives each update before it is encoded."""
-        self._suspects = outlier_scores.OutlierLog(folder, self._writer, settings.metrics, after)
+        self._suspects = outlier_scores.OutlierLog(folder, self._writer, settings.metrics, self.steps)
         self.judge = self._suspects.add
         """A callback that receives the outlier scores of the workers."""
         self._steps: dict[int, _Step] = {}
-        self._present, self._left = len(ranks), set[int]()
+        self._present = len(ranks)
+        self._left = set[int]()
         self._evaluated: dict[str, float] = {}
         self._last_metrics: dict[str, float] = {}
-        self._joint: dict[str, float] | None = None if resumed is None else resumed.facts[-1].get("joint")
         self.not_measured: dict[str, str] = {}
         """The metrics that the last evaluation could not compute, each with the reason."""
         self.has_selected = False
         """Whether early stopping has selected the result; known after `best`."""
-        self.steps = after
-        """Steps that all of these ranks have done."""
         self.callbacks = {"on_update": self.watch, "on_scores": self.judge}
         """The callbacks to set on the run's exchange."""
+
+    def _load_facts(self, resumed: Checkpoint) -> None:
+        """Continue from the metadata of a checkpoint; see `facts`."""
+        facts = resumed.facts[-1]
+        best = self._best
+        try:
+            self._wall_before = float(facts["wall_seconds"])
+            self._interval = list(facts["interval"])
+            self._trace.load(facts["trace"])
+            if self._counters is not None:
+                self._counters.resume(facts.get("measured_joules"))
+            if best is not None and best.parameters is None and "best" in facts:
+                best.load(self._folder / "checkpoints", facts["best"])
+                if best.parameters is not None:
+                    best.parameters = best.parameters.to(self._training.initial().device)
+        except (LookupError, TypeError, ValueError) as error:
+            problem = f"the checkpoint of step {resumed.step} does not belong to a run: it lacks {error}"
+            raise QuorateError(problem) from error
+        self._joint = facts.get("joint")
+        self.steps = resumed.step
 
     @property
     def wall_seconds(self) -> float:
@@ -173,10 +200,18 @@ class RunRecorder:
 
     def facts(self) -> dict[str, Any]:
         """Return the metadata that a checkpoint stores besides the state: trace, wall time, losses and energy."""
-        facts = {"trace": self._trace.state(), "wall_seconds": self.wall_seconds, "interval": self._interval}
-        joules = None if self._counters is None else self._counters.joules()
-        more = {"joint": self._joint, "measured_joules": joules}
-        return facts | {name: value for name, value in more.items() if value is not None}
+        facts: dict[str, Any] = {
+            "trace": self._trace.state(),
+            "wall_seconds": self.wall_seconds,
+            "interval": self._interval,
+        }
+        if self._joint is not None:
+            facts["joint"] = self._joint
+        if self._counters is not None:
+            joules = self._counters.joules()
+            if joules is not None:
+                facts["measured_joules"] = joules
+        return facts
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         """Return a rank's state: the given one, or the checkpoint's.
@@ -187,14 +222,17 @@ class RunRecorder:
         if self._resumed is not None:
             return restore_rank_state(self._resumed, rank, shared, own, self._training.layout)
         if self._initial is not None:  # simulated ranks share one copy
-            shared = self._writable = self._writable or self._initial.make_writable(shared)
+            if not self._writable:
+                self._writable = self._initial.make_writable(shared)
+            shared = self._writable
         return 0, shared, own
 
     def should_checkpoint(self, step: int) -> bool:
         """Return whether a checkpoint is taken at a step."""
+        if self._stop is not None and self._stop.is_due(step):
+            return True
         every = self._settings.checkpoint
-        stops = self._stop is not None and self._stop.is_due(step)
-        return stops or is_due(every, step) or (every > 0 and step == self._last_step)
+        return is_due(every, step) or (every > 0 and step == self._last_step)
 
     def evaluates(self, step: int) -> bool:
         """Return whether the model is evaluated at a step."""
@@ -216,20 +254,24 @@ class RunRecorder:
         """
         if self._counters is not None:
             self._counters.update()
-        each = self._steps.setdefault(step, _Step())
-        each.losses[rank] = loss
+        commits = self._steps.setdefault(step, _Step())
+        commits.losses[rank] = loss
         if self._training.ranks_overlap:
-            each.bytes += self._trace.sent_bytes[rank] + self._trace.ring[0]
+            commits.bytes += self._trace.sent_bytes[rank] + self._trace.ring[0]
         elif rank == self._ranks[0]:
-            each.bytes = self._trace.bytes
+            commits.bytes = self._trace.bytes
         if rank == self._ranks[0]:
-            each.now, each.metrics = now, metrics or {}
-            each.parameters = committed_parameters(shared, own)
-            each.shared = shared
+            commits.now = now
+            commits.metrics = metrics or {}
+            commits.parameters = committed_parameters(shared, own)
+            commits.shared = shared
             self._histograms.flush()
         if self.should_checkpoint(step) or (self._model is not None and self.evaluates(step)):
-            each.own[rank] = own if len(self._ranks) == 1 else state_names.copy_codec_state(own)
-        if len(each.losses) == self._present + sum(rank in each.losses for rank in self._left):
+            if len(self._ranks) > 1:
+                own = state_names.copy_codec_state(own)
+            commits.own[rank] = own
+        committed_and_left = sum(other in commits.losses for other in self._left)
+        if len(commits.losses) == self._present + committed_and_left:
             self._complete_step(step, self._steps.pop(step))
 
     def leave(self, rank: int, now: float) -> None:
@@ -237,60 +279,77 @@ class RunRecorder:
         self._left.add(rank)
         self._present -= 1
         for step in sorted(self._steps):
-            if not set(self._ranks) - self._left - self._steps[step].losses.keys():
+            awaited = set(self._ranks) - self._left - self._steps[step].losses.keys()
+            if not awaited:
                 self._complete_step(step, self._steps.pop(step))
 
-    def _complete_step(self, step: int, each: _Step) -> None:
+    def _complete_step(self, step: int, commits: _Step) -> None:
         """Handle a step that all ranks have committed.
 
         This evaluates, writes metrics and a checkpoint if they are due, and reports progress.
         """
-        self.steps, self._writable = step, None
+        self.steps = step
+        self._writable = None
         self._suspects.done(step)
-        losses = [loss for loss in each.losses.values() if not isnan(loss)]
+        losses = [loss for loss in commits.losses.values() if not isnan(loss)]
         if losses:
             self._interval.append(sum(losses) / len(losses))
-        evaluated: dict[str, float] = {}
-        if self._model is not None and self.evaluates(step):  # on real processes, all ranks have to take part
-            each.parameters = self._model(step, each.shared, each.own)
-        if self._training.measured_jointly and each.parameters is None:
-            self._joint = dict(each.metrics) or self._joint
-            if is_due(self._settings.evaluate, step):
-                evaluated = self._evaluated = dict(each.metrics)
-        elif self._writer == 0 and is_due(self._settings.evaluate, step):
-            if self._reported is not None:
-                evaluated = self._reported(step)
-            elif each.parameters is None:
-                raise QuorateError(f"rank {self._ranks[0]} committed no parameters to evaluate in step {step}")
-            else:
-                evaluated = self._evaluate_parameters(each.parameters)
-                if self._best is not None:
-                    evaluated = evaluated | self._best.measure(each.parameters)
-            self._evaluated = evaluated | self._token_throughput(self._own_samples)
-            if self._more is not None and each.parameters is not None:
-                evaluated = evaluated | dict(self._more(each.parameters))
-        self._last_metrics = {**self._last_metrics, **each.metrics}
+        evaluated = self._evaluate_step(step, commits)
+        self._last_metrics = {**self._last_metrics, **commits.metrics}
         is_joined = self._writer != 0 and self.evaluates(step)  # `merge` adds this line to rank 0's
         if evaluated or is_joined or is_due(self._settings.metrics, step):
-            self._write_metrics_line(step, each.now, each.bytes, {**self._last_metrics, **evaluated})
-        if evaluated and self._best is not None and each.parameters is not None:
+            self._write_metrics_line(step, commits.now, commits.bytes, {**self._last_metrics, **evaluated})
+        if evaluated and self._best is not None and commits.parameters is not None:
             try:
-                self._best.evaluated(step, each.parameters, evaluated)
+                self._best.evaluated(step, commits.parameters, evaluated)
             except TrainingEnded:
                 self._report_progress(step)
                 raise
         if self.should_checkpoint(step):
-            with nullcontext() if self._stop is None else self._stop.writing(step):
-                self._write_checkpoint(step, each)
+            if self._stop is None:
+                self._write_checkpoint(step, commits)
+            else:
+                with self._stop.writing(step):
+                    self._write_checkpoint(step, commits)
         self._report_progress(step)
 
-    def _write_checkpoint(self, step: int, each: _Step) -> None:
-        layout, own, folder, facts = self._training.layout, each.own, self._folder / "checkpoints", self.facts()
+    def _evaluate_step(self, step: int, commits: _Step) -> dict[str, float]:
+        """Return the metrics of a step's model; {} if no evaluation is due, or another process evaluates."""
+        if self._model is not None and self.evaluates(step):  # on real processes, all ranks have to take part
+            commits.parameters = self._model(step, commits.shared, commits.own)
+        evaluation_is_due = is_due(self._settings.evaluate, step)
+        if self._training.measured_jointly and commits.parameters is None:
+            if commits.metrics:
+                self._joint = dict(commits.metrics)
+            if not evaluation_is_due:
+                return {}
+            self._evaluated = dict(commits.metrics)
+            return self._evaluated
+        if self._writer != 0 or not evaluation_is_due:
+            return {}
+        if self._reported is not None:
+            evaluated = self._reported(step)
+        elif commits.parameters is None:
+            raise QuorateError(f"rank {self._ranks[0]} committed no parameters to evaluate in step {step}")
+        else:
+            evaluated = self._evaluate_parameters(commits.parameters)
+            if self._best is not None:
+                evaluated = evaluated | self._best.measure(commits.parameters)
+        self._evaluated = evaluated | self._token_throughput(self._own_samples)
+        if self._more is not None and commits.parameters is not None:
+            evaluated = evaluated | dict(self._more(commits.parameters))
+        return evaluated
+
+    def _write_checkpoint(self, step: int, commits: _Step) -> None:
+        layout = self._training.layout
+        own = commits.own
+        folder = self._folder / "checkpoints"
+        facts = self.facts()
         if isinstance(layout, Layout):
             own = {rank: state_names.split(tree, layout) for rank, tree in own.items()}
         if self._best is not None and self._best.parameters is not None:
             facts["best"] = self._best.save(folder)
-        self._write(folder, step, self._writer, self._writers, each.shared, own, facts)
+        self._write(folder, step, self._writer, self._writers, commits.shared, own, facts)
 
     def _report_progress(self, step: int) -> None:
         """Pass the step and the last evaluation to the progress callback; ignore `OSError` while stopping."""
@@ -304,7 +363,7 @@ class RunRecorder:
 
     def _write_metrics_line(self, step: int, now: float, count: int, measured: Mapping[str, float]) -> None:
         """Write a line to the metrics file, with `count` bytes sent and the mean training loss since the last line."""
-        loss = sum(self._interval) / len(self._interval) if self._interval else None
+        loss = _mean(self._interval)
         self._interval = []
         line = {"step": step, "clock_seconds": now, "wall_seconds": self.wall_seconds, "bytes": count}
         self._metrics.write(line | {"train_loss": loss, **measured, **self._token_throughput(self._own_samples)})
@@ -318,7 +377,9 @@ class RunRecorder:
     def _token_throughput(self, samples: float) -> dict[str, float]:
         """Return the metric `tokens_per_second` for a number of trained samples; {} for tasks without tokens."""
         tokens = getattr(self._training.task, "tokens", 0)
-        return {"tokens_per_second": tokens * samples / self.wall_seconds} if tokens * samples else {}
+        if not tokens or not samples:
+            return {}
+        return {"tokens_per_second": tokens * samples / self.wall_seconds}
 
     def _evaluate_parameters(self, parameters: Any) -> dict[str, float]:
         """Evaluate parameters on the test data; a metric that fails is left out and noted in `not_measured`."""
@@ -339,15 +400,18 @@ class RunRecorder:
             measures = self._best.measure(parameters) or self._evaluate_parameters(parameters)
             self._best.evaluated(self.steps, parameters, measures, last=True)
         self.has_selected = self._best.parameters is not None
-        return self._best.parameters if self.has_selected else parameters
+        if self.has_selected:
+            return self._best.parameters
+        return parameters
 
     def finish(self, parameters: Any, evaluates: bool = True) -> dict[str, float]:
         """Save the program's result, evaluate it unless the program has done so, and write the last line."""
         if self._writer == 0 and not isinstance(parameters, PartOfModel):
-            run_folder.save_parameters(
-                self._folder, parameters, self._training.layout, self._training.untrained_state(parameters)
-            )
-        evaluated = self._evaluate_parameters(parameters) if self._writer == 0 and evaluates else {}
+            untrained = self._training.untrained_state(parameters)
+            run_folder.save_parameters(self._folder, parameters, self._training.layout, untrained)
+        evaluated: dict[str, float] = {}
+        if self._writer == 0 and evaluates:
+            evaluated = self._evaluate_parameters(parameters)
         self.end(evaluated)
         return evaluated
 
@@ -378,11 +442,15 @@ class RunRecorder:
             parameters: the parameters of the whole model, or their SHA-256 if they are already written.
             trace: the summary of all ranks.
         """
-        if speed := self._token_throughput(sum(each["samples"] or 0 for each in trace["workers"])):
+        samples = sum(worker["samples"] or 0 for worker in trace["workers"])
+        speed = self._token_throughput(samples)
+        if speed:
             run_folder.update(self._folder, speed)
         costs = machine_costs(recipe, self._training, trace)
-        used = energy(recipe.cluster, trace) if is_known(trace) else None
-        done = (measures, self.steps, trace, self.wall_seconds, self.not_measured, costs, used)
+        used_energy = None
+        if is_known(trace):
+            used_energy = energy(recipe.cluster, trace)
+        done = (measures, self.steps, trace, self.wall_seconds, self.not_measured, costs, used_energy)
         if isinstance(parameters, str):
             return run_folder.write_result(self._folder, parameters, *done)
         return run_folder.finish(self._folder, parameters, self._training.layout, *done)
@@ -423,28 +491,32 @@ def restore_rank_state(saved: Checkpoint, rank: int, shared: Tree, own: Tree, la
     Args:
         layout: the model's parameter layout.
     """
-    mine = saved.own.get(rank, {})
-    mine = (
-        state_names.join_codec_state(mine, layout) if isinstance(layout, Layout) else state_names.copy_codec_state(mine)
-    )
-    common = saved.shared
+    saved_shared = saved.shared
+    saved_own = saved.own.get(rank, {})
     if isinstance(layout, Layout):
-        common, mine = state_names.add_frozen(shared, common, layout), state_names.add_frozen(own, mine, layout)
-    for given, held in ((shared, common), (own, mine)):
-        differs = state_names.find_state_mismatch(given, held)
-        if differs is not None:
-            problem, hint = differs
+        saved_own = state_names.join_codec_state(saved_own, layout)
+        saved_shared = state_names.add_frozen(shared, saved_shared, layout)
+        saved_own = state_names.add_frozen(own, saved_own, layout)
+    else:
+        saved_own = state_names.copy_codec_state(saved_own)
+    for expected, found in ((shared, saved_shared), (own, saved_own)):
+        mismatch = state_names.find_state_mismatch(expected, found)
+        if mismatch is not None:
+            problem, hint = mismatch
             raise QuorateError(f"the checkpoint of step {saved.step} does not fit the recipe: {problem}", hint)
-    gpu = next((each.device for tree in (shared, own) for _, each in leaves(tree) if each.is_cuda), None)
-    if gpu is not None:
-        common, mine = (map_tree(lambda each: each.to(gpu), tree) for tree in (common, mine))
-    return saved.step, common, mine
+    gpus = [tensor.device for tree in (shared, own) for _, tensor in leaves(tree) if tensor.is_cuda]
+    if gpus:
+        saved_shared = map_tree(lambda tensor: tensor.to(gpus[0]), saved_shared)
+        saved_own = map_tree(lambda tensor: tensor.to(gpus[0]), saved_own)
+    return saved.step, saved_shared, saved_own
 
 
 def committed_parameters(shared: Tree, own: Tree) -> Tensor | None:
     """Return the model parameters in a rank's committed state: the center variable, else its own; None if absent."""
     found = [tree[name] for name in ("centre", "parameters") for tree in (shared, own) if name in tree]
-    return found[0] if found and isinstance(found[0], Tensor) else None
+    if found and isinstance(found[0], Tensor):
+        return found[0]
+    return None
 
 
 def is_due(interval: int, step: int) -> bool:
@@ -454,7 +526,9 @@ def is_due(interval: int, step: int) -> bool:
 
 def metrics_path(folder: Path, writer: int) -> Path:
     """Return the path of the metrics file that a rank writes."""
-    return folder / ("metrics.jsonl" if writer == 0 else f"metrics-{writer:05d}.jsonl")
+    if writer == 0:
+        return folder / "metrics.jsonl"
+    return folder / f"metrics-{writer:05d}.jsonl"
 
 
 def merge(folder: Path, size: int) -> None:
@@ -480,9 +554,19 @@ def join_line(line: dict[str, Any], others: Sequence[Sequence[dict[str, Any]]]) 
     """
     if "ranks" in line:  # joined already, before a crash
         return line
-    until = [[each for each in theirs if each["step"] <= line["step"]] for theirs in others]
-    last = [line, *[theirs[-1] for theirs in until if theirs]]
-    present = [each for each in last if each["step"] == line["step"]]  # the others have left
+    latest = [line]
+    for worker_lines in others:
+        so_far = [each for each in worker_lines if each["step"] <= line["step"]]
+        if so_far:
+            latest.append(so_far[-1])
+    present = [each for each in latest if each["step"] == line["step"]]  # the others have left
     losses = [each["train_loss"] for each in present if each["train_loss"] is not None]
-    mean = sum(losses) / len(losses) if losses else None
-    return line | {"ranks": len(present), "bytes": sum(each["bytes"] for each in last), "train_loss": mean}
+    sent = sum(each["bytes"] for each in latest)
+    return line | {"ranks": len(present), "bytes": sent, "train_loss": _mean(losses)}
+
+
+def _mean(losses: Sequence[float]) -> float | None:
+    """Return the mean of some losses; None if there are none."""
+    if not losses:
+        return None
+    return sum(losses) / len(losses)

@@ -87,7 +87,9 @@ class Task:
 
     def __init__(self, node: SimulatedNode, coroutine: Coroutine[Any, Any, Any], result: Future[Any]) -> None:
         """Wrap a simulated rank's coroutine, with the future that will receive its return value."""
-        self.node, self.coroutine, self.result = node, coroutine, result
+        self.node = node
+        self.coroutine = coroutine
+        self.result = result
         self.awaits: Future[Any] | None = None
 
     def resume(self) -> None:
@@ -122,7 +124,8 @@ class Task:
                 )
             if awaited.waiter is not None:
                 raise RunError(f"two coroutines of rank {node.rank} await the call at {awaited.place}")
-            self.awaits, awaited.waiter = awaited, self
+            self.awaits = awaited
+            awaited.waiter = self
         if node.environment.never_awaited:
             warning = node.environment.never_awaited[0]
             raise RunError(f"rank {node.rank} forgot an await: {warning}", "write `await` before the call")
@@ -136,10 +139,14 @@ class SimulatedNode:
     """
 
     def __init__(self, rank: int, size: int, machine: int, schedule: FaultSchedule, environment: Environment) -> None:
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
         self.supports_point_to_point = True
-        self.environment, self._loop, self._trace = environment, environment.loop, environment.trace
-        self._computing, self._collectives = environment.computations, environment.collectives
+        self.environment = environment
+        self._loop = environment.loop
+        self._trace = environment.trace
+        self._computing = environment.computations
+        self._collectives = environment.collectives
         self._seconds_per_sample = environment.cluster.speed(machine, environment.rand)
         self._measured = environment.cluster.machine_value(machine, "seconds_per_sample") == "measured"
         self._slowdown = schedule.slowdown(machine)
@@ -159,13 +166,17 @@ class SimulatedNode:
 
     def now(self) -> float:
         """Return virtual seconds."""
-        clock, charged = self._loop.clock, self._charged_until
-        return clock if clock > charged else charged
+        clock = self._loop.clock
+        if clock > self._charged_until:  # faster than a call of `max`
+            return clock
+        return self._charged_until
 
     def timed(self, exchange: Exchange) -> Exchange:
         """Return the exchange with its encoding and decoding time charged to this machine's virtual clock."""
         factor = self._encoding
-        return replace(exchange, on_coding=lambda seconds: self.charge(factor * seconds)) if factor else exchange
+        if not factor:
+            return exchange
+        return replace(exchange, on_coding=lambda seconds: self.charge(factor * seconds))
 
     def charge(self, seconds: float) -> None:
         """Charge virtual time for work that the program does between two calls, which delays the calls that follow.
@@ -173,7 +184,8 @@ class SimulatedNode:
         A computation that is under way keeps its end, but the step takes as long as both together.
         """
         start = self.now()
-        self._charged_until = end = self._occupy(start, seconds)
+        end = self._occupy(start, seconds)
+        self._charged_until = end
         self.free_at = max(self.free_at, start) + end - start
 
     def _occupy(self, start: float, seconds: float) -> float:
@@ -202,7 +214,8 @@ class SimulatedNode:
     def _begin_later(self, call: tuple[Callable[..., None], tuple[Any, ...]]) -> None:
         """Start a delayed communication call, unless the rank has crashed meanwhile."""
         if self.rank not in self.environment.crashed:
-            call[0](*call[1])
+            function, arguments = call
+            function(*arguments)
 
     def secret(self) -> Rand:
         """Return this rank's secret random stream, which in a simulation is derived from the run's seed."""
@@ -211,7 +224,9 @@ class SimulatedNode:
     def compute(self, function: Callable[..., T], *args: Any, samples: float = 0, donate: bool = False) -> Awaitable[T]:
         """Schedule a computation; the processor runs one at a time, in the order of the calls."""
         future: Future[T] = Future("compute", self.unawaited, Request(function, args, donate))
-        start, duration, checker = self.now(), 0.0, self.environment.checker
+        start = self.now()
+        duration = 0.0
+        checker = self.environment.checker
         if checker and not donate:
             checker.track_inputs(self.rank, future, args)
         if samples or self._measured:
@@ -227,7 +242,9 @@ class SimulatedNode:
                 duration = self._seconds_per_sample(self.step, self._computations) * samples
             self._trace.record_samples(self.rank, samples)
         self._computations += 1
-        end = self._occupy(start, duration) if duration else start
+        end = start
+        if duration:
+            end = self._occupy(start, duration)
         if isinstance(function, PipelinePass):
             self._trace.record_pass(self.rank, function, start, end)
         if end > self.free_at:
@@ -241,17 +258,15 @@ class SimulatedNode:
         if chosen == tuple(range(self.size)):
             return self
         if chosen not in self._groups:
-            self._groups[chosen] = SimulatedGroupNode(
-                self, chosen, self.environment.group(chosen), self.unawaited, self.begin
-            )
+            group = self.environment.group(chosen)
+            self._groups[chosen] = SimulatedGroupNode(self, chosen, group, self.unawaited, self.begin)
         return self._groups[chosen]
 
     def send(self, dst: int, message: Message, tag: int = 0) -> Awaitable[None]:
         validate_ragged(message, tag)
         future: Future[None] = Future("send", self.unawaited, (dst, tag, 0, None))
-        self.begin(
-            self.environment.messages.send, self.rank, message, future, messages=int(tag > 0 and dst != self.rank)
-        )
+        has_overhead = tag > 0 and dst != self.rank
+        self.begin(self.environment.messages.send, self.rank, message, future, messages=int(has_overhead))
         return future
 
     def recv(self, src: int | None, like: Message, tag: int = 0) -> Awaitable[tuple[int, Message]]:
@@ -273,7 +288,9 @@ class SimulatedNode:
         future: Future[list[Message]] = Future("all_gather", self.unawaited)
         if like is not None and self.size <= MAX_FULL_MESH:
             message = as_ragged(message) or message
-        peers = self.size - 1 if isinstance(message, Ragged) else 0
+        peers = 0
+        if isinstance(message, Ragged):
+            peers = self.size - 1
         self.begin(self.environment.collectives.join, self.rank, message, future, messages=peers)
         return future
 
@@ -310,7 +327,8 @@ class SimulatedNode:
         """Return (steps done, shared state, own state) from the recorder, and set this rank's step counter."""
         self.step, shared, own = self.environment.recorder.restore(self.rank, shared, own)
         if self.environment.checker:
-            shared, own = self.environment.checker.copies(shared), self.environment.checker.copies(own)
+            shared = self.environment.checker.copies(shared)
+            own = self.environment.checker.copies(own)
         return self.step, shared, own
 
     def commit(
@@ -324,7 +342,8 @@ class SimulatedNode:
             self.environment.checker.check(self.rank)
         elif self.step == 0:
             track_origins(False)  # a forgotten await shows in the first step
-        self.step, self._computations = step, 0
+        self.step = step
+        self._computations = 0
         self.environment.trace.end(self.rank, now)
         self.environment.recorder.commit(self.rank, step, now, loss, shared, own, metrics)
 
@@ -368,7 +387,9 @@ class SimulatedNode:
 
 def all_ended(nodes: Sequence[SimulatedNode], crashed: Collection[int]) -> bool:
     """Return whether the program has ended on every rank that has not crashed, and on at least one rank."""
-    return any(node.result.done for node in nodes) and all(node.result.done or node.rank in crashed for node in nodes)
+    if not any(node.result.done for node in nodes):
+        return False
+    return all(node.result.done or node.rank in crashed for node in nodes)
 
 
 def forgotten_await(node: SimulatedNode) -> RunError:
@@ -384,7 +405,9 @@ class ComputeQueue:
     """The computations of all workers, deferred until the first one is due, and then run as one batch."""
 
     def __init__(self, loop: EventLoop, batching: Batching, checker: AliasingChecker | None) -> None:
-        self._loop, self._batching, self._checker = loop, batching, checker
+        self._loop = loop
+        self._batching = batching
+        self._checker = checker
         self.pending: list[tuple[SimulatedNode, Future[Any]]] = []
         """The computations that have no result yet."""
         self._due: dict[float, list[tuple[SimulatedNode, Future[Any]]]] = {}
@@ -393,14 +416,16 @@ class ComputeQueue:
         """Schedule the end of a computation; those that end in one instant are one event."""
         due = self._due.get(time)
         if due is None:
-            due = self._due[time] = []
+            due = []
+            self._due[time] = due
             self._loop.at(time, self._finish, due)
         due.append((node, future))
 
     def _finish(self, due: list[tuple[SimulatedNode, Future[Any]]]) -> None:
         """Run all pending computations as one batch, and complete the futures that are due now."""
         del self._due[self._loop.clock]
-        pending, self.pending = self.pending, []
+        pending = self.pending
+        self.pending = []
         self.run(pending)
         if self._checker:
             for node, future in due:
@@ -423,8 +448,9 @@ class ComputeQueue:
                 raise make_stop_error(node.rank, node.step + 1, result) from result
             if self._checker:
                 result = self._checker.copy_result(node.rank, future, result)
-            future.result, future.arguments = result, None
+            future.result = result
+            future.arguments = None
 
     def drop(self, node: SimulatedNode) -> None:
         """Drop the computations of a rank that are pending."""
-        self.pending = [each for each in self.pending if each[0] is not node]
+        self.pending = [(owner, future) for owner, future in self.pending if owner is not node]

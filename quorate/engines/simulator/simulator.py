@@ -7,7 +7,7 @@ time, order of scheduling), so a run is repeatable to the bit.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from quorate.core.cluster import Cluster, sites_among
@@ -66,19 +66,20 @@ class Simulator:
         epoch: Epoch | None = None,
         may_leave: Collection[int] | None = None,
     ) -> None:
-        cluster, batching, checker = cluster or Cluster(), batching or Batching(exact=True), None
+        cluster = cluster or Cluster()
+        batching = batching or Batching(exact=True)
+        checker = None
         if check_aliasing:
             from quorate.engines.simulator.aliasing_checks import AliasingChecker
 
-            checker, batching.exact = AliasingChecker(), True
-        self.size, self.trace, self.crashed = size, trace or Trace(size), dict[int, Absence]()
+            checker = AliasingChecker()
+            batching.exact = True
+        self.size = size
+        self.trace = trace or Trace(size)
+        self.crashed = dict[int, Absence]()
         machines = range(size) if epoch is None else epoch.members
-        uplinks, downlinks, latencies = (
-            [cluster.machine_value(machine, field) for machine in machines]
-            for field in ("uplink", "downlink", "latency")
-        )
-        transport, sites = TRANSPORTS[cluster.transport], sites_among(cluster, machines)
-        loop, network = EventLoop(), Network(uplinks, downlinks, latencies, transport, sites)
+        loop = EventLoop()
+        network = _build_network(cluster, machines)
         self.collectives = CollectiveScheduler(loop, network, self.trace, checker)
         self.environment = Environment(
             cluster=cluster,
@@ -118,7 +119,8 @@ class Simulator:
             RunError: if the task fails, there is a deadlock, ranks disagree on a collective, or an await was forgotten;
                 it names the ranks and places.
         """
-        environment, coroutines = self.environment, [program(node) for node in self.nodes]
+        environment = self.environment
+        coroutines = [program(node) for node in self.nodes]
         if self.faults is not None:
             self.faults.schedule_events()
         for node, coroutine in zip(self.nodes, coroutines, strict=True):
@@ -134,16 +136,31 @@ class Simulator:
                 for coroutine in coroutines + unfinished:
                     with contextlib.suppress(Exception):  # of a `finally` in the program
                         coroutine.close()
-        return [node.result.result if node.result.done else None for node in self.nodes]  # type: ignore[misc]
+        results: list[Any] = [None] * len(self.nodes)
+        for node in self.nodes:
+            if node.result.done:
+                results[node.rank] = node.result.result
+        return results
+
+
+def _build_network(cluster: Cluster, machines: Sequence[int]) -> Network:
+    """Build the links between some machines of a cluster, which are given in the order of their ranks."""
+    uplinks = [cluster.machine_value(machine, "uplink") for machine in machines]
+    downlinks = [cluster.machine_value(machine, "downlink") for machine in machines]
+    latencies = [cluster.machine_value(machine, "latency") for machine in machines]
+    sites = sites_among(cluster, machines)
+    return Network(uplinks, downlinks, latencies, TRANSPORTS[cluster.transport], sites)
 
 
 def deadlock_error(simulator: Simulator) -> RunError:
     """Build the error for a deadlock, which names what each rank is waiting for."""
     waiting = [task for node in simulator.nodes for task in node.tasks.values()]
     lines = [f"rank {task.node.rank} {_describe_wait(simulator, task)}" for task in waiting[:_NAMED]]
-    more = f"; and {len(waiting) - _NAMED} more" if len(waiting) > _NAMED else ""
-    left = "".join(f"; rank {rank} has left: {absence.why}" for rank, absence in simulator.crashed.items())
-    return RunError(f"deadlock: no message is on its way, and {'; '.join(lines)}{more}{left}")
+    if len(waiting) > _NAMED:
+        lines.append(f"and {len(waiting) - _NAMED} more")
+    for rank, absence in simulator.crashed.items():
+        lines.append(f"rank {rank} has left: {absence.why}")
+    return RunError(f"deadlock: no message is on its way, and {'; '.join(lines)}")
 
 
 def _describe_wait(simulator: Simulator, task: Task) -> str:
@@ -153,13 +170,20 @@ def _describe_wait(simulator: Simulator, task: Task) -> str:
     text = f"waits in {future.method} at {suspended_at(task.coroutine)}"
     if future.method == "recv":
         src, _, _, _, group = future.arguments
-        has_ended = src is not None and not simulator.nodes[src].tasks
-        text += " from any rank" if src is None else f" from rank {src}" + (", which has ended" if has_ended else "")
-        text += "" if group is None else f" in the group of ranks {format_ranks(group.ranks)}"
+        if src is None:
+            text += " from any rank"
+        elif simulator.nodes[src].tasks:
+            text += f" from rank {src}"
+        else:
+            text += f" from rank {src}, which has ended"
+        if group is not None:
+            text += f" in the group of ranks {format_ranks(group.ranks)}"
     elif future.method.startswith("all_"):
         missing, group = _missing_ranks(simulator, future)
-        text += f" for rank{'s' * (len(missing) > 1)} {format_ranks(missing)}"
-        text += "" if group is None else f" of the group of ranks {format_ranks(group)}"
+        noun = "ranks" if len(missing) > 1 else "rank"
+        text += f" for {noun} {format_ranks(missing)}"
+        if group is not None:
+            text += f" of the group of ranks {format_ranks(group)}"
         text += f" (step {task.node.step + 1})"
     return text
 
@@ -170,6 +194,7 @@ def _missing_ranks(simulator: Simulator, future: Future[Any]) -> tuple[list[int]
     A group of None means all ranks.
     """
     for ranks, group in simulator.environment.groups.items():
-        if missing := group.collectives.missing(future):
+        missing = group.collectives.missing(future)
+        if missing:
             return missing, ranks
     return simulator.collectives.missing(future), None

@@ -63,14 +63,14 @@ def write_text_file(text: str, to: Path) -> Path:
     """
     if to.is_dir():
         raise QuorateError(f"`{to}` is a folder", f"name a file, for example `{to / 'report.html'}`")
-    beside = to.with_name(f".{to.name}.{os.getpid()}.part")
+    temporary = to.with_name(f".{to.name}.{os.getpid()}.part")
     try:
         to.parent.mkdir(parents=True, exist_ok=True)
         try:
-            beside.write_text(text, encoding="utf-8", errors="replace")
-            os.replace(beside, to)
+            temporary.write_text(text, encoding="utf-8", errors="replace")
+            os.replace(temporary, to)
         finally:
-            beside.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
     except OSError as error:
         raise QuorateError(f"the report can't be written to `{to}`: {error.strerror}") from error
     return to
@@ -80,42 +80,70 @@ def _render_report(records: Sequence[RunRecord], target: Target | None, leaks: S
     """Render the HTML page for one run, or the page that compares several runs."""
     labels = unique_run_names(records)
     runs = [_run_template_values(record, label) for record, label in zip(records, labels, strict=True)]
-    style = Markup(STUDY_STYLE if any(run["study"] for run in runs) else "")
+    style = Markup()
+    if any(run["study"] for run in runs):
+        style = Markup(STUDY_STYLE)
     page = partial(render_page, template="runs/report/templates/report.html", runs=runs, study_style=style)
-    if len(records) == 1 and records[0].is_regression:
-        title = runs[0]["study"].title if runs[0]["study"] else f"Run of {_format_fact(records[0], 'recipe')}"
-        return page(title, charts=False, costs=_list_costs(records[0]))
-    if len(records) == 1:
-        (record,) = records
-        return page(
-            f"{_format_fact(record, 'recipe')} · {labels[0]}",
-            cards=_cards(record),
-            baselines=Markup(diagnosis.baselines(record)),
-            curves=curves(records, labels),
-            energy=_energy_section(records),
-        )
+    if len(records) > 1:
+        tables = _render_comparison_tables(records, target, leaks)
+        figures = _draw_comparison(records, labels, target, leaks)
+        return page(f"{len(records)} runs compared", tables=tables, pictures=figures)
+    (record,) = records
+    recipe = _format_fact(record, "recipe")
+    if record.is_regression:
+        study = runs[0]["study"]
+        title = study.title if study else f"Run of {recipe}"
+        return page(title, charts=False, costs=_list_costs(record))
+    return page(
+        f"{recipe} · {labels[0]}",
+        cards=_cards(record),
+        baselines=Markup(diagnosis.baselines(record)),
+        curves=curves(records, labels),
+        energy=_energy_section(records),
+    )
+
+
+def _render_comparison_tables(
+    records: Sequence[RunRecord], target: Target | None, leaks: Sequence[Finding]
+) -> list[str]:
+    """Render the HTML tables that compare several runs: results, costs, energy and leakage."""
+    tables = [_results_section(records, target), _machine_costs_section(records), _energy_section(records)]
+    if leaks:
+        for title, heads, *rest in leaks[0].tables(records, leaks):
+            headings = [Markup(head) for head in heads]
+            tables.append(_section_of_cells(Markup(title), headings, *rest))
+    return tables
+
+
+def _draw_comparison(
+    records: Sequence[RunRecord], labels: list[str], target: Target | None, leaks: Sequence[Finding]
+) -> list[Picture | None]:
+    """Draw the figures that compare several runs: trade-offs, time to the target, and learning curves."""
     from quorate.runs.report.trade_offs import trade_offs  # every run writes a report, and few compare
 
-    tables = [_results_section(records, target), _machine_costs_section(records), _energy_section(records)]
-    for title, heads, *rest in leaks[0].tables(records, leaks) if leaks else ():
-        tables.append(_section_of_cells(Markup(title), [Markup(head) for head in heads], *rest))
-    raced = None if target is None else draw_time_to_target(records, labels, target)
-    drawn = [trade_offs(records, labels, leaks), raced, curves(records, line_names(records))]
-    return page(f"{len(records)} runs compared", tables=tables, pictures=drawn)
+    time_to_target = None
+    if target is not None:
+        time_to_target = draw_time_to_target(records, labels, target)
+    return [trade_offs(records, labels, leaks), time_to_target, curves(records, line_names(records))]
 
 
 def _run_template_values(record: RunRecord, label: str) -> dict[str, Any]:
     """Return the values that the report's template shows for one run."""
-    renamed = {"workers": "clients"} if record.federated else {}
+    facts = {}
+    for key in FACTS + VERSIONS:
+        heading = key
+        if key == "workers" and record.federated:
+            heading = "clients"
+        facts[heading] = _format_fact(record, key)
     return {
         "record": record,
         "label": label,
         "summary": _summary(record),
         "verdict": Markup(diagnosis.verdict(record)),
-        "facts": {renamed.get(key, key): _format_fact(record, key) for key in FACTS + VERSIONS},
+        "facts": facts,
         "digest": record.result.parameters_sha256,
         "tables": Markup("".join(additions.tables(record))),
-        "pictures": () if record.is_regression else _pictures(record),
+        "pictures": _pictures(record),
         "study": _render_study(record),
     }
 
@@ -132,41 +160,50 @@ def _render_study(record: RunRecord) -> StudySections | None:
 def _list_costs(record: RunRecord) -> dict[str, str]:
     """Return the rounds, bytes and wall time of a regression, formatted and by label."""
     result = record.result
-    found = {"rounds of the fit": units.count(result.steps), "bytes sent": units.size(result.bytes)}
-    return found | {"wall time of the fit": units.seconds(result.wall_seconds)}
+    return {
+        "rounds of the fit": units.count(result.steps),
+        "bytes sent": units.size(result.bytes),
+        "wall time of the fit": units.seconds(result.wall_seconds),
+    }
 
 
 def _summary(record: RunRecord) -> str:
     """Describe a run in a few words: its program, number of workers and engine."""
-    number, who = _format_fact(record, "workers"), "client" if record.federated else "worker"
-    return (
-        f"{_format_fact(record, 'program')} with {number} {who}{'' if number == '1' else 's'} on"
-        f" {_format_fact(record, 'engine')}"
-    )
+    program = _format_fact(record, "program")
+    engine = _format_fact(record, "engine")
+    number = _format_fact(record, "workers")
+    noun = "client" if record.federated else "worker"
+    if number != "1":
+        noun += "s"
+    return f"{program} with {number} {noun} on {engine}"
 
 
 def _cards(record: RunRecord) -> list[tuple[str, str]]:
     """Return (label, value) of the key figures that are shown at the top of a single run's report."""
-    shown = [
-        each for each in columns(None, record.federated) if each.title != "accuracy" or each.get(record) is not None
-    ]
-    return [(column.full, column.write(column.get(record))) for column in shown]
+    cards = []
+    for column in columns(None, record.federated):
+        value = column.get(record)
+        if column.title == "accuracy" and value is None:
+            continue
+        cards.append((column.full, column.write(value)))
+    return cards
 
 
 def _results_section(records: Sequence[RunRecord], target: Target | None) -> str:
     """Render the HTML section with the table that compares the runs' results, and its caption."""
     heads, rows = results(records, target)
-    reading = (
+    caption = (
         "★ marks the best of the finished runs. The last column shows the first digits of the parameters' SHA-256: if"
         " they are equal, two runs have bit-identical models. Clock: the time of the run, virtual in simulations; wall:"
         " the time of the real machines; waiting: the percentage of their time that the workers waited."
     )
     if target is not None:
-        reading += f" Until, sent: the clock, and the bytes sent, when the run first reached {target}."
+        caption += f" Until, sent: the clock, and the bytes sent, when the run first reached {target}."
     if len({record.virtual for record in records}) > 1:
-        reading += " Clocks are not ranked: some are virtual, some are wall time."
-    reading += "".join(f" {note}." for note in describe_selection(records))
-    return _section_of_cells("Results", heads, rows, reading)
+        caption += " Clocks are not ranked: some are virtual, some are wall time."
+    for note in describe_selection(records):
+        caption += f" {note}."
+    return _section_of_cells("Results", heads, rows, caption)
 
 
 def _machine_costs_section(records: Sequence[RunRecord]) -> str:
@@ -174,26 +211,40 @@ def _machine_costs_section(records: Sequence[RunRecord]) -> str:
     from quorate.runs.report import machine_costs
 
     rows = machine_costs.cells(records)
-    return _section_of_cells("Costs of a client", machine_costs.TITLES, rows, machine_costs.READING) if rows else ""
+    if not rows:
+        return ""
+    return _section_of_cells("Costs of a client", machine_costs.TITLES, rows, machine_costs.READING)
 
 
 def _energy_section(records: Sequence[RunRecord]) -> str:
     """Return the HTML table of the runs' energy; "" if it is unknown."""
     heads, rows = energy.results(records)
-    return _section_of_cells("Energy", heads, rows, energy.READING) if rows else ""
+    if not rows:
+        return ""
+    return _section_of_cells("Energy", heads, rows, energy.READING)
 
 
 def _section_of_cells(
-    title: str, heads: Sequence[str], rows: Sequence[Sequence[Cell]], reading: str, kind: str = "best"
+    title: str, heads: Sequence[str], rows: Sequence[Sequence[Cell]], caption: str, kind: str = "best"
 ) -> str:
     """Return an HTML table with its caption; marked cells get the CSS class `kind`, "best" or "leak"."""
-    star = "★ " if kind == "best" else ""
-    marked = [[Styled(star + cell.text, kind) if cell.best else cell.text for cell in row] for row in rows]
-    return Markup(macros().table_section(title, heads, marked, [reading]))
+    styled = [[_style_cell(cell, kind) for cell in row] for row in rows]
+    return Markup(macros().table_section(title, heads, styled, [caption]))
+
+
+def _style_cell(cell: Cell, kind: str) -> Styled | str:
+    """Return a cell's text, with the CSS class `kind` if the cell is marked."""
+    if not cell.best:
+        return cell.text
+    if kind == "best":
+        return Styled("★ " + cell.text, kind)
+    return Styled(cell.text, kind)
 
 
 def _pictures(record: RunRecord) -> Iterator[Picture]:
-    """Yield a run's optional figures, and the figures of its workers."""
+    """Yield a run's optional figures, and the figures of its workers; a regression has none."""
+    if record.is_regression:
+        return
     yield from additions.pictures(record)
     if record.trace is None:
         why = "There is no trace, and so no figures of the workers: the run was stopped before it wrote one."
@@ -215,7 +266,9 @@ def _format_fact(record: RunRecord, key: str) -> str:
     value = record.facts.get(key)
     if key in ("workers", "parameters") and isinstance(value, int):
         return units.count(value)
-    return units.NOTHING if value is None else str(value)
+    if value is None:
+        return units.NOTHING
+    return str(value)
 
 
 # The frame of the page
@@ -241,7 +294,11 @@ def render_page(title: str, template: str = _TEMPLATE, charts: bool = True, **va
     that extend it can use the shared macros as `parts`, and insert a picture with `figure(picture)`.
     """
     numbers = itertools.count(1)
-    library, script = (get_plotlyjs().replace("</script", "<\\/script"), SCRIPT) if charts else ("", "")
+    library = ""
+    script = ""
+    if charts:
+        library = get_plotlyjs().replace("</script", "<\\/script")
+        script = SCRIPT
     values |= {"policy": Markup(POLICY), "style": Markup(STYLE), "library": Markup(library), "script": Markup(script)}
     return render(template, title=title, figure=lambda picture: Markup(render_figure(picture, numbers)), **values)
 
