@@ -8,7 +8,9 @@ from pathlib import Path
 from quorate.core.cluster import find_missing_units
 from quorate.exchange.aggregators import aggregator_name, configured_f, is_robust
 from quorate.exchange.cost_model import describe_route
+from quorate.programs import Plan
 from quorate.runs import workloads
+from quorate.runs.recipe._labels import READERS
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.script import training_on_import
 
@@ -22,65 +24,111 @@ _USUAL = {("codec", "identity"), ("norm bound", "none"), ("noise", "none")}
 
 def essential_lines(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
     """Keep only the (label, text) lines that matter before a run; a line without a label continues the previous one."""
-    kept, shown, lines = list[tuple[str, str]](), True, list(lines)
-    left_out = _DETAILS | {"visible"} if any(label == "who can read" for label, _ in lines) else _DETAILS
+    lines = list(lines)
+    left_out = set(_DETAILS)
+    if any(label == READERS for label, _ in lines):
+        left_out.add("visible")
+    kept = []
+    shown = True
     for label, text in lines:
-        shown = label not in left_out and (label, text) not in _USUAL if label else shown
-        kept += [(label, text)] * shown
+        if label:
+            shown = label not in left_out and (label, text) not in _USUAL
+        if shown:
+            kept.append((label, text))
     return kept
 
 
 def summary(recipe: Recipe) -> list[tuple[str, str]]:
     """Return the (label, text) lines with which `quorate check` describes a recipe."""
-    exchange, plan, kind = (
-        recipe.exchange,
-        recipe.plan(recipe.workers),
-        workloads.workload_for_recipe(recipe, recipe.workers),
-    )
-    properties, name = exchange.properties, recipe.tables["program"]["name"]
-    steps = f", {recipe.steps} steps" if recipe.steps is not None else ""
-    steps = f", {recipe.epochs} epochs" if recipe.epochs is not None else steps
-    lines = [("program", f"{name}{steps}"), ("clients" if plan.federated else "workers", str(recipe.workers))]
-    lines += kind.describe_topic(recipe, "members")
+    plan = recipe.plan(recipe.workers)
+    workload = workloads.workload_for_recipe(recipe, recipe.workers)
+    members = "clients" if plan.federated else "workers"
+    lines = [("program", _describe_program(recipe)), (members, str(recipe.workers))]
+    lines += workload.describe_topic(recipe, "members")
     lines += plan.summary
     if plan.barrier > 1:
         why = "all workers wait for one another; checkpoints are possible only then"
         lines.append(("barriers", f"every {plan.barrier} steps, {why}"))
-    for name, first in recipe.unfreeze.first_steps.items():
-        never = " (never: the run ends before)" if recipe.steps is not None and first >= recipe.steps else ""
-        lines.append(("unfrozen", f"{name}, after {first} steps{never}"))
-    for layer, weight in recipe.distance_correlation.weights.items():
-        lines.append(("NoPeek", f"distance correlation of inputs and layer {layer}, weight {weight:g} in the loss"))
-    lines += [("warning", each) for each in (*_script_warnings(recipe), *find_missing_units(recipe.cluster))]
+    lines += _describe_layers(recipe)
+    for warning in (*_script_warnings(recipe), *find_missing_units(recipe.cluster)):
+        lines.append(("warning", warning))
     lines += _describe_faults(recipe)
     if not plan.trains:
-        return lines + kind.describe_topic(recipe, "readers")
+        return lines + workload.describe_topic(recipe, "readers")
+    exchange = recipe.exchange
     lines.append(("codec", str(exchange.codec)))
     if plan.by_columns:  # it sends no updates
         return lines
     if plan.federated or is_robust(exchange.aggregator):
         lines.append(("weights", _describe_worker_weights(recipe, plan.federated and not plan.replicated_data)))
-        lines += kind.describe_topic(recipe, "weights")
+        lines += workload.describe_topic(recipe, "weights")
+    elif recipe.objective == "workers":
+        lines.append(("objective", "the mean of the workers' losses, whatever their numbers of samples"))
     else:
-        alike = "the mean of the workers' losses, whatever their numbers of samples"
-        lines.append(("objective", alike if recipe.objective == "workers" else "the mean loss of all samples"))
+        lines.append(("objective", "the mean loss of all samples"))
     if plan.collective and not recipe.chooses_codec:
-        lines.append(("aggregation", f"updates are {describe_route(exchange, collective_name(recipe))}"))
+        collective = collective_name(recipe)
+        lines.append(("aggregation", f"updates are {describe_route(exchange, collective)}"))
         if exchange.uses_all_reduce:
-            lines.append(("all-reduce", collective_name(recipe)))
+            lines.append(("all-reduce", collective))
     lines += attack_lines(recipe)
-    visible = "each update" if properties.opens and not plan.hides_updates else "the sum of all updates only"
-    lines.append(("visible", f"{visible}, to {'all workers' if plan.collective else 'whoever aggregates'}"))
-    lines += kind.describe_topic(recipe, "readers")
-    bound, private = recipe.privacy.clip_norm or properties.l2_bound, recipe.privacy.noise_multiplier > 0
-    lines.append(("norm bound", f"{bound:g} (L2)" if bound < float("inf") else "none"))
-    lines.append(("noise", "added for differential privacy" if properties.noisy or private else "none"))
-    return lines + kind.describe_topic(recipe, "noise")
+    lines.append(("visible", _describe_visibility(recipe, plan)))
+    lines += workload.describe_topic(recipe, "readers")
+    lines.append(("norm bound", _describe_norm_bound(recipe)))
+    lines.append(("noise", _describe_noise(recipe)))
+    return lines + workload.describe_topic(recipe, "noise")
+
+
+def _describe_program(recipe: Recipe) -> str:
+    """Return the program's name, with its length in the unit that the recipe uses."""
+    name = str(recipe.tables["program"]["name"])
+    if recipe.epochs is not None:
+        return f"{name}, {recipe.epochs} epochs"
+    if recipe.steps is not None:
+        return f"{name}, {recipe.steps} steps"
+    return name
+
+
+def _describe_layers(recipe: Recipe) -> list[tuple[str, str]]:
+    """Return (label, text) lines on the layers that are unfrozen during the run, or add a term to the loss."""
+    lines = []
+    for name, first_step in recipe.unfreeze.first_steps.items():
+        text = f"{name}, after {first_step} steps"
+        if recipe.steps is not None and first_step >= recipe.steps:
+            text += " (never: the run ends before)"
+        lines.append(("unfrozen", text))
+    for layer, weight in recipe.distance_correlation.weights.items():
+        lines.append(("NoPeek", f"distance correlation of inputs and layer {layer}, weight {weight:g} in the loss"))
+    return lines
+
+
+def _describe_visibility(recipe: Recipe, plan: Plan) -> str:
+    """Describe who sees the updates, and whether singly or as a sum."""
+    viewers = "all workers" if plan.collective else "whoever aggregates"
+    if recipe.exchange.properties.opens and not plan.hides_updates:
+        return f"each update, to {viewers}"
+    return f"the sum of all updates only, to {viewers}"
+
+
+def _describe_norm_bound(recipe: Recipe) -> str:
+    """Describe the largest norm that an update can have."""
+    bound = recipe.privacy.clip_norm or recipe.exchange.properties.l2_bound
+    if bound < float("inf"):
+        return f"{bound:g} (L2)"
+    return "none"
+
+
+def _describe_noise(recipe: Recipe) -> str:
+    """Say whether a codec or [privacy] adds noise."""
+    if recipe.exchange.properties.noisy or recipe.privacy.noise_multiplier > 0:
+        return "added for differential privacy"
+    return "none"
 
 
 def collective_name(recipe: Recipe) -> str:
     """Return the name of the collective that sums a recipe's updates, dense or sparse."""
-    return str(recipe.tables["collective" if recipe.exchange.uses_all_reduce else "sparse_collective"]["name"])
+    table = "collective" if recipe.exchange.uses_all_reduce else "sparse_collective"
+    return str(recipe.tables[table]["name"])
 
 
 def _script_warnings(recipe: Recipe) -> list[str]:
@@ -88,17 +136,24 @@ def _script_warnings(recipe: Recipe) -> list[str]:
     task = recipe.tables["task"]
     if not recipe.task_properties.imports_script or not str(task.get("file")).endswith(".py"):
         return []
-    path = next((place for each in (recipe.folder, Path()) if (place := each / task["file"]).is_file()), None)
-    line = None if path is None else training_on_import(path)
-    below = 'put the training below `if __name__ == "__main__":`'
-    return [] if line is None else [f"`{task['file']}` trains when it is imported, in line {line}: {below}"]
+    path = recipe.folder / task["file"]
+    if not path.is_file():
+        path = Path(task["file"])
+    if not path.is_file():
+        return []
+    line = training_on_import(path)
+    if line is None:
+        return []
+    hint = 'put the training below `if __name__ == "__main__":`'
+    return [f"`{task['file']}` trains when it is imported, in line {line}: {hint}"]
 
 
 def _describe_worker_weights(recipe: Recipe, federated: bool) -> str:
     """Describe how workers are weighted in an aggregate: equally, or by their numbers of samples."""
-    who = "clients" if federated else "workers"
-    alike = f"all {who} count alike, whatever their numbers of samples"
-    return alike if recipe.objective == "workers" else "by number of samples"
+    if recipe.objective != "workers":
+        return "by number of samples"
+    members = "clients" if federated else "workers"
+    return f"all {members} count alike, whatever their numbers of samples"
 
 
 def _describe_faults(recipe: Recipe) -> list[tuple[str, str]]:
@@ -108,28 +163,41 @@ def _describe_faults(recipe: Recipe) -> list[tuple[str, str]]:
     from quorate.runs.engines.simulator import resolve_fault_schedule, restarts_on_member_change
 
     schedule = resolve_fault_schedule(recipe, recipe.workers)
-    lines = [("faults", schedule.describe())] if schedule.events else []
+    lines = []
+    if schedule.events:
+        lines.append(("faults", schedule.describe()))
     if schedule.changes_members:
-        reaction = "restart from the last step with the new members"
-        reaction = reaction if restarts_on_member_change(recipe, schedule) else "the program continues without it"
+        reaction = "the program continues without it"
+        if restarts_on_member_change(recipe, schedule):
+            reaction = "restart from the last step with the new members"
         lines.append(("when a worker leaves", reaction))
     return lines
 
 
 def attack_lines(recipe: Recipe) -> list[tuple[str, str]]:
     """Return (label, text) lines on how many Byzantine workers the aggregator tolerates, and on who attacks."""
-    plan, aggregator, lines = recipe.plan(recipe.workers), recipe.exchange.aggregator, []
-    f, adversary = configured_f(aggregator), recipe.adversary(recipe.workers)
+    plan = recipe.plan(recipe.workers)
+    aggregator = recipe.exchange.aggregator
+    lines = []
+    f = configured_f(aggregator)
+    adversary = recipe.adversary(recipe.workers)
     if f:
         lines.append(("aggregator", f"{aggregator_name(aggregator)}, tolerates {f} Byzantine updates"))
     if adversary is None:
         return lines
-    drawn = f"{adversary.f} workers, drawn anew in each step"
-    who = drawn if adversary.resample_each_step else f"workers {list(adversary.byzantine(2**31, 0))}"
-    since = f", from step {adversary.start + 1} on" if adversary.start else ""
-    known = "" if adversary.deviates else f"; they know {_KNOWLEDGE[adversary.knowledge]}"
-    lines.append(("attack", f"{recipe.tables['attack']['name']} by {who}{since}{known}"))
-    cohort = recipe.program.keywords.get("cohort") if plan.federated else None
+    attack = f"{recipe.tables['attack']['name']} by "
+    if adversary.resample_each_step:
+        attack += f"{adversary.f} workers, drawn anew in each step"
+    else:
+        attack += f"workers {list(adversary.byzantine(2**31, 0))}"
+    if adversary.start:
+        attack += f", from step {adversary.start + 1} on"
+    if not adversary.deviates:
+        attack += f"; they know {_KNOWLEDGE[adversary.knowledge]}"
+    lines.append(("attack", attack))
+    if not plan.federated:
+        return lines
+    cohort = recipe.program.keywords.get("cohort")
     if isinstance(cohort, int) and cohort < plan.trainers:
         from scipy.stats import hypergeom  # takes half a second to import
 

@@ -14,6 +14,7 @@ from quorate.runs.federation.checks.expected_privacy import expected_epsilon as 
 from quorate.runs.federation.checks.noise_in_model import effects_of_noise
 from quorate.runs.federation.checks.privacy_scope import collect_privacy_warnings, describe_scope
 from quorate.runs.federation.encryption_library import describe_fallback
+from quorate.runs.recipe._labels import READERS
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
@@ -30,7 +31,7 @@ def describe_federation(recipe: Recipe, about: str) -> list[tuple[str, str]]:
         return _describe_participation_limits(recipe)
     if about == "readers":
         informed = readers(recipe, recipe.workers).items()
-        lines = [("" if place else "who can read", f"{who}: {what}") for place, (who, what) in enumerate(informed)]
+        lines = [("" if place else READERS, f"{who}: {what}") for place, (who, what) in enumerate(informed)]
         return lines + _describe_auditors(recipe)
     if about == "noise" and recipe.privacy.noise_multiplier > 0:
         return [("epsilon", describe_client_epsilon(recipe))]
