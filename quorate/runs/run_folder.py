@@ -50,6 +50,7 @@ import torch
 from torch import Tensor
 
 from quorate.core import checkpoint, locks
+from quorate.core._release_rules import ReleaseRules, began_before
 from quorate.core._run_facts import RunFacts
 from quorate.core.errors import QuorateError, RunError, Stopped
 from quorate.core.files import parse_toml, quote_path, write_atomically, write_json
@@ -125,6 +126,7 @@ def create(
         self_check: what was compared with plain PyTorch before the first step; see `quorate.runs.self_check.Findings`.
         skipped: damaged samples that were left out, for "train" and "test": their number, the total, and the first few.
         tokens_per_second: the tokens that all workers have trained on per second of wall time; text tasks only.
+        rules: the rules of earlier releases that the run follows, although a later one has created its folder.
         batching: how a simulation computes gradients: "exact" or "vectorised".
         schedule: the faults of a simulation, in words.
         hostile: the ranks of Byzantine workers.
@@ -170,7 +172,7 @@ def create(
                 "engine": engine,
                 "workers": size,
                 "seed": recipe.seed,
-                **({} if recipe.old_splits or recipe.old_reading else {"splits": "stratified"}),
+                **_describe_rules(recipe.rules),
                 "program": recipe.tables["program"]["name"],
                 "task": recipe.tables["task"]["name"],
                 "workload": recipe.plan(size).workload,
@@ -187,6 +189,16 @@ def create(
     except OSError as error:
         raise RunError(f"can't write to `{folder}`: {error.strerror}", "name another folder with --out") from error
     return folder
+
+
+def _describe_rules(rules: ReleaseRules) -> dict[str, Any]:
+    """Return the `run.json` entries from which `ReleaseRules.from_facts` restores the rules."""
+    facts: dict[str, Any] = {}
+    if not rules.old_splits and not rules.old_reading:
+        facts["splits"] = "stratified"
+    if rules != ReleaseRules():
+        facts["rules"] = rules.list_names()
+    return facts
 
 
 def training_data_facts(training: Any) -> dict[str, Any]:
@@ -223,9 +235,10 @@ def with_original_loading(recipe: Recipe, folder: Path, facts: Mapping[str, Any]
     if facts is None and not (folder / "run.json").exists():
         return recipe
     facts = facts or read(folder)
-    is_old = str(facts.get("quorate")).startswith(("0.1.", "0.2.", "0.3."))
-    recipe = replace(recipe, old_reading=True) if is_old else recipe
-    recipe = recipe if "splits" in facts else replace(recipe, old_splits=True)
+    is_old = began_before(facts, 4)
+    rules = ReleaseRules.from_facts(facts)
+    old_splits = recipe.old_splits or rules.old_splits
+    recipe = replace(recipe, run_rules=rules, old_reading=recipe.old_reading or is_old, old_splits=old_splits)
     recipe = replace(recipe, is_proven=True) if PROOF in facts else recipe
     if "encryption_library" in facts:
         recipe = replace(recipe, encryption_library=facts["encryption_library"])

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 from torch import Tensor, nn
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.normalizer import IGNORED
 from quorate.core.settings import BufferSettings, EarlyStoppingSettings, TrainingSettings
@@ -85,6 +86,7 @@ class Task:
         base_model: the identity of the pretrained model that the recipe names; it is set when the task is loaded.
         validation: validation data, in any form of `train`, on which early stopping and `--tune` select models.
         records: The rows of a table in their own units, for the statistics of a study.
+        rules: The rules of earlier releases that the run keeps; they are set when the task is loaded.
     """
 
     model: Callable[[], nn.Module]
@@ -111,6 +113,7 @@ class Task:
     base_model: BaseIdentity | None = None
     validation: Data | None = None
     records: TaskRecords | None = None
+    rules: ReleaseRules = field(default_factory=ReleaseRules)
 
     workload: ClassVar[str] = ""
     """The file of `quorate.runs.workloads` that prepares it for workers; "": the program decides."""
@@ -150,6 +153,7 @@ class Task:
             base_model: BaseIdentity | None = ...,
             validation: AnyData | None = ...,
             records: TaskRecords | None = ...,
+            rules: ReleaseRules = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:

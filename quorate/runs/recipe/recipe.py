@@ -20,6 +20,7 @@ from pydantic import BaseModel, Field
 
 from quorate.core import bundled, files, limits, registry
 from quorate.core._program_traits import get_traits
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError, nearest_file, suggestion
 from quorate.core.prng import Rand
@@ -130,6 +131,7 @@ class Recipe:
         is_proven: whether the run has a proof. Its seed then follows from the data, so tables are split with seed 0.
         encryption_library: the library of homomorphic encryption with which a stored run began.
         has_default_cohort: whether the program's `cohort` is a default, which is capped at the number of workers.
+        run_rules: the rules of the stored run, or of the server's run, to which the recipe belongs; see `rules`.
     """
 
     name: str
@@ -160,6 +162,17 @@ class Recipe:
     study: StudySettings = field(default_factory=StudySettings)
     old_splits: bool = field(default=False, compare=False)
     is_proven: bool = field(default=False, compare=False)
+    run_rules: ReleaseRules | None = field(default=None, compare=False)
+
+    @property
+    def rules(self) -> ReleaseRules:
+        """The rules of earlier releases that apply: those of its run, and those that the recipe itself asks for."""
+        rules = self.run_rules
+        if rules is None:
+            asks_for_0_3 = self.tables["task"].get("preprocessing") == "0.3" and self.task_properties.reads_table
+            rules = ReleaseRules(old_reading=asks_for_0_3)
+        old_reading = rules.old_reading or self.old_reading
+        return replace(rules, old_reading=old_reading, old_splits=rules.old_splits or self.old_splits)
 
     @property
     def _fits_regression(self) -> bool:
@@ -238,11 +251,14 @@ class Recipe:
 
     def _load(self, data: Path | None) -> Any:
         """Load the task and apply the recipe's settings to it: data splits, gradients, buffers and early stopping."""
-        seed, held_out = 0 if self.is_proven else self.seed, self.tables["program"].get("held_out", 0.0)
+        rules = self.rules
+        seed = 0 if self.is_proven else self.seed
+        held_out = self.tables["program"].get("held_out", 0.0)
         is_natural = self.tables["partition"]["name"] == "natural"
+        options = SplitOptions(seed, held_out, is_natural, rules.old_splits, rules.before_0_5)
         with ExitStack() as stack:
-            stack.enter_context(use_split_options(SplitOptions(seed, held_out, is_natural, self.old_splits)))
-            if self.old_reading:
+            stack.enter_context(use_split_options(options))
+            if rules.old_reading:
                 from quorate.tasks.readers.old_reading import use_old_reading
 
                 stack.enter_context(use_old_reading(True))
@@ -261,7 +277,7 @@ class Recipe:
             if unfreeze:
                 builders.require_unfreezing(self.tables["program"]["name"], self.plan(self.workers))
             leaking = self.distance_correlation.weights or task.distance_correlation
-            task = replace(task, training=training, buffers=buffers, early_stopping=stopping)
+            task = replace(task, training=training, buffers=buffers, early_stopping=stopping, rules=rules)
             return replace(task, unfreeze=unfreeze, distance_correlation=leaking)
         if self.gradients.objective != TrainingSettings().objective:
             raise RecipeError(f"`objective` is for models that all workers hold, not for {task.called}", "leave it out")

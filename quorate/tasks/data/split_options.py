@@ -17,12 +17,14 @@ class SplitOptions(NamedTuple):
         separate_owners: Whether owners are separate sites, at which equal ids mean different people.
         is_old: Whether the run began before splits were stratified. Its test rows then depend only on the number of
             rows, features are fitted on all rows, and the inputs of a linear model are limited.
+        overrides_test: Whether `held_out` also replaces a `test = 0.2` that the recipe states, as in version 0.4.
     """
 
     seed: int = 0
     held_out: float = 0.0
     separate_owners: bool = False
     is_old: bool = False
+    overrides_test: bool = False
 
 
 _DEFAULT = SplitOptions()

@@ -1,0 +1,50 @@
+"""The rules of earlier releases that a run keeps, so that an upgrade changes neither its data nor its model."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, fields
+from typing import Any
+
+
+@dataclass(frozen=True)
+class ReleaseRules:
+    """The earlier rules that apply to a run; by default, none. Its server and its sites have the same.
+
+    Args:
+        old_reading: Whether tables are read as up to version 0.3; see `quorate.tasks.readers.old_reading`.
+        old_splits: Whether their rows are split as up to version 0.3; see `quorate.tasks.data.split_options`.
+        before_0_5: Whether the run began with version 0.4 or earlier, in which `held_out` also replaces a table's
+            `test = 0.2` that the recipe states.
+    """
+
+    old_reading: bool = False
+    old_splits: bool = False
+    before_0_5: bool = False
+
+    @classmethod
+    def from_facts(cls, facts: Mapping[str, Any]) -> ReleaseRules:
+        """Return the rules of a stored run, given its `run.json`."""
+        if "rules" in facts:
+            return cls.from_names(facts["rules"])
+        return cls(
+            old_reading=began_before(facts, 4), old_splits="splits" not in facts, before_0_5=began_before(facts, 5)
+        )
+
+    @classmethod
+    def from_names(cls, names: Collection[str]) -> ReleaseRules:
+        """Return the rules that `list_names` has listed."""
+        return cls(**{each.name: each.name in names for each in fields(cls)})
+
+    def list_names(self) -> list[str]:
+        """Return the names of the earlier rules that apply, for files and messages."""
+        return [name for name, applies in asdict(self).items() if applies]
+
+
+RULES_OF_0_3 = ReleaseRules(old_reading=True, old_splits=True, before_0_5=True)
+RULES_OF_0_4 = ReleaseRules(before_0_5=True)
+
+
+def began_before(facts: Mapping[str, Any], minor: int) -> bool:
+    """Return whether a version before 0.`minor` has created a `run.json`."""
+    return str(facts.get("quorate")).startswith(tuple(f"0.{each}." for each in range(minor)))
