@@ -35,7 +35,13 @@ from quorate.training.gradient import (
 )
 from quorate.training.losses.loss_weights import LossWeights, Normalizers, combine_counts
 from quorate.training.metrics.accuracy_probe import resolve_accuracy
-from quorate.training.metrics.evaluation import MOST_SAMPLES, compute_output, outputs_on, samples_at_once
+from quorate.training.metrics.evaluation import (
+    MOST_SAMPLES,
+    _ForwardFailed,
+    compute_output,
+    outputs_on,
+    samples_at_once,
+)
 from quorate.training.metrics.measurement import LOSS, measure_pieces, measure_whole
 from quorate.training.modes import note_evaluation_mode
 from quorate.training.replicated_batches import ReplicatedBatches
@@ -418,7 +424,8 @@ class Training:
         Raises:
             TaskError: if the metric can't be computed.
         """
-        data, objective = self.task.validation, self.gradient.objective
+        data = self.task.validation
+        objective = self.gradient.objective
         assert data is not None
         if self.own_code is not None and not self.task.has_loss:
             return self.own_code.evaluate(parameters, data)[name]
@@ -427,9 +434,13 @@ class Training:
             batches = data.batches(samples_at_once(objective, data, self.device))
             measure = {name: self.task.loss if name == LOSS else self.task.metrics[name]}
             values, problems = measure_pieces(measure, outputs_on(objective, batches, self.device), data)
-        except Exception as error:  # of the model or the data set
+        except _ForwardFailed as error:
+            cause = error.__cause__
+            assert isinstance(cause, Exception)
+            raise TaskError(f"the model failed on the validation data: {describe_exception(cause)}") from None
+        except Exception as error:  # of the data set
             why = error.problem if isinstance(error, QuorateError) else describe_exception(error)
-            values, problems = {}, {name: why.replace("test data", "validation data")}
+            raise TaskError(f"the evaluation on the validation data failed: {why}") from None
         if name not in values:
             raise TaskError(f"the evaluation on the validation data failed: {problems.get(name, 'there are none')}")
         return values[name]

@@ -12,6 +12,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, accuracy
 from quorate.tasks.partitions.iid import iid
+from quorate.training.gradient import TaskError
 from quorate.training.training import Training
 from tests.tiny import classes, mlp, randn, training
 
@@ -146,3 +147,10 @@ def test_test_data_that_can_t_be_read_cost_only_the_measures():
     assert problems["test data"].startswith("reading them failed: OSError: image 7 is truncated")
     made = training(replace(classes(), test=Data(torch.zeros(0, 6), torch.zeros(0))))
     assert made.measure(made.initial()) == ({}, {"test data": "there are none"})
+
+
+def test_a_model_that_fails_on_the_validation_data_does_not_blame_the_test_data():
+    too_narrow = Data(randn(4, 2), torch.zeros(4, dtype=torch.long))
+    made = training(replace(classes(), validation=too_narrow, metrics={"accuracy": accuracy}))
+    with pytest.raises(TaskError, match=r"^the model failed on the validation data: RuntimeError: mat1 and mat2"):
+        made.validate(made.initial(), "accuracy")

@@ -23,6 +23,10 @@ MOST_SAMPLES = 2_000
 _OF_BATCH, _OF_ALL = 1 << 28, 1 << 30  # bytes that the model returns
 
 
+class _ForwardFailed(TaskError):
+    """The model has raised an exception during an evaluation, which is this error's cause."""
+
+
 class Piece(tuple[Any, Tensor]):
     """A model's output for some samples, and their targets."""
 
@@ -48,7 +52,7 @@ def compute_output(objective: Objective, x: Any, y: Any = None, device: torch.de
     except QuorateError:
         raise
     except Exception as error:
-        raise TaskError(f"the model failed on the test data: {describe_exception(error)}") from error
+        raise _ForwardFailed(f"the model failed on the test data: {describe_exception(error)}") from error
 
 
 def samples_at_once(objective: Objective, test: Data, device: torch.device | str = "cpu") -> int:
