@@ -104,7 +104,7 @@ def _plan(
             ("batch", f"{batch} samples a copy, in {chosen or f'{micro_batches} micro-batches'}"),
         ),
         plain_step=PlainStepSetup(size, copies, micro_batches, unchanged),
-        sends_gradients=False,
+        sends_gradients=local_steps == 1,
         pipelined=True,
         joins_batches=local_steps == 1,
     )

@@ -76,12 +76,26 @@ def note_unused_parameters(training: PreparedTask, program: Plan | str, exchange
         The exchange with that layout.
     """
     plan = program if isinstance(program, Plan) else Plan(training.size)
-    if not isinstance(training, Training) or not training.has_common_batches or plan.sends_gradients is False:
+    if not isinstance(training, Training) or plan.sends_gradients is False:
         return exchange
     is_mean = isinstance(exchange.codec, Identity) and not exchange.needs_individual_updates
     is_complex = training.layout.dtype.is_complex  # products lose signs of 0
     if is_mean and not plan.recombines_gradients and not is_complex:
         return exchange
+    if training.has_common_batches:
+        unused = _find_unused_in_trial(training)
+    else:
+        from quorate.training.splitting._unused_parameters import find_unused_parameters  # imports torch.fx
+
+        unused = find_unused_parameters(training)
+    if not unused:
+        return exchange
+    training.layout = replace(training.layout, often_unused=unused)
+    return replace(exchange, layout=training.layout)
+
+
+def _find_unused_in_trial(training: Training) -> frozenset[str]:
+    """Return the names of the parameters that get no gradient on a small batch."""
     used = training.gradient
     initial = training.initial()
     trial = Gradient(used.objective, used.layout, used.data, used.settings)
@@ -90,8 +104,5 @@ def note_unused_parameters(training: PreparedTask, program: Plan | str, exchange
         with trial.isolate(initial):
             _, gradient = trial(initial, batch)
     except QuorateError:  # the first step raises it again, unless only a batch so small has it
-        return exchange
-    if not (unused := find_marked(training.layout, gradient)):
-        return exchange
-    training.layout = replace(training.layout, often_unused=unused)
-    return replace(exchange, layout=training.layout)
+        return frozenset()
+    return find_marked(training.layout, gradient)

@@ -38,7 +38,8 @@ class Divided(Replicated):
         mesh = recipe.program.keywords.get("mesh")
         if training.pretrained_units is not None and mesh is not None and mesh.within > 1:
             raise RecipeError(
-                f"tensor parallelism can't divide the layers of a pretrained model, but `within` is {mesh.within}",
+                f"tensor parallelism can't divide the layers of a model of `language_model`,"
+                f" but `within` is {mesh.within}",
                 'within = 1 in [mesh]; or name = "sharded_sgd" with shards = "parameters" in [program]',
             )
         return recipe.poisoned(training, size)
@@ -70,7 +71,9 @@ class Divided(Replicated):
     ) -> str:
         """Join the files of all ranks, and return the digest of the model."""
         assert isinstance(training, DividedTraining)
-        return model_parts.join_parts(where, training.layout, training.tied)
+        saved = training.gradient.objective.model.state_dict()
+        tied = {alias: name for alias, name in training.tied.items() if alias in saved}
+        return model_parts.join_parts(where, training.layout, tied)
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         """Forecast a run from the schedule of its pipeline, if it is one."""

@@ -15,6 +15,7 @@ from torch.nn import functional
 
 from quorate.core.errors import RecipeError
 from quorate.tasks.language import rows
+from quorate.tasks.language._gpt_units import GptUnits
 from quorate.tasks.language.packing import unpack
 from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Bytes, Tokens
@@ -215,6 +216,10 @@ class Gpt(LanguageModel):
             attend = partial(rows.attention, parts, number)
             x = self.feed_forward[number](self.attention[number](x, attend=attend))
         return x[0] if end is not None else self._project_to_logits(x[0, rows.last_rows(parts).to(x.device)])
+
+    def find_units(self) -> GptUnits:
+        """Return the embedding, the blocks and the head, for programs that divide the model among workers."""
+        return GptUnits(self, self.blocks, next_token_losses)
 
     def _project_to_logits(self, x: Tensor) -> Tensor:
         """Apply the final norm and the output projection, which is tied to the embedding."""

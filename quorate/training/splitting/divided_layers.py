@@ -229,7 +229,7 @@ class ShareOfModel:
             places.append((name, shape, offset))
             offset += shape.numel()
             buffers += shape.numel() * is_buffer
-        return Layout(tuple(places), offset, whole.dtype, buffers)
+        return Layout(tuple(places), offset, whole.dtype, buffers, often_unused=whole.often_unused)
 
 
 def _linear_pair_rules(names: Sequence[str], hidden: int) -> dict[str, Rule]:

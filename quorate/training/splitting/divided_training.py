@@ -46,7 +46,7 @@ class DividedTraining(Training):
     ranks_overlap: ClassVar[bool] = True
     measured_jointly: ClassVar[bool] = True  # no worker has the whole model
     pretrained_units: FoundUnits | None = None
-    """The units of a pretrained language model, which the model identifies itself while its weights are loaded."""
+    """The units of a language model, which the model identifies itself while its weights are loaded."""
 
     def _build_model(self, device: torch.device | str) -> nn.Module:
         """Build the whole model on the "meta" device, ignoring `device`, and find a pretrained model's units."""
@@ -240,7 +240,8 @@ class DividedTraining(Training):
                 places.append((name, shape, offset))
                 offset += shape.numel()
                 buffers += shape.numel() * (start >= self.layout.numel - self.layout.buffers)
-        return Layout(tuple(places), offset, self.layout.dtype, buffers)
+        unused = self.layout.often_unused.intersection(name for name, _, _ in places)
+        return Layout(tuple(places), offset, self.layout.dtype, buffers, often_unused=unused)
 
     @cached_property
     def loss_weights(self) -> LossWeights:
@@ -310,12 +311,18 @@ def _move_to_meta(model: nn.Module) -> nn.Module:
 def _require_divisible(training: Training) -> None:
     """Reject task settings that need the whole model on one worker."""
     task = training.task
+    if task.l2:
+        raise RecipeError(
+            f"the task's `l2` is {task.l2:g}, which may be its default, but this penalty is not possible if a model is"
+            " divided among workers",
+            f"l2 = 0 in [task], or in your own `Task`; weight_decay = {task.l2:g} in [optimizer] has the same effect"
+            " with `sgd` and `adam`",
+        )
     refused = (
-        (task.l2, "the task's `l2`", "weight_decay = 0.001 in [optimizer]"),
         (task.distance_correlation, "[distance_correlation]", "leave it out"),
         (task.unfreeze, "[unfreeze]", "leave it out"),
         (task.buffers.name != "average", f"[buffers] `{task.buffers.name}`", 'name = "average"'),
-        (task.training.accumulate > 1, "[training] `accumulate`", "micro_batches = 8 in [program]"),
+        (task.training.accumulate > 1, "[training] `accumulate`", "leave it out; a pipeline has `micro_batches`"),
         (task.training.checkpoint_activations, "[training] `checkpoint_activations`", "leave it out"),
         (task.training.precision != "float32", "[training] `precision`", 'precision = "float32"'),
     )

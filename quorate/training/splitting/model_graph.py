@@ -314,8 +314,9 @@ def _assign_nodes_to_units(
             layers.append(path)
         owner[node] = unit = max(0, len(layers) - 1)
         if _is_layer(node) or node.op == "get_attr":
-            since = first.setdefault(path, unit)
+            first.setdefault(path, unit)
             if _is_trained(node, trained):
+                since = min(start for other, start in first.items() if _overlap(path, other))
                 joined |= set(range(since + 1, unit + 1))
         for each in node.all_input_nodes:
             if each not in copied and not isinstance(each.meta[_VALUE], Tensor):
@@ -325,6 +326,11 @@ def _assign_nodes_to_units(
     return {node: number[unit] for node, unit in owner.items()}, [
         layers[unit] if layers else "forward" for unit in kept
     ]
+
+
+def _overlap(path: str, other: str) -> bool:
+    """Return whether two layers or attributes are the same, or one contains the other."""
+    return f"{path}.".startswith(f"{other}.") or f"{other}.".startswith(f"{path}.")
 
 
 def _inputs_from_earlier_units(

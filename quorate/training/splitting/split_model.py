@@ -324,7 +324,7 @@ def find_layers(training: Training) -> tuple[dict[str, nn.Module], bool]:
     model = training.gradient.objective.model
     if hasattr(model, "find_units"):
         raise RecipeError(
-            "split learning can't cut a pretrained language model", 'name = "pipeline" in [program] divides its blocks'
+            "split learning can't cut a model of `language_model`", 'name = "pipeline" in [program] divides its blocks'
         )
     children = dict(model.named_children())
     if isinstance(model, nn.Sequential) or _is_plain_sequence(training, model, children):
