@@ -15,7 +15,8 @@ the ranks with given settings. Its `Traits` hold whatever the settings are.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import Flag
 from functools import partial
 from inspect import signature
 from types import MappingProxyType
@@ -24,6 +25,24 @@ from typing import Any, Literal, NamedTuple, TypeVar
 from quorate.core._program_traits import Traits as Traits
 
 P = TypeVar("P", bound=Callable[..., Any])
+
+
+class ExchangeUse(Flag):
+    """What a program does with its `Exchange`. A recipe's settings for any other use are refused."""
+
+    NONE = 0
+    ENCODE = 1
+    """It sends updates by `exchange.encode`, which applies the codec, and an attack that workers carry out alone."""
+    COMBINE = 2
+    """It calls `exchange.combine`, which applies the aggregator, and any other attack."""
+    COLLECTIVE = 4
+    """It sums updates by the exchange's collective or sparse collective."""
+    CODEC = 8
+    """It applies `exchange.codec` to other messages than updates."""
+    FORGE = 16
+    """It carries out the attack of `exchange.adversary` by itself."""
+    CALL = ENCODE | COMBINE | COLLECTIVE
+    """It calls the exchange, which applies all of its components."""
 
 
 class PlainStepSetup(NamedTuple):
@@ -114,6 +133,10 @@ class Plan:
         damps_stale_replies: Stale replies shorten the server's step, as their lower weights are not normalised.
         messages: What an audit of privacy can read from the workers' messages; None if it can't interpret them.
         replaceable: Whether `quorate advise` may propose other programs; it never does for a federation.
+        exchange_use: What the program does with its exchange.
+        idle_settings: Why settings that the program can use have no effect with this number of ranks and the other
+            settings. The keys are tables, such as "codec", or keys, such as "program.barrier". A run notes those that
+            its recipe sets.
     """
 
     trainers: int
@@ -154,6 +177,8 @@ class Plan:
     damps_stale_replies: bool = False
     messages: Messages | None = None
     replaceable: bool = True
+    exchange_use: ExchangeUse = ExchangeUse.CALL
+    idle_settings: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     def __post_init__(self) -> None:
         """Derive `workload` from the plan's flags if it is not given; the default is "replicated"."""

@@ -21,7 +21,7 @@ from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Topology
-from quorate.programs import Plan, Traits, with_ending, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._barrier import Barrier, is_barrier, serve_barriers, wait_for_all
 from quorate.programs._endings import mean_of_replicas
 from quorate.training.lr_schedules import LearningRate
@@ -83,6 +83,7 @@ def _plan(size: int, *, topology: Topology, barrier: int = 100, exchange: Exchan
         barrier=barrier,
         summary=summary,
         sends_gradients=False,
+        exchange_use=ExchangeUse.NONE,
     )
 
 

@@ -29,7 +29,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, Traits, with_ending, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs.redundancy.reactive_exchange import (
     PRIMARY,
     Probability,
@@ -63,6 +63,7 @@ def _plan(
         ),
         sends_gradients=False,
         replaceable=False,
+        exchange_use=ExchangeUse.FORGE,
     )
 
 

@@ -52,7 +52,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.exchange.outlier_scores import verdict
 from quorate.privacy.fixed_point import FixedPoint
 from quorate.privacy.projections import SKETCH
-from quorate.programs import Plan, Traits, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
 from quorate.programs.redundancy.blind_exchange import blind_sum, require_sketches, verify_sum
 from quorate.programs.redundancy.coded_exchange import require_plain
 from quorate.programs.redundancy.group_keys import Roles, agree_on_keys
@@ -108,6 +108,9 @@ def _plan(
     screening = (
         f"by {SKETCH} projections of each update, which all ranks see: at most {screen or 0:g} times the median norm"
     )
+    idle: dict[str, str] = {}
+    if exchange is not None and exchange.adversary is None:
+        idle["program.forges"] = "the recipe has no [attack]"
     return Plan(
         roles.workers,
         may_leave=frozenset(range(1, roles.workers)) if s else frozenset(),
@@ -131,6 +134,8 @@ def _plan(
         sends_gradients=True,
         recombines_gradients=True,
         replaceable=False,
+        exchange_use=ExchangeUse.FORGE,
+        idle_settings=idle,
     )
 
 
@@ -203,7 +208,7 @@ async def blind_vote(
         if len(groups) < len(roles.groups):
             mean = mean / sum(sum(shard_weights(training, roles.groups[group])) for group in groups)
         factor = learning_rate(step, roles.workers)
-        parameters, state = await node.compute(update, parameters, mean, state, factor, donate=True)
+        parameters, state = await node.compute(update.at(step), parameters, mean, state, factor, donate=True)
         digests = torch.zeros_like(digests).index_copy_(0, torch.tensor(groups), ballot.digests)
         saved: Tree = {"parameters": parameters, "optimizer": state, "digests": digests}
         metrics = {"faulty": float(len(faulty)), "screened": float(len(roles.groups) - len(groups))}

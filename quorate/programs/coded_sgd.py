@@ -33,7 +33,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.exchange.outlier_scores import verdict
 from quorate.exchange.redundancy_codes import Code
 from quorate.exchange.redundancy_codes.repetition import Repetition
-from quorate.programs import Plan, Traits, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
 from quorate.programs.redundancy.adversary import Forges, forged_results
 from quorate.programs.redundancy.coded_exchange import (
     VotingCode,
@@ -57,6 +57,9 @@ def _plan(
         robust = 'leave out [aggregator], or name = "detox" in [code]'
         require_plain(exchange, excludes=exclude, without="exclude = false in [program]", instead=robust)
     votes = digests and isinstance(code, VotingCode) and code.by_digest
+    idle: dict[str, str] = {}
+    if exchange is not None and exchange.adversary is None:
+        idle["program.forges"] = "the recipe has no [attack]"
     return Plan(
         size,
         uses_point_to_point=True,
@@ -81,6 +84,8 @@ def _plan(
         joins_batches=True,
         ignores_shards=True,
         replaceable=False,
+        exchange_use=ExchangeUse.FORGE,
+        idle_settings=idle,
     )
 
 

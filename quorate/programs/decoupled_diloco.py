@@ -24,7 +24,7 @@ from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, Traits, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
 from quorate.programs._deltas import require_single_message
 from quorate.programs._outer_step import OuterStep
 from quorate.programs._quorum import HOST, MERGED, UPDATE, Deadline, Synchroniser, append_header
@@ -59,6 +59,7 @@ def _plan(size: int, *, period: Period, quorum: int = 0, exchange: Exchange | No
         summary=(("synchroniser", f"rank 0, which waits for {quorum or _majority(size)} of {size} workers"),),
         sends_gradients=False,
         replaceable=False,
+        exchange_use=ExchangeUse.ENCODE | ExchangeUse.COMBINE,
     )
 
 

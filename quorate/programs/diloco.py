@@ -51,7 +51,10 @@ def _plan(size: int, *, period: Period, overlap: int = 0, keep: float = 0.5, fra
         raise RecipeError(f"`keep` is a fraction in [0, 1]; got {keep}", "keep = 0.5")
     if fragments < 1:
         raise RecipeError(f"`fragments` is a number of parts, at least 1; got {fragments}", "fragments = 1")
-    return Plan(trainers=size, sends_gradients=False, messages=Messages("update", local=True))
+    idle: dict[str, str] = {}
+    if not overlap:
+        idle["program.keep"] = "`overlap` is 0"
+    return Plan(trainers=size, sends_gradients=False, messages=Messages("update", local=True), idle_settings=idle)
 
 
 async def _average(

@@ -18,7 +18,7 @@ from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, Traits, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
 from quorate.programs._barrier import HOST, Barrier, is_barrier, wait_for_all
 from quorate.programs._center_variable import CenterVariable, exchange_with_center
 from quorate.programs._deltas import require_single_message
@@ -48,6 +48,7 @@ def _plan(size: int, *, period: Period, barrier: int = 100, exchange: Exchange |
         barrier=barrier,
         summary=(("center", "held by rank 0, updated by one worker at a time"),),
         sends_gradients=False,
+        exchange_use=ExchangeUse.ENCODE,
     )
 
 

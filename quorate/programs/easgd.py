@@ -19,7 +19,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, with_plan
+from quorate.programs import ExchangeUse, Plan, with_plan
 from quorate.programs._barrier import HOST, Barrier, is_barrier, wait_for_all
 from quorate.programs._center_variable import CenterVariable, exchange_with_center
 from quorate.programs._deltas import is_lossless, with_delta_encoding
@@ -60,6 +60,12 @@ def _plan(
         with_delta_encoding("easgd", exchange)
     when = "with one worker at a time" if asynchronous else "with all workers together"
     stable = "" if beta <= 1 else "; above 1 the center overshoots, and the source shows that it diverges"
+    idle: dict[str, str] = {}
+    if asynchronous:
+        use = ExchangeUse.ENCODE
+    else:
+        use = ExchangeUse.CALL
+        idle["program.barrier"] = "the workers are synchronous"
     return Plan(
         size,
         may_leave=frozenset(range(1, size)) if asynchronous else frozenset(),
@@ -69,6 +75,8 @@ def _plan(
         barrier=barrier if asynchronous else 1,
         summary=(("center", f"moving rate {beta:g}, updated {when}{stable}"),),
         sends_gradients=False,
+        exchange_use=use,
+        idle_settings=idle,
     )
 
 

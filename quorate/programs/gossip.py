@@ -28,7 +28,7 @@ from quorate.exchange.codecs import Codec
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Topology, out_neighbors
 from quorate.exchange.topology_checks import summarize
-from quorate.programs import Messages, Plan, with_ending, with_plan
+from quorate.programs import ExchangeUse, Messages, Plan, with_ending, with_plan
 from quorate.programs._deltas import DeltaCodec, is_lossless, with_delta_encoding
 from quorate.programs._endings import mean_of_replicas
 from quorate.training.lr_schedules import LearningRate
@@ -51,7 +51,15 @@ def _plan(
     """Validate the topology, and its compatibility with a lossy codec; return the program's `Plan`."""
     summary = summarize(topology, size)
     messages = Messages("parameters", "neighbour", first=1)
-    plan = Plan(size, collective=False, summary=summary, sends_gradients=False, messages=messages)
+    plan = Plan(
+        size,
+        collective=False,
+        summary=summary,
+        sends_gradients=False,
+        messages=messages,
+        exchange_use=ExchangeUse.ENCODE | ExchangeUse.COMBINE,
+        idle_settings={"program.consensus_step": "there is no lossy codec"},
+    )
     if exchange is None or is_lossless(exchange.codec):
         return plan
     from quorate.exchange.topology_spectrum import find_period
@@ -73,7 +81,7 @@ def _plan(
     chosen = consensus_step or default_consensus_step(codec)
     hint = "" if consensus_step else "; tune it by `consensus_step` in [program]"
     summary += (("consensus step", f"{chosen:.3g} of the way to the neighbours' public copies{hint}"),)
-    return replace(plan, uses_point_to_point=True, summary=summary)
+    return replace(plan, uses_point_to_point=True, summary=summary, exchange_use=ExchangeUse.ENCODE, idle_settings={})
 
 
 def default_consensus_step(codec: Codec, d: int = 1 << 20) -> float:

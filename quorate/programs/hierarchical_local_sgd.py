@@ -58,12 +58,18 @@ def _plan(size: int, *, exchange: Exchange, period: Period, site_period: Period,
     groups = sites.group_ranks(size)
     shown = "; ".join(f"workers {format_ranks(site)}" if len(site) > 1 else f"worker {site[0]}" for site in groups[:8])
     more = f"; and {len(groups) - 8} more" if len(groups) > 8 else ""
+    idle: dict[str, str] = {}
+    if len(groups) == 1:
+        idle |= dict.fromkeys(("codec", "collective", "sparse_collective"), "there is only one site")
+    if len(groups) == size:
+        idle |= dict.fromkeys(("site_codec", "site_period"), "each site has only one worker")
     return Plan(
         trainers=size,
         fixed_size=True,
         summary=(("sites", f"{len(groups)}: {shown}{more}"),),
         sends_gradients=False,
         replaceable=False,
+        idle_settings=idle,
     )
 
 

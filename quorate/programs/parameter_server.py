@@ -26,7 +26,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.aggregators import aggregator_name, required_visibility
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Messages, Plan, with_plan
+from quorate.programs import ExchangeUse, Messages, Plan, with_plan
 from quorate.programs._barrier import Barrier
 from quorate.programs._deltas import require_single_message
 from quorate.programs._whole_batch import WholeBatch
@@ -97,6 +97,9 @@ def server_plan(
         )
     mode = {0.0: "bulk-synchronous", inf: "asynchronous"}.get(staleness, f"at most {staleness:g} steps apart")
     where = "on ranks that also train" if colocated else "on dedicated ranks"
+    idle: dict[str, str] = {}
+    if not staleness and not backup:
+        idle["program.barrier"] = "without staleness, the workers wait for each other in every step"
     return Plan(
         trainers,
         may_leave=frozenset(range(1, trainers)) - set(server_ranks(size, servers, colocated)),
@@ -110,6 +113,8 @@ def server_plan(
         syncs_buffers_each_step=True,
         dropped_batches=backup,
         messages=Messages("gradient", "parameter server"),
+        exchange_use=ExchangeUse.ENCODE | ExchangeUse.COMBINE,
+        idle_settings=idle,
     )
 
 

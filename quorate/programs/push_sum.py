@@ -22,7 +22,7 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Neighbors, Topology, out_neighbors
 from quorate.exchange.topology_checks import summarize
-from quorate.programs import Plan, with_ending, with_plan
+from quorate.programs import ExchangeUse, Plan, with_ending, with_plan
 from quorate.programs._deltas import is_lossless
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -38,7 +38,13 @@ def _plan(size: int, *, topology: Topology, exchange: Exchange | None = None, **
             " lose some of it for good",
             'the program "gossip" on an undirected topology, or leave out [[codec]]',
         )
-    return Plan(size, collective=False, summary=summarize(topology, size, push=True), sends_gradients=False)
+    return Plan(
+        size,
+        collective=False,
+        summary=summarize(topology, size, push=True),
+        sends_gradients=False,
+        exchange_use=ExchangeUse.ENCODE | ExchangeUse.COMBINE,
+    )
 
 
 async def _debiased_mean(

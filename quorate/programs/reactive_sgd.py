@@ -31,7 +31,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, Traits, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
 from quorate.programs.redundancy.adversary import forged_gradients
 from quorate.programs.redundancy.reactive_exchange import (
     PRIMARY,
@@ -66,6 +66,7 @@ def _plan(size: int, *, s: int = 1, check: float = 1.0, exchange: Exchange | Non
         joins_batches=True,
         ignores_shards=True,
         replaceable=False,
+        exchange_use=ExchangeUse.FORGE,
     )
 
 

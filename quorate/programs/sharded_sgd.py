@@ -32,7 +32,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.collectives._halves import all_gather
 from quorate.exchange.exchange import Exchange
-from quorate.programs import PlainStepSetup, Plan, Traits, with_plan, with_traits
+from quorate.programs import ExchangeUse, PlainStepSetup, Plan, Traits, with_plan, with_traits
 from quorate.programs._parallel.sharded_model import ShardedModel
 from quorate.programs._parallel.shared_gradients import average_gradient_shard, require_shareable
 from quorate.programs._parallel.shares import shard_boundaries, shard_sizes, whole_parameter_shard_sizes
@@ -74,6 +74,7 @@ def _plan(
         sends_gradients=True,
         joins_batches=True,
         shards=shards,
+        exchange_use=ExchangeUse.ENCODE,
     )
 
 

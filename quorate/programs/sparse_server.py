@@ -30,7 +30,7 @@ from quorate.core.trees import Tree, branch
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.programs import Plan, Traits, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
 from quorate.programs._barrier import Barrier, is_barrier
 from quorate.programs.parameter_server import Staleness, server_plan, server_ranks
 from quorate.programs.parameter_servers.embedding_shard import (
@@ -74,6 +74,7 @@ def _plan(size: int, *, optimizer: Optimizer, exchange: Exchange | None = None, 
         syncs_buffers_each_step=False,
         messages=None,
         replaceable=False,
+        exchange_use=ExchangeUse.NONE,
     )
 
 

@@ -30,7 +30,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.node import Departed, Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
-from quorate.programs import PlainStepSetup, Plan, Traits, with_model_check, with_plan, with_traits
+from quorate.programs import ExchangeUse, PlainStepSetup, Plan, Traits, with_model_check, with_plan, with_traits
 from quorate.programs._split.activation_channel import ActivationChannel, require_activations_only
 from quorate.programs._split.split_batch import SplitBatch
 from quorate.training.lr_schedules import LearningRate
@@ -72,6 +72,7 @@ def _plan(
         takes_turns=not parallel,
         client_layers=(cut, last),
         replaceable=False,
+        exchange_use=ExchangeUse.CODEC,
     )
 
 

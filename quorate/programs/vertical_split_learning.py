@@ -41,7 +41,7 @@ from quorate.core.prng import Rand
 from quorate.core.trees import branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.differential.randomness import keyed_stream, shuffle_entries
-from quorate.programs import Plan, Traits, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
 from quorate.programs._split.activation_channel import ActivationChannel, require_activations_only
 from quorate.programs._split.key_matching import matched_rows
 from quorate.programs._split.party_batch import PartyBatch, PartyRows
@@ -86,6 +86,8 @@ def _plan(
         by_columns=True,
         sends_gradients=False,
         replaceable=False,
+        exchange_use=ExchangeUse.CODEC,
+        ignores_shards=True,
     )
 
 

@@ -12,8 +12,10 @@ from typing import Any, Literal, NamedTuple
 
 from torch import Tensor
 
+from quorate.core.log import Problem
 from quorate.programs import require_trainable
 from quorate.runs import run_folder, workloads
+from quorate.runs._setting_checks import find_idle, refuse_unused, try_own_program
 from quorate.runs.early_stopping import describe_selection
 from quorate.runs.loss_notes import describe_loss
 from quorate.runs.recipe.recipe import Recipe
@@ -23,7 +25,7 @@ from quorate.runs.validation import check_study
 from quorate.tasks.data import readable
 from quorate.training.prepared import PreparedTask
 
-Topic = Literal["data", "effects", "loss", "model", "study", "self-check"]
+Topic = Literal["settings", "data", "effects", "loss", "model", "study", "self-check"]
 Report = Callable[[Topic, str], None]
 """A callback that receives each note on the run with its topic; a note that is a `Problem` is a warning."""
 
@@ -35,15 +37,23 @@ class Launcher:
     Args:
         simulated: Whether the run is a simulation.
         members: The initial number of training ranks if ranks may join and leave; otherwise None.
+        is_new: Whether the recipe is that of a new run. A stored run may have settings without an effect.
     """
 
     simulated: bool
     members: int | None = None
+    is_new: bool = True
 
 
 @dataclass(frozen=True)
 class RemoteServer:
-    """A server whose clients are on other machines. It lacks their data, and must keep the recipe that they have."""
+    """A server whose clients are on other machines. It lacks their data, and must keep the recipe that they have.
+
+    Args:
+        is_new: Whether the run begins. One that is resumed may have settings without an effect.
+    """
+
+    is_new: bool = True
 
 
 @dataclass(frozen=True)
@@ -88,13 +98,15 @@ def prepare_run(
 
     Args:
         size: The number of ranks.
-        load: A function that loads the task. It is called again if the self-check changes the recipe.
+        load: A function that loads the task. It is called again after a trial of a user's program, and if the
+            self-check changes the recipe.
         role: The part that this process has in the run.
         warn_of_memory: A function that is called before the self-check, which may exhaust the memory.
 
     Raises:
         QuorateError: If the recipe can't be run.
     """
+    _refuse_unused_settings(recipe, size, role)
     with readable():
         training = load(recipe)
     _require_possible(recipe, size, training, role)
@@ -109,6 +121,10 @@ def prepare_run(
         recipe, decisions = workload.resolve_open_settings(recipe, size, training, simulated=role.simulated)
 
     warn_of_memory(recipe, training)
+    is_tried = _check_idle_settings(recipe, size, training, role, report)
+    if is_tried:
+        del training  # before the next one takes its memory
+        training = load(recipe)
     checked = _compare_with_plain_loop(recipe, size, training, role)
     if checked.is_changed:
         del training  # before the next one takes its memory
@@ -124,6 +140,26 @@ def prepare_party(
 ) -> dict[str, Any]:
     """Call `prepare_run` for a party of a federation that has loaded its task, and return entries of `run.json`."""
     return prepare_run(recipe, recipe.workers, lambda recipe: training, role, lambda topic, note: log(note)).facts
+
+
+def _refuse_unused_settings(recipe: Recipe, size: int, role: Role) -> None:
+    """Refuse a new run with a setting that its program can't use; a client leaves that to its server."""
+    if isinstance(role, RemoteClient) or not role.is_new:
+        return
+    members_change = isinstance(role, Launcher) and role.members is not None
+    refuse_unused(recipe, size, members_change)
+
+
+def _check_idle_settings(recipe: Recipe, size: int, training: PreparedTask, role: Role, report: Report) -> bool:
+    """Report the settings that have no effect on a new run, and return whether the program was tried for that."""
+    if isinstance(role, RemoteClient) or not role.is_new:
+        return False
+    idle = find_idle(recipe, size, training)
+    for setting in idle:
+        report("settings", Problem(setting.describe()))
+    if isinstance(role, RemoteServer):  # a trial needs the data of all ranks
+        return False
+    return try_own_program(recipe, size, training, idle, lambda note: report("settings", note))
 
 
 def _require_possible(recipe: Recipe, size: int, training: PreparedTask, role: Role) -> None:

@@ -17,6 +17,7 @@ from quorate.core.log import Problem
 from quorate.runs import workloads
 from quorate.runs._preparation import Launcher, PreparedRun, Topic, prepare_run
 from quorate.runs._rehearsal import find_missing_data, rehearse
+from quorate.runs._setting_checks import refuse_unused
 from quorate.runs.costs.energy import format_energy
 from quorate.runs.engines.simulator import Simulator, _resolve_epochs
 from quorate.runs.memory.estimates import MemoryForecast
@@ -106,6 +107,7 @@ def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
             the run would; without its data, that is not known.
     """
     size = recipe.workers
+    refuse_unused(recipe, size)  # also if the task can't be loaded here
     try:
         with readable():
             with without_weights():
@@ -170,7 +172,7 @@ def _prepare(recipe: Recipe, training: PreparedTask, data: Path | None) -> tuple
         return wanted.training(size, data, divided=True)
 
     def report(topic: Topic, note: str) -> None:
-        if topic == "model" and isinstance(note, Problem):
+        if topic in ("model", "settings") and isinstance(note, Problem):
             lines.append(("warning", note))
         elif topic not in ("effects", "self-check"):  # `check` describes these two at greater length
             lines.append((topic, note))

@@ -239,7 +239,7 @@ async def run_server(
     training = load_federated_training(recipe, data, recipe.workers if partitioned and audited else None)
     require_common_scale(training.task, recipe)
     require_client_measure(recipe, training)
-    facts = prepare_party(recipe, training, RemoteServer(), log)
+    facts = prepare_party(recipe, training, RemoteServer(is_new=not (where / "run.json").exists()), log)
     for warning in warn_of_shortage(recipe, recipe.workers, training, "server"):
         log(warning)
     if audited:

@@ -199,7 +199,7 @@ def serve(
         log(warning)
     training = load_federated_training(recipe, data)
     require_common_scale(training.task, recipe)
-    facts = prepare_party(recipe, training, RemoteServer(), log)
+    facts = prepare_party(recipe, training, RemoteServer(is_new=not (where / "run.json").exists()), log)
     if recipe.program.keywords.get("audits") and not recipe.plan(recipe.workers).replicated_data:
         require_data(training, recipe.workers)
     if (where / "run.json").exists():

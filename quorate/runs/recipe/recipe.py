@@ -52,6 +52,8 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, make_plan
 from quorate.runs.recipe import builders, regression_recipe, sizes
 from quorate.runs.recipe._epochs import count_steps
+from quorate.runs.recipe._run_parts import Consequence, RunOutline
+from quorate.runs.recipe._used_settings import UnusedSetting, find_unused, list_changed
 from quorate.runs.recipe.schema import (
     DEFAULTS,
     OF_LISTS,
@@ -76,8 +78,6 @@ Seed = Annotated[int, Field(ge=0, lt=limits.SEED + 1)]
 
 _EVALUATIONS = 50  # of a federation's model, by default
 _EXACT_UP_TO = 16  # workers, unless [simulator] sets `batching`
-_OF_FEDERATIONS = ("comparison", "privacy")
-"""Tables for programs of which the server sends requests to its clients; [federation] is for all."""
 SETTINGS: dict[str, type[BaseModel]] = {
     "cluster": Cluster,
     "simulator": SimulatorSettings,
@@ -279,12 +279,6 @@ class Recipe:
             leaking = self.distance_correlation.weights or task.distance_correlation
             task = replace(task, training=training, buffers=buffers, early_stopping=stopping, rules=rules)
             return replace(task, unfreeze=unfreeze, distance_correlation=leaking)
-        if self.gradients.objective != TrainingSettings().objective:
-            raise RecipeError(f"`objective` is for models that all workers hold, not for {task.called}", "leave it out")
-        if self.gradients.checkpoint_activations:
-            raise RecipeError(f"`checkpoint_activations` is for layers, and {task.called} has none", "leave it out")
-        if self.distance_correlation.weights:
-            raise RecipeError(f"[distance_correlation] is for layers, and {task.called} has none", "leave it out")
         return task
 
     def _with_validation_data(self, task: Any) -> tuple[Any, EarlyStoppingSettings]:
@@ -418,6 +412,27 @@ class Recipe:
                 builders.require_parties(self.tables["task"], self.folder, size)
             self._plans[size] = plan
         return self._plans[size]
+
+    @cached_property
+    def _changed_settings(self) -> list[str]:
+        """The tables, such as "codec", and the keys, such as "privacy.bits", that differ from their defaults."""
+        settings = {key: getattr(self, _FIELDS.get(key, key)) for key in SETTINGS}
+        return list_changed(self.tables, settings, self.folder)
+
+    def _find_unused_settings(self, size: int, members_change: bool = False) -> list[UnusedSetting]:
+        """Return the changed settings that no part of a run of `size` ranks reads."""
+        program = registry.find("program", self.tables["program"]["name"], self.folder)
+        outline = RunOutline(
+            size=size,
+            plan=self.plan(size),
+            arguments=list(component_arguments(program).values()),
+            members_change=members_change,
+            length=self.steps or self.tables["program"].get("rounds"),
+            exchange=self.exchange,
+            training=self.gradients,
+            privacy=self.privacy,
+        )
+        return find_unused(outline, self._changed_settings)
 
     def require_training(self, what: str) -> None:
         """Refuse a program that only computes statistics.
@@ -634,19 +649,10 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     if is_default and (is_regression or filled_in["program"]["cohort"] > workers):
         filled_in["program"]["cohort"] = workers  # a round of all clients, if there are few
     if is_regression:
-        by_table = {key: settings[_FIELDS.get(key, key)] for key in SETTINGS}
-        regression_recipe.refuse_without_effect(filled_in, by_table, folder)
+        regression_recipe.refuse_without_effect(filled_in, settings, folder)
     recipe = Recipe(name, folder, seed, workers, filled_in, epochs=epochs, has_default_cohort=is_default, **settings)
     check(recipe)
-    recipe = _adjust_record_intervals(recipe)
-    for key in _OF_FEDERATIONS:
-        if key in whole and not recipe._has_private_data:
-            whose = " whose clients have data of their own" if recipe.plan(workers).federated else ""
-            raise RecipeError(
-                f"program `{tables['program']['name']}` has no use for [{key}], which is for federations{whose}",
-                f"leave out [{key}]",
-            )
-    return recipe
+    return _adjust_record_intervals(recipe)
 
 
 def _declares_regression(program: Mapping[str, Any], folder: Path) -> bool:
@@ -693,12 +699,9 @@ def check(recipe: Recipe) -> None:
     plan = recipe.plan(recipe.workers)
     if plan.replicated_data:
         builders.require_replicable(recipe.tables, recipe._adversary, recipe.epochs)
-    if plan.federated and recipe.gradients.objective == "workers":
-        raise RecipeError(
-            'objective = "workers" is for programs without a server: in a federation, [algorithm] decides how much a'
-            " client counts",
-            "leave it out of [training]",
-        )
+    for setting in recipe._find_unused_settings(recipe.workers):
+        if setting.consequence is Consequence.INVALID:
+            raise setting.make_error(recipe.tables["program"]["name"])
     builders.require_possible_rules(recipe.buffers, recipe.early_stopping, recipe.tables["program"]["name"], plan)
     has_noise = recipe.privacy.noise_multiplier > 0 or recipe.privacy.example_noise_multiplier > 0
     if recipe.early_stopping.metric is not None and has_noise:
@@ -714,8 +717,6 @@ def check(recipe: Recipe) -> None:
     if adversary is not None and adversary.deviates and not plan.federated:
         name = recipe.tables["attack"]["name"]
         raise RecipeError(f"`{name}` is an attack by clients of a federation", 'name = "federated" in [program]')
-    if recipe.record.commitments != "none" and not plan.federated:
-        raise RecipeError("[record] `commitments` are made by the server of a federation", 'commitments = "none"')
     if recipe.needs_bits(recipe.workers) and recipe.simulator.batching == "vectorised":
         instead = "tolerance = 0.01 in [program]" if plan.exact else 'commitments = "digests" in [record]'
         raise RecipeError(
@@ -738,8 +739,6 @@ def check(recipe: Recipe) -> None:
     if steps is not None and steps < 1:
         raise RecipeError(f"`steps` must be at least 1, got {steps}", "steps = 300")
     if recipe.availability is not None:
-        if not plan.federated:
-            raise RecipeError("[availability] applies to clients of a federation only", "leave out [availability]")
         recipe.availability(0, Rand(recipe.seed)).next_change(0.0)
     if not plan.collective:
         builders.require_collective_communication(recipe.exchange, recipe.tables["program"]["name"])

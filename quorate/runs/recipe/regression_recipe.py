@@ -11,7 +11,7 @@ from torch import Tensor
 
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
-from quorate.runs.recipe.schema import DEFAULTS, fill_defaults
+from quorate.runs.recipe.schema import fill_defaults
 from quorate.tasks import Data
 from quorate.tasks._properties import find_properties
 from quorate.tasks.partitions import Partition
@@ -27,15 +27,6 @@ _TASK_WITHOUT_EFFECT = {
     "skip": "leave it out",
     "validation": "folds = 5 in [study] instead",
     "validation_share": "folds = 5 in [study] instead",
-}
-_PARTS_WITHOUT_EFFECT = ("codec", "aggregator", "pre_aggregator", "collective", "sparse_collective", "attack")
-_SETTINGS_WITHOUT_EFFECT = (
-    *("comparison", "training", "buffers", "unfreeze", "distance_correlation"),
-    *("early_stopping", "diagnosis", "self_check"),
-)
-_KEYS_WITHOUT_EFFECT = {
-    "privacy": ("auditors", "bits", "value_range", "clip_quantile", "noise", "max_epsilon", "ledger"),
-    "record": ("commitments", "histogram"),
 }
 
 
@@ -60,11 +51,11 @@ def add_defaults(whole: Mapping[str, Any], folder: Path | None = None) -> dict[s
 
 
 def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, BaseModel], folder: Path) -> None:
-    """Reject settings that a regression would ignore. Defaults pass, since the recipe in a run folder has them.
+    """Reject keys of [task] that a regression would ignore. Defaults pass, since a run folder's recipe has them.
 
     Args:
         tables: The recipe's component tables, with their defaults.
-        settings: The recipe's tables of settings, by name.
+        settings: Not read; other tables are checked as for any program.
 
     Raises:
         RecipeError: With the table or key.
@@ -73,21 +64,6 @@ def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, Base
     for key, hint in _TASK_WITHOUT_EFFECT.items():
         if tables["task"].get(key, usual.get(key)) != usual.get(key):
             raise RecipeError(f"program `regression` has no use for `{key}` in [task]", hint)
-    unused = [
-        kind
-        for kind in _PARTS_WITHOUT_EFFECT
-        if kind in tables and (kind not in DEFAULTS or tables[kind] != fill_defaults(kind, DEFAULTS[kind], folder))
-    ]
-    unused += [name for name in _SETTINGS_WITHOUT_EFFECT if settings[name] != type(settings[name])()]
-    if unused:
-        raise RecipeError(
-            f"program `regression` has no use for [{unused[0]}]: it adds up exact sums, and takes no gradient steps",
-            f"leave out [{unused[0]}]",
-        )
-    for name, keys in _KEYS_WITHOUT_EFFECT.items():
-        for key in keys:
-            if getattr(settings[name], key) != getattr(type(settings[name])(), key):
-                raise RecipeError(f"program `regression` has no use for `{key}` in [{name}]", f"leave out `{key}`")
 
 
 def divide_into_sites(natural: Partition, owner: str, data: Data, size: int, rand: Rand) -> list[Tensor]:

@@ -23,6 +23,7 @@ from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
+    from quorate.engines import Recorder
     from quorate.runs.memory.estimates import MemoryForecast
     from quorate.runs.trace_sums import Forecast
 
@@ -139,6 +140,14 @@ class Workload:
     def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> list[str]:
         """Try the model on batches of sizes that the first step may not have, and return a warning for each failure."""
         return []
+
+    def _explain_idle_settings(self, recipe: Recipe, training: PreparedTask) -> dict[str, str]:
+        """Return the settings that would have no effect on this model, with the reasons; see `Plan.idle_settings`."""
+        return {}
+
+    def _simulate(self, recipe: Recipe, size: int, training: PreparedTask, recorder: Recorder) -> None:
+        """Simulate the program without a run folder, until it ends or the recorder raises an exception."""
+        raise NotImplementedError
 
     def resolve_open_settings(
         self, recipe: Recipe, size: int, training: PreparedTask, *, simulated: bool

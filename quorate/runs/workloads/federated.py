@@ -14,6 +14,7 @@ from quorate.core import checkpoint
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import quote_path
 from quorate.core.torchrun import under_torchrun
+from quorate.engines import Recorder
 from quorate.federated.client import make_client
 from quorate.runs.federation import live_table
 from quorate.runs.federation.checks import description
@@ -124,6 +125,29 @@ class Federated(Replicated):
         except QuorateError as error:
             return [f"client {client} will fail in its last batch, of size {batch.size}: {error.problem}"]
         return []
+
+    def _explain_idle_settings(self, recipe: Recipe, training: PreparedTask) -> dict[str, str]:
+        """Add the settings for messages that the algorithm does not send, and the algorithm's `idle_settings`."""
+        idle = super()._explain_idle_settings(recipe, training)
+        algorithm = recipe.program.keywords.get("algorithm")
+        if algorithm is None:
+            return idle
+        assert isinstance(training, Training)
+        if not algorithm.says(training.initial(), training.layout):
+            of_updates = ["codec", "aggregator", "pre_aggregator", "outer_optimizer", "downlink", "record.histogram"]
+            adversary = recipe.exchange.adversary
+            if adversary is not None and not adversary.poisons:
+                of_updates.append("attack")
+            idle |= dict.fromkeys(of_updates, "the clients of this [algorithm] share no updates")
+        return idle | dict(getattr(algorithm, "idle_settings", {}))
+
+    def _simulate(self, recipe: Recipe, size: int, training: PreparedTask, recorder: Recorder) -> None:
+        """Simulate the server and all clients, without noise."""
+        from quorate.runs.federation.checks.forecast import ShortFederations
+
+        assert isinstance(training, Training)
+        rounds = recipe.program.keywords.get("rounds", recipe.steps)
+        ShortFederations(recipe, size, training, trains=True).run(rounds, recorder)
 
     def progress(self, recipe: Recipe, show: bool, write: Write = write_line) -> AbstractContextManager[Any]:
         """Return a context manager that shows a live table of the federation's rounds."""

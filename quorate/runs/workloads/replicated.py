@@ -14,6 +14,7 @@ from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
+    from quorate.engines import Recorder
     from quorate.runs.memory.estimates import MemoryForecast
     from quorate.runs.trace_sums import Forecast
 
@@ -38,6 +39,18 @@ class Replicated(Workload):
         from quorate.runs.short_simulations import ShortSimulations
 
         ShortSimulations(recipe, size, training, trains=True).run(1)
+
+    def _explain_idle_settings(self, recipe: Recipe, training: PreparedTask) -> dict[str, str]:
+        """Return the rule for buffers if the model has none."""
+        if isinstance(training, Training) and not training.layout.buffers:
+            return {"buffers.name": "the model has no buffers that training changes, such as BatchNorm's statistics"}
+        return {}
+
+    def _simulate(self, recipe: Recipe, size: int, training: PreparedTask, recorder: Recorder) -> None:
+        """Simulate all ranks with real training."""
+        from quorate.runs.engines.simulator import simulate_recipe
+
+        simulate_recipe(recipe, size, training, recorder=recorder)
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
         """Return lines with the metrics of the validations that [study] has asked for."""

@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
+from quorate.engines import Recorder
 from quorate.engines.simulator.event_loop import collecting_less_garbage
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
@@ -92,12 +93,17 @@ class ShortFederations:
         self.trains = trains or recipe.needs_bits(size) or is_checked or plan.replicated_data
         """Whether clients really train, as the server checks what they send."""
 
-    def run(self, rounds: int) -> Mapping[str, Any]:
+    def run(self, rounds: int, recorder: Recorder | None = None) -> Mapping[str, Any]:
         """Simulate the first `rounds` rounds, and return the summary of their trace."""
-        recipe, training, trace = self._recipe, self._training, Trace(self._size + 1)
+        recipe = self._recipe
+        training = self._training
+        trace = Trace(self._size + 1)
         length = {"rounds" if "rounds" in recipe.program.keywords else "steps": rounds}
         clients = make_client(partial(recipe.program, **length), training, self._exchange, self._size)
-        recorder, train = IntervalRecorder(recipe.record), None if self.trains else self._imitate_training
+        recorder = recorder or IntervalRecorder(recipe.record)
+        train = None
+        if not self.trains:
+            train = self._imitate_training
         simulator = build_federation_simulator(recipe, clients, recorder=recorder, trace=trace, train=train)
         with training.gradient.isolate(training.initial()), collecting_less_garbage(10_000), ignore_rounding():
             simulator.run(build_program(recipe, self._size, training, self._exchange, length))

@@ -144,7 +144,7 @@ async def run_server(
     task = recipe.task(data)
     require_common_scale(task, recipe)
     training = training_of_rank(recipe, task, [1] * ranks.clients)
-    prepared = prepare_party(recipe, training, RemoteServer(), log)
+    prepared = prepare_party(recipe, training, RemoteServer(is_new=not (where / "run.json").exists()), log)
     if (where / "run.json").exists():
         require_same_recipe(where, recipe)
         facts = run_folder.read(where)

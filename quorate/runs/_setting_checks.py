@@ -1,0 +1,82 @@
+"""Makes sure that a run uses every setting of its recipe, refuses it, or says why it has no effect.
+
+What the run's parts read is known from the recipe alone; see `quorate.runs.recipe._run_parts`. It relies on the
+program's `Plan`. The tests verify the plans of built-in programs by a trial, and a run verifies that of any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from quorate.core import registry
+from quorate.core.log import Problem
+from quorate.runs import workloads
+from quorate.runs.recipe._run_parts import Consequence
+from quorate.runs.recipe._used_settings import UnusedSetting
+from quorate.runs.recipe.recipe import Recipe
+from quorate.training.prepared import PreparedTask
+
+_CALLS = {
+    "codec": "`exchange(...)` or `exchange.encode`",
+    "aggregator": "`exchange(...)` or `exchange.combine`",
+    "pre_aggregator": "`exchange(...)` or `exchange.combine`",
+    "attack": "`exchange(...)`, or `exchange.encode` and `exchange.combine`,",
+    "collective": "`exchange(...)`",
+    "sparse_collective": "`exchange(...)`",
+}
+"""The calls by which a program applies each table of its exchange."""
+
+
+def refuse_unused(recipe: Recipe, size: int, members_change: bool = False) -> None:
+    """Refuse a new run with a setting that its program can't use; no task is loaded.
+
+    Raises:
+        RecipeError: With the setting, the reason, and what to type instead.
+    """
+    for setting in recipe._find_unused_settings(size, members_change):
+        if setting.consequence is not Consequence.NOTED:
+            raise setting.make_error(recipe.tables["program"]["name"])
+
+
+def find_idle(recipe: Recipe, size: int, training: PreparedTask) -> list[UnusedSetting]:
+    """Return the settings that have no effect with this model, this number of ranks, and the other settings."""
+    idle = {setting.name: setting for setting in recipe._find_unused_settings(size)}
+    reasons = workloads.workload_for_recipe(recipe, size)._explain_idle_settings(recipe, training)
+    for name in recipe._changed_settings:
+        if name in reasons:
+            idle.setdefault(name, UnusedSetting(name, reasons[name]))
+    return list(idle.values())
+
+
+def try_own_program(
+    recipe: Recipe, size: int, training: PreparedTask, idle: Collection[UnusedSetting], warn: Callable[[str], None]
+) -> bool:
+    """Check that a user's program calls the components that the recipe sets.
+
+    Args:
+        idle: The settings that are already known to have no effect.
+
+    Returns:
+        Whether the program was simulated, so that the task must be loaded again.
+
+    Raises:
+        RecipeError: If the program ends without having applied a table of its exchange.
+    """
+    program = recipe.tables["program"]["name"]
+    if registry.exists("program", program):
+        return False
+    from quorate.runs._component_trial import find_uncalled
+
+    expected = set(recipe._changed_settings) - {setting.name for setting in idle}
+    uncalled = find_uncalled(recipe, size, training, expected)
+    if uncalled is None:
+        return False
+    for table in uncalled.tables:
+        reason = "the program never applies it"
+        if uncalled.steps is not None:
+            reason = f"the program does not apply it in its first {uncalled.steps:,} steps; later ones were not tried"
+        elif table in _CALLS and size > 1:
+            unused = UnusedSetting(table, reason, Consequence.REFUSED, f"call {_CALLS[table]} in the program")
+            raise unused.make_error(program)
+        warn(Problem(UnusedSetting(table, reason).describe()))
+    return True
