@@ -55,6 +55,22 @@ Division = tuple[list[tuple[int, ...]], list[int], list[list[str]]]
 """The parts of each stage, the stage of each part, and the units of each part."""
 
 
+def _explain_idle_settings(copies: int, parts: int, local_steps: int) -> dict[str, str]:
+    """Return the settings that have no effect with so many copies and parts of the model, with the reasons."""
+    idle: dict[str, str] = {}
+    if parts == 1:
+        idle |= dict.fromkeys(("cut", "activation_codec"), "the pipeline has only one stage")
+    if copies > 1:
+        return idle
+    idle["partition"] = "the only copy of the pipeline has all training data"
+    if local_steps == 1:
+        reason = "a single copy of the pipeline exchanges no gradients; `data` in [mesh] sets the number of copies"
+        of_exchange = ("aggregator", "pre_aggregator", "collective", "sparse_collective", "record.histogram")
+        idle |= dict.fromkeys(of_exchange, reason)
+        idle["codec"] = f"{reason}, and [[activation_codec]] compresses what stages send"
+    return idle
+
+
 def _plan(
     size: int,
     *,
@@ -107,6 +123,7 @@ def _plan(
         sends_gradients=local_steps == 1,
         pipelined=True,
         joins_batches=local_steps == 1,
+        idle_settings=_explain_idle_settings(copies, sum(held), local_steps),
     )
 
 
