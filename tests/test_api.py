@@ -54,7 +54,7 @@ def test_a_task_needs_no_recipe(tmp_path):
     assert run_folder.read(tmp_path / "named")["task"] == "tests.test_api:blobs"
 
 
-def test_a_task_from_memory_is_named_when_the_program_has_ended(tmp_path):
+def test_loading_an_in_memory_task_from_another_process_explains_why_it_fails(tmp_path):
     quorate.run(blobs(), simulate=2, program=SHORT, out=tmp_path / "run")
     code = f"import quorate; quorate.load({str(tmp_path / 'run')!r}).model"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

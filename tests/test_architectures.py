@@ -22,7 +22,7 @@ def short(path, folder, steps):
     return folder / path.name
 
 
-def test_there_are_eight_that_differ_in_the_program_alone():
+def test_eight_recipes_differ_only_in_their_program():
     assert len(READY) == 8
     tables = [tomllib.loads(path.read_text()) for path in READY]
     for table in tables:
@@ -43,7 +43,7 @@ def test_each_learns_on_the_described_cluster(path, tmp_path):
     assert done["bytes"] > 0
 
 
-def test_they_are_compared_by_what_it_took_to_get_there(tmp_path, monkeypatch, capsys):
+def test_recipes_are_compared_by_time_and_traffic_to_a_target(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     recipes = [short(path, tmp_path, 25) for path in READY]
     words = ("compare", *recipes, "--cluster", CLUSTER, "--target", "accuracy=0.3", "--json")

@@ -24,7 +24,7 @@ def run(command: list[str], folder: Path) -> str:
     return done.stdout
 
 
-def test_a_task_of_ones_own_is_learned(tmp_path):
+def test_a_user_defined_task_is_learned(tmp_path):
     for name in ("own_task.py", "own_task.toml"):
         shutil.copy(EXAMPLES / name, tmp_path)
     printed = run(["-m", "quorate", "run", "own_task.toml"], tmp_path)
@@ -33,7 +33,7 @@ def test_a_task_of_ones_own_is_learned(tmp_path):
     assert float(found[1]) >= 0.95
 
 
-def test_an_algorithm_of_ones_own_runs_and_with_no_weight_is_federated_averaging(tmp_path):
+def test_a_user_defined_algorithm_runs_and_with_no_weight_is_federated_averaging(tmp_path):
     shutil.copy(EXAMPLES / "own_algorithm.py", tmp_path)
     own = (EXAMPLES / "own_algorithm.toml").read_text()
     texts = {
@@ -60,7 +60,7 @@ def on_two_processes(words: list[str], folder: Path) -> None:
 
 
 @pytest.mark.processes
-def test_a_loop_of_ones_own_trains_one_model_on_two_processes(tmp_path):
+def test_a_user_defined_loop_trains_one_model_on_two_processes(tmp_path):
     on_two_processes([str(EXAMPLES / "own_loop.py")], tmp_path)
 
 
@@ -73,7 +73,7 @@ def test_a_ddp_script_gains_a_codec_by_two_changed_lines(buckets, tmp_path):
 
 
 @pytest.mark.processes
-def test_one_of_four_processes_learns_the_classes(tmp_path):
+def test_private_prediction_example_reveals_classes_to_rank_0_only(tmp_path):
     script = str(EXAMPLES / "private_prediction.py")
     printed = run(["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "4", script], tmp_path)
     ((rank, accuracy),) = re.findall(r"rank (\d): accuracy ([0-9.]+)", printed)

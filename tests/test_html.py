@@ -44,7 +44,7 @@ class Parsed(HTMLParser):
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_names_of_users_stay_text(page, tmp_path):
+def test_names_of_users_are_escaped(page, tmp_path):
     plain_name, parsed = "_plain_name", []
     for folder, name in ((tmp_path / "a", plain_name), (tmp_path / "b", NAME)):
         folder.mkdir()

@@ -113,7 +113,7 @@ def test_benchmarks_recipes_and_examples_import_modules_that_are_there():
     assert not missing
 
 
-def test_programs_know_no_engine_clock_or_global_chance():
+def test_programs_use_no_engine_clock_or_global_rng():
     forbidden = ("quorate.engines", "asyncio", "time", "random", "threading", "torch.distributed", "numpy")
     assert offenders("programs/", forbidden) == []
     drawing = {"torch.manual_seed", "torch.rand", "torch.randn", "torch.randint", "torch.randperm"}
@@ -181,7 +181,7 @@ def test_the_report_reads_folders_only():
     assert [each for each in strange if each[1] not in ("quorate", "quorate.core")] == []
 
 
-def test_async_stands_in_programs_exchanges_and_engines_only():
+def test_async_functions_appear_only_in_allowed_modules():
     found = [
         file for file, tree in TREES.items() if any(isinstance(node, ast.AsyncFunctionDef) for node in ast.walk(tree))
     ]
@@ -347,7 +347,7 @@ def test_serving_and_placing_name_no_task():
     assert {file for file, _ in found} == {"serving/endpoint/tasks/language_model.py"}
 
 
-def test_a_recipe_meets_its_engine_in_one_place():
+def test_recorder_and_program_are_constructed_only_in_open_run():
     calling = ("RunRecorder", "Program")
     found = {
         (file, name)

@@ -29,7 +29,7 @@ def test_the_same_ten_participants_have_the_same_samples():
 
 
 @pytest.mark.parametrize("path", READY, ids=lambda path: path.stem)
-def test_each_goes_through_the_data_as_often(path):
+def test_all_recipes_train_for_the_same_number_of_epochs(path):
     recipe = load(path)
     program, samples = recipe.tables["program"], len(recipe.training(recipe.workers, None).task.train)
     if program["name"] == "federated":

@@ -21,7 +21,7 @@ def test_interrupted_audits_are_continued_by_the_runs(tmp_path, monkeypatch, cap
     assert capsys.readouterr().err.endswith("stopped; `quorate compare run --leakage` continues the audits\n")
 
 
-def test_compare_audits_runs_and_says_which_it_can_t_audit(tmp_path, monkeypatch, capsys):
+def test_compare_audits_runs_and_says_which_it_cannot_audit(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("quorate.analyses.privacy_audit.attacks._SHADOWS", 0)
     monkeypatch.setattr(auditing, "PARTS", {"model": auditing.PARTS["model"]})

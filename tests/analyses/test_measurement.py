@@ -33,7 +33,7 @@ def test_json_has_seconds_and_bytes_by_rank():
     assert (found["rank"], found["uplink"], found["watts"]) == (1, 1e6, None)
 
 
-def test_a_file_that_can_t_be_written_is_refused_before_anything_is_measured(tmp_path, monkeypatch):
+def test_a_file_that_cannot_be_written_is_refused_before_anything_is_measured(tmp_path, monkeypatch):
     def refused(out):
         with pytest.raises(RunError) as error:
             require_writable(out)
@@ -48,6 +48,6 @@ def test_a_file_that_can_t_be_written_is_refused_before_anything_is_measured(tmp
     assert refused(tmp_path / "a.toml") == f"can't write to `{tmp_path / 'a.toml'}`: permission denied"
 
 
-def test_a_party_s_columns_can_t_be_timed_alone():
+def test_a_party_s_columns_cannot_be_timed_alone():
     with pytest.raises(RecipeError, match="`vertical_split_learning` splits each sample across machines"):
         measure(load(Path("vertical_split_learning")), SimpleNamespace(size=3, rank=0), None)

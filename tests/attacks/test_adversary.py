@@ -35,7 +35,7 @@ class Numbered(Attack):
 
 
 @given(f=st.integers(0, 6), size=st.integers(7, 20), step=st.integers(0, 50), resample_each_step=st.booleans())
-def test_f_workers_are_byzantine_and_the_same_without_trainers(f, size, step, resample_each_step):
+def test_f_byzantine_ranks_are_chosen_whether_or_not_trainers_is_given(f, size, step, resample_each_step):
     adversary = Adversary(SignFlip(), RAND, f, resample_each_step=resample_each_step, trainers=size)
     byzantine = adversary.byzantine(step, size)
     assert len(set(byzantine)) == f

@@ -15,7 +15,7 @@ ATTACKS = [attack for name in NAMES for attack in examples(name) if is_client_at
 of_attacks = pytest.mark.parametrize("attack", ATTACKS, ids=repr)
 
 
-def test_there_are_some():
+def test_client_attacks_are_discovered():
     assert {type(each).__name__ for each in ATTACKS} >= {"FewerSteps", "FreeRider", "Replay"}
 
 

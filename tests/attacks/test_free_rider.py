@@ -8,7 +8,7 @@ from quorate.core.errors import RecipeError
 from tests.attacks.malicious_client import MALICIOUS, federation
 
 
-def test_sends_the_change_of_the_model_since_it_took_part_per_round():
+def test_sends_the_scaled_mean_model_change_since_its_last_round():
     clients = federation(FreeRider(2.0))
     before = clients.parameters.clone()
     assert not clients.round()[MALICIOUS].message("update")[0].any()

@@ -49,7 +49,7 @@ def same(a, b):
     return a is b if a is None or b is None else torch.equal(a.nan_to_num(7.0), b.nan_to_num(7.0))
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert {"sign_flip", "not_finite", "label_flip", "crash"} <= set(NAMES)
 
 

@@ -33,7 +33,7 @@ def test_an_interrupted_search_says_how_it_continues(monkeypatch, capsys, tmp_pa
     assert capsys.readouterr().err == "stopped; the same command continues from the results in `advice`\n"
 
 
-def test_mistakes_are_refused_with_what_to_type(monkeypatch, capsys, tmp_path):
+def test_mistakes_are_refused_with_a_hint(monkeypatch, capsys, tmp_path):
     recipe = few(monkeypatch, tmp_path)
     assert "did you mean `energy`?" in refusal(monkeypatch, capsys, "advise", recipe, "--least", "enrgy")
     assert "did you mean `accuracy`?" in refusal(monkeypatch, capsys, "advise", recipe, "--target", "acuracy=0.9")

@@ -37,7 +37,7 @@ def test_a_folder_that_cannot_be_written_is_refused(refused, tmp_path):
         assert err == f"can't write to `{out}`: {reason}\nhint: name another folder with --out"
 
 
-def test_a_run_is_never_written_over(refused, monkeypatch, tmp_path):
+def test_a_run_is_never_overwritten(refused, monkeypatch, tmp_path):
     recipe, out = write_recipe(tmp_path), tmp_path / "run"
     assert call(monkeypatch, "run", recipe, "--simulate", 2, "--out", out) == 0
     before = (out / "run.json").read_bytes()
@@ -60,7 +60,7 @@ def test_a_missing_package_is_named_with_the_extra_that_installs_it(refused, mon
     )
 
 
-def test_resume_refuses_what_is_no_run(refused, tmp_path):
+def test_resume_refuses_an_invalid_run_folder(refused, tmp_path):
     assert refused("resume", tmp_path) == f"`{tmp_path}` is not a run folder: it has no run.json"
     assert refused("resume", tmp_path / "none") == f"`{tmp_path / 'none'}` is not a run folder: it has no run.json"
     (tmp_path / "run.json").write_text('{"status": "running"}')
@@ -122,7 +122,7 @@ def test_a_finished_run_gives_its_result_again(interrupted, monkeypatch, capsys)
     assert result(out) == result(first)
 
 
-def test_a_checkpoint_cut_short_is_named(interrupted, refused, monkeypatch):
+def test_a_checkpoint_truncated_is_named(interrupted, refused, monkeypatch):
     path = interrupted / "checkpoints" / "step-00000012.0-of-1.safetensors"
     os.truncate(path, path.stat().st_size - 100)
     err = refused("resume", interrupted)
@@ -139,13 +139,13 @@ def test_a_run_without_its_recipe_is_refused(interrupted, refused):
     assert refused("resume", interrupted) == (f"`{path}` can't be read: [Errno 2] No such file or directory: '{path}'")
 
 
-def test_a_run_that_goes_on_is_not_resumed(interrupted, refused):
+def test_locked_run_folder_is_not_resumed(interrupted, refused):
     with run_folder.lock_folder(interrupted):
         assert refused("resume", interrupted) == f"`{interrupted}` is in use by a running process"
 
 
 @pytest.mark.usefixtures("reports")
-def test_a_finished_run_holds_what_it_should(monkeypatch, capsys, tmp_path):
+def test_finished_run_has_its_result_report_and_recipe(monkeypatch, capsys, tmp_path):
     out = tmp_path / "run"
     assert call(monkeypatch, "run", write_recipe(tmp_path), "--simulate", 2, "--out", out, "--json") == 0
     told = result(capsys.readouterr().out)
@@ -262,7 +262,7 @@ def test_a_terminal_that_knows_few_characters_gets_the_others_replaced(tmp_path)
     assert (ended.returncode, ended.stderr) == (0, b"")
 
 
-def test_a_reader_may_leave_early(tmp_path):
+def test_closed_output_pipe_causes_no_error(tmp_path):
     ended = subprocess.run(
         f"{sys.executable} -m quorate list | head -n 1", shell=True, cwd=tmp_path, capture_output=True, timeout=60
     )

@@ -73,7 +73,7 @@ def test_a_sweep_has_a_row_for_each_run(monkeypatch, capsys, tmp_path):
         (["sweep", "RECIPE", "optimizer.lr=1", "--table", "t.xls"], "can't be written to `t.xls`"),
     ],
 )
-def test_what_can_t_be_compared_is_refused_before_anything_runs(words, says, monkeypatch, capsys, tmp_path):
+def test_what_cannot_be_compared_is_refused_before_anything_runs(words, says, monkeypatch, capsys, tmp_path):
     (tmp_path / "RUN").mkdir()
     recipe = write_recipe(tmp_path)
     assert says in refusal(monkeypatch, capsys, *(recipe if word == "RECIPE" else word for word in words))
@@ -81,7 +81,7 @@ def test_what_can_t_be_compared_is_refused_before_anything_runs(words, says, mon
 
 
 @pytest.mark.processes
-def test_an_interrupted_sweep_goes_on_and_has_the_same_table(tmp_path):
+def test_an_interrupted_sweep_continues_and_has_the_same_table(tmp_path):
     recipe = write_task(tmp_path, 12)
     words = ["sweep", recipe, "optimizer.lr=0.1,0.2", "--seeds", 2, "--simulate", 2, "--processes", 2, "--json"]
     with started(*words, SECONDS_PER_LOSS=0.05) as process:

@@ -20,6 +20,6 @@ def test_prompts_are_continued_without_the_texts_of_the_training(monkeypatch, ca
     assert "sees only the last of" in err
 
 
-def test_a_model_of_something_else_writes_nothing(monkeypatch, capsys, tmp_path):
+def test_generate_refuses_a_run_without_a_language_model(monkeypatch, capsys, tmp_path):
     run = quorate.run("first_run", program={"name": "synchronous_sgd", "steps": 2}, out=tmp_path / "run").folder
     assert "trained `digits`, which does not generate text" in refusal(monkeypatch, capsys, "generate", run, "Once")

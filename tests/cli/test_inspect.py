@@ -12,7 +12,7 @@ from tests.cli.broken_recipes import CASES, TASKS
 from tests.commands import READY, RECIPES, call, refusal, stop_at, write_recipe
 
 
-def test_check_says_what_travels(monkeypatch, capsys):
+def test_check_prints_communication_forecast_and_energy(monkeypatch, capsys):
     assert call(monkeypatch, "check", RECIPES / "first_run.toml", "--workers", 3, "--details") == 0
     out = capsys.readouterr().out
     assert out.startswith(f"{RECIPES / 'first_run.toml'}: ok\n")
@@ -74,7 +74,7 @@ made, path, flat = model(), "data.csv", (torch.ones(40, 2), torch.ones(40))
         ({"train": "absent"}, 0, "not known, as the task can't be loaded: task `script` failed: FileNotFoundError:"),
     ],
 )
-def test_check_refuses_a_script_that_can_t_be_trained_but_needs_no_data(
+def test_check_refuses_a_script_that_cannot_be_trained_but_needs_no_data(
     settings, status, says, monkeypatch, capsys, tmp_path
 ):
     monkeypatch.delenv("QUORATE_DATA", raising=False)
@@ -99,7 +99,7 @@ def test_what_stops_a_run_stops_the_check_with_the_same_message(recipe, says, mo
     assert ran.partition("\nrun: ")[0] == checked
 
 
-def test_check_needs_no_data_folder_for_a_task_of_ones_own(monkeypatch, capsys, tmp_path):
+def test_check_needs_no_data_folder_for_a_user_defined_task(monkeypatch, capsys, tmp_path):
     (tmp_path / "own.py").write_text("def table(data):\n    return open(data / 'table.csv')\n")
     monkeypatch.delenv("QUORATE_DATA", raising=False)
     assert call(monkeypatch, "check", write_recipe(tmp_path, {"task": {"name": "own.py:table"}})) == 0
@@ -142,7 +142,7 @@ def test_report_shows_a_run_that_was_stopped(monkeypatch, tmp_path):
     assert (run / "report.html").is_file()
 
 
-def test_report_names_what_is_no_run(monkeypatch, capsys, tmp_path):
+def test_report_refuses_a_folder_without_run_json(monkeypatch, capsys, tmp_path):
     err = refusal(monkeypatch, capsys, "report", tmp_path)
     assert err.startswith(f"`{tmp_path}` is not a run folder: it has no run.json")
 

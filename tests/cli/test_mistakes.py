@@ -176,7 +176,7 @@ def test_a_missing_recipe_is_named(refused, tmp_path):
     assert refused("run", tmp_path).endswith(f"hint: it is the folder of a run: quorate resume {tmp_path}")
 
 
-def test_invalid_toml_is_placed(refused, tmp_path):
+def test_invalid_toml_error_names_line_and_column(refused, tmp_path):
     (tmp_path / "r.toml").write_text("seed = 7\nworkers 8\n")
     assert refused("check", tmp_path / "r.toml") == (
         "recipe `r` is not valid TOML: Expected '=' after a key in a key/value pair (at line 2, column 9)"
@@ -288,7 +288,7 @@ number = 5
         ),
     ],
 )
-def test_mistakes_in_a_task_of_ones_own_are_told(name, says, refused, monkeypatch, tmp_path):
+def test_errors_in_a_user_task_are_reported(name, says, refused, monkeypatch, tmp_path):
     (tmp_path / "own.py").write_text(OWN)
     (tmp_path / "bad.py").write_text("1 / 0")
     monkeypatch.chdir(tmp_path.parent)

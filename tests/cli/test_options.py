@@ -22,7 +22,7 @@ FACTS = {"engine": "simulator", "workers": 4}
 
 
 @pytest.mark.parametrize(("engine", "clock"), [("simulator", "virtual"), ("processes", "real")])
-def test_a_result_says_which_clock_its_seconds_are_of(engine, clock, capsys):
+def test_printed_result_names_its_clock(engine, clock, capsys):
     print_result(RESULT, FACTS | {"engine": engine}, False)
     out = capsys.readouterr().out
     assert "test accuracy 0.9500, test loss 0.1250 after 20 steps of 4 workers\n" in out
@@ -40,12 +40,12 @@ def test_the_user_is_told_the_time_since_the_command_began(monkeypatch, capsys):
     assert out.count("MB sent, 7.5 s wall time\n") == out.count("MB sent, 2.0 s of training\n") == 1
 
 
-def test_a_task_without_accuracy_has_none_told(capsys):
+def test_printed_result_omits_a_missing_accuracy(capsys):
     print_result(RESULT | {"accuracy": None}, FACTS, False)
     assert capsys.readouterr().out.startswith("test loss 0.1250 after 20 steps")
 
 
-def test_the_last_line_is_the_result_if_it_is_wanted(capsys):
+def test_json_result_is_printed_on_the_last_line(capsys):
     print_result(RESULT, FACTS, True)
     assert json.loads(capsys.readouterr().out.splitlines()[-1]) == RESULT
 

@@ -28,7 +28,7 @@ from tests.commands import refusal, started
         ([], "is not a run folder"),
     ],
 )
-def test_a_mistake_says_what_to_type(monkeypatch, capsys, tmp_path, words, message):
+def test_a_mistake_gets_a_hint(monkeypatch, capsys, tmp_path, words, message):
     assert message in refusal(monkeypatch, capsys, "serve", tmp_path / "none", *words)
 
 

@@ -86,7 +86,7 @@ def test_the_prompt_of_generation_is_that_of_transformers_and_of_training(kind, 
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_an_answer_of_weight_0_is_context(tmp_path, kind, family):
+def test_answer_with_weight_0_is_excluded_from_the_loss(tmp_path, kind, family):
     chat = [CHAT[0], answer("Wrong.", weight=0), CHAT[2], answer([{"type": "text", "text": "Right."}], weight=1)]
     tokens, learnt, _ = read(tmp_path, kind, family, chat)
     assert tokens == apply(kind, family, [CHAT[0], answer("Wrong."), CHAT[2], answer("Right.")])
@@ -188,7 +188,7 @@ def test_reasoning_is_learnt_where_the_template_keeps_it(tmp_path, kind, family,
     assert "the template leaves out reasoning in 1 chats" in notes
 
 
-def test_what_the_prompt_of_generation_holds_is_not_learnt(tmp_path, kind):
+def test_generation_prompt_is_excluded_from_the_loss(tmp_path, kind):
     _, learnt, _ = read(tmp_path, kind, "qwen3", CHAT[:2], chat_template_kwargs={"enable_thinking": False})
     assert learnt == ["Answer one.<|im_end|>"]
 

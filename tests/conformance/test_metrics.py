@@ -267,7 +267,7 @@ def test_large_outputs_give_exact_values_or_a_reason(loss, large):
 
 
 @pytest.mark.parametrize("mean", [lambda o, y: (o - y).square().mean(), functional.mse_loss])
-def test_a_mean_over_batches_is_never_silent(mean, large):
+def test_test_loss_averaged_over_batches_gives_a_warning(mean, large):
     with pytest.warns(QuorateWarning, match="the test loss is a mean over batches"):
         measure(Task(Scores, lambda o, y: mean(o, y).sqrt(), (FOUR, LABELS), (FOUR, LABELS)))
 

@@ -7,7 +7,7 @@ import sys
 from quorate.core.arithmetic import arithmetic_class
 
 
-def test_the_class_is_that_of_the_instructions():
+def test_arithmetic_class_depends_on_the_cpu_instruction_set():
     code = "from quorate.core.arithmetic import arithmetic_class; print(arithmetic_class())"
 
     def elsewhere(**variables):

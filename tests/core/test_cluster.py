@@ -24,7 +24,7 @@ from quorate.core.prng import Rand
         ("7 ns", 7e-9),
     ],
 )
-def test_durations(given_value, seconds):
+def test_durations_are_parsed_to_seconds(given_value, seconds):
     assert Cluster(latency=given_value).latency == pytest.approx(seconds, rel=1e-15)
 
 
@@ -40,11 +40,11 @@ def test_durations(given_value, seconds):
         (5, 5.0),
     ],
 )
-def test_rates(given_value, rate):
+def test_rates_are_parsed_to_bytes_per_second(given_value, rate):
     assert Cluster(uplink=given_value).uplink == rate
 
 
-def test_forgotten_units_are_pointed_out():
+def test_forgotten_units_are_reported():
     assert (
         find_missing_units(Cluster(uplink="1 Mbit/s", latency="300 ms", node=[{"ranks": [1], "downlink": 2000}])) == []
     )
@@ -83,7 +83,7 @@ def test_invalid_settings_are_refused(settings, expected):
     assert expected in str(error.value)
 
 
-def test_the_last_exception_that_names_a_rank_counts_first():
+def test_later_node_override_takes_precedence():
     cluster = Cluster(
         uplink=8.0,
         node=(
@@ -104,7 +104,7 @@ def test_draws_are_repeatable_and_not_negative(name, seed):
 
 
 @pytest.mark.parametrize("name", ["lognormal", "exponential", "uniform"])
-def test_the_median_is_the_median(name):
+def test_sample_median_matches_the_configured_median(name):
     distribution = Distribution(name=name, median=2.0, sigma=0.5, low=1.0, high=3.0)
     draws = sorted(distribution.draw(Rand(0).fold(k)) for k in range(4_000))
     assert statistics.median(draws) == pytest.approx(2.0, rel=0.05)
@@ -156,7 +156,7 @@ def test_events_with_missing_or_superfluous_fields_are_refused(event, expected):
     assert expected in str(error.value)
 
 
-def test_an_event_lasts_until_it_is_over():
+def test_event_ends_after_its_duration_or_never():
     cluster = Cluster(
         event=[{"kind": "pause", "at": "2 s", "ranks": [1], "lasts": "500 ms"}, {"kind": "cut", "at": 1, "ranks": [1]}]
     )
@@ -171,7 +171,7 @@ def test_times_of_encoding_and_messages_are_stored_only_where_they_are_given():
     assert Cluster(**given.model_dump(mode="json")) == given
 
 
-def test_the_ranks_of_an_exception_are_a_tuple_with_a_quick_search():
+def test_node_ranks_from_a_range_or_list_become_the_same_tuple():
     one, other = (Cluster(node=[{"ranks": ranks, "uplink": 5e6}]) for ranks in (range(0, 8, 2), [0, 2, 4, 6]))
     assert [one.machine_value(rank, "uplink") == 5e6 for rank in range(8)] == [True, False] * 4
     assert (one, one.model_dump_json()) == (other, other.model_dump_json())

@@ -44,7 +44,7 @@ def test_a_gpus_time_is_that_of_its_own_work(monkeypatch):
     assert stream.done == 35
 
 
-def test_on_the_cpu_a_function_has_done_its_work_when_it_returns(monkeypatch):
+def test_cpu_timing_uses_perf_counter(monkeypatch):
     times = iter([1.0, 3.5])
     monkeypatch.setattr(device_time.time, "perf_counter", lambda: next(times))
     cpu = torch.device("cpu")

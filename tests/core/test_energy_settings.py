@@ -26,7 +26,7 @@ def recipe(cluster):
     return resolve(whole | {"cluster": cluster}, "energy", None)
 
 
-def test_a_cluster_without_them_is_stored_and_hashed_as_before():
+def test_cluster_without_energy_settings_serializes_as_before():
     cluster = Cluster(node=[{"ranks": (1,), "uplink": 1e6}])
     assert not {*KEYS, "currency"} & cluster.model_dump(mode="json").keys()
     assert list(cluster.model_dump(mode="json")["node"][0]) == [
@@ -35,7 +35,7 @@ def test_a_cluster_without_them_is_stored_and_hashed_as_before():
     assert cluster.model_dump(mode="json")["memory"] is None
 
 
-def test_a_stored_recipe_gives_them_again(tmp_path):
+def test_energy_settings_round_trip_through_toml(tmp_path):
     from quorate.runs.recipe.recipe import parse
 
     given = WHOLE | CURRENCY | {"node": [{"ranks": [2]} | WHOLE, {"ranks": [3], "pue": 1.5}]}

@@ -31,7 +31,7 @@ def test_every_kind_keeps_its_problem_and_hint(kind):
         ("anything", [], "nothing is accepted here"),
     ],
 )
-def test_suggestion(given_name, known, expected):
+def test_suggestion_names_a_close_match_or_lists_known_names(given_name, known, expected):
     assert suggestion(given_name, known) == expected
 
 

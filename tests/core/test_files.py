@@ -50,13 +50,13 @@ def test_a_temporary_file_of_a_crashed_process_does_no_harm(tmp_path):
     assert (tmp_path / "a").read_bytes() == b"new"
 
 
-def test_json_has_null_for_what_is_no_number(tmp_path):
+def test_nan_and_infinity_are_written_as_json_null(tmp_path):
     value = {"a": [float("nan"), 1.5, (float("inf"),)], "b": {"c": None, "d": True}}
     write_json(tmp_path / "x.json", value)
     assert json.loads((tmp_path / "x.json").read_text()) == {"a": [None, 1.5, [None]], "b": {"c": None, "d": True}}
 
 
-def test_a_file_that_can_t_be_written_is_named_and_stays(tmp_path):
+def test_a_file_that_cannot_be_written_is_named_and_stays(tmp_path):
     (tmp_path / "file").write_text("before")
     limit = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limit[1]))
@@ -71,12 +71,12 @@ def test_a_file_that_can_t_be_written_is_named_and_stays(tmp_path):
     assert (tmp_path / "file").read_text() == "before"
 
 
-def test_paths_in_commands_can_be_typed():
+def test_paths_are_shell_quoted_only_where_needed():
     assert [quote_path(Path(each)) for each in ("runs/a-1", "Büro/a", "my run")] == ["runs/a-1", "Büro/a", "'my run'"]
 
 
 @pytest.mark.parametrize("name", ["mine.toml", "run.json", "parameters.safetensors", "checkpoints/step-1.safetensors"])
-def test_recipes_and_parts_of_runs_are_not_written_over(name, tmp_path):
+def test_recipes_and_parts_of_runs_are_not_overwritten(name, tmp_path):
     (tmp_path / "checkpoints").mkdir()
     (tmp_path / "run.json").write_text("{}")
     (tmp_path / name).write_text("")

@@ -60,7 +60,7 @@ def test_an_error_within_a_group_says_whose_numbers_it_uses():
         simulate(send, 4)
 
 
-def test_tags_of_groups_differ_and_fit_into_json(monkeypatch):
+def test_groups_get_distinct_tag_offsets_and_collisions_are_refused(monkeypatch):
     groups = [(0, 1), (1, 0), (0, 2), tuple(range(2000))]
     offsets = [tag_offset(ranks, dict.fromkeys(groups)) for ranks in groups]
     assert len(set(offsets)) == len(groups)

@@ -71,7 +71,7 @@ def test_refuses_parameters_of_several_dtypes():
 
 
 @given(cut=st.lists(st.integers(0, Layout.from_module(mlp()).numel), max_size=4))
-def test_ranges_name_the_same_entries(cut):
+def test_sliced_layouts_view_the_same_entries_as_the_whole(cut):
     layout = Layout.from_module(mlp())
     flat, bounds = torch.arange(layout.numel, dtype=torch.float32), sorted([0, *cut, layout.numel])
     seen = {}
@@ -93,7 +93,7 @@ def test_ranges_name_the_same_entries(cut):
                 assert torch.equal(each, view.reshape(-1)[first:last])
 
 
-def test_a_range_of_everything_is_the_layout_and_one_of_nothing_is_empty():
+def test_full_slice_equals_the_layout_and_empty_slice_is_empty():
     layout = Layout.from_module(cnn())
     assert layout.between(0, layout.numel) == layout
     assert layout.between(7, 7) == Layout((), 0, layout.dtype)

@@ -19,7 +19,7 @@ def test_neighbouring_ranks_divide_layers():
     assert [mesh.ranks(12, place, name) for name in ("data", "stage", "within")] == [[1, 7], [7, 9, 11], [6, 7]]
 
 
-def test_shares_follow_the_slowest_machine_of_each_place():
+def test_speed_shares_follow_the_slowest_replica():
     mesh = Mesh(data=2, within=2, shares="speed")
     assert mesh.with_speeds([1, 2, 1, 4]).weights == (4, 1)
     assert Mesh(within=3).weights == (1, 1, 1)
@@ -54,7 +54,7 @@ def test_the_order_names_the_worker_of_each_stage():
 
 
 @pytest.mark.parametrize("order", [(1, 0), (0, 0), (0,), (0, 1, 2)])
-def test_an_order_that_is_none_is_refused(order):
+def test_invalid_stage_order_is_refused(order):
     with pytest.raises(RecipeError, match="`order`") as refused:
         Mesh(order=order).shape(2)
     assert refused.value.hint == "order = [0, 1]"

@@ -18,7 +18,7 @@ def test_a_name_gives_a_direction_only_if_it_is_well_known(names, expected):
     assert {name: higher_is_better(name) for name in names.split()} == dict.fromkeys(names.split(), expected)
 
 
-def test_the_user_comes_before_the_metric_and_the_metric_before_its_name():
+def test_metric_direction_comes_from_setting_then_attribute_then_name():
     def metric(output, y): ...
 
     metric.higher_is_better = True

@@ -123,7 +123,7 @@ def test_modules_that_were_imported_before_the_finder_have_their_old_names(early
         assert early.Crate is early.Box
 
 
-def test_a_table_that_names_what_is_gone_says_so(early, monkeypatch):
+def test_stale_alias_entry_raises_import_error(early, monkeypatch):
     monkeypatch.setattr(table, "ARGUMENTS", {"early": {"Bin.of": {"wide": "width"}}})
     with pytest.raises(ImportError, match=r"`quorate\.early` has no 'Bin': write its current name in"):
         install()

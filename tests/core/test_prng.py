@@ -35,7 +35,7 @@ def test_streams_are_the_same_on_every_machine_and_in_every_release():
 
 @given(seed=seeds, step=st.integers(0, 10**6), rank=st.integers(0, 98), other=st.integers(0, 98))
 @settings(deadline=None)
-def test_workers_share_one_stream_of_a_step_and_have_one_each(seed, step, rank, other):
+def test_shared_stream_depends_on_step_and_own_stream_also_on_rank(seed, step, rank, other):
     a, b = StepContext(step, rank, 99, Rand(seed)), StepContext(step, other, 99, Rand(seed))
     assert a.shared == b.shared
     assert (a.own == b.own) == (rank == other)

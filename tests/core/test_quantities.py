@@ -26,7 +26,7 @@ from quorate.core.quantities import bytes_per_second, operations_per_second, par
         (operations_per_second, "5 GFLOP/s", 5e9),
     ],
 )
-def test_quantities_are_read_as_people_write_them(read, text, value):
+def test_quantities_are_read_in_common_notations(read, text, value):
     assert read(text) == pytest.approx(value, rel=1e-15)
 
 
@@ -46,6 +46,6 @@ def test_a_decimal_comma_is_a_decimal_point(number, unit):
         (bytes_per_second, "10 mb/s", "one of the units"),  # megabits or megabytes
     ],
 )
-def test_what_can_mean_several_things_is_questioned(read, text, message):
+def test_ambiguous_quantities_are_refused(read, text, message):
     with pytest.raises(ValueError, match=message):
         read(text)

@@ -123,7 +123,7 @@ def test_a_codec_that_refuses_its_settings_is_named(tmp_path):
     assert str(error.value) == "codec `own.py:Half`: ratio is in (0, 1]; got 2.0"
 
 
-def test_a_file_of_ones_own_is_run_once_and_found_next_to_the_recipe_first(monkeypatch, tmp_path):
+def test_a_user_defined_file_is_run_once_and_found_next_to_the_recipe_first(monkeypatch, tmp_path):
     here, there = tmp_path / "here", tmp_path / "there"
     for folder in (here, there):
         folder.mkdir()
@@ -135,7 +135,7 @@ def test_a_file_of_ones_own_is_run_once_and_found_next_to_the_recipe_first(monke
     assert find("task", "own.py:part", tmp_path)()[0] == "here"
 
 
-def test_a_module_of_ones_own_is_imported(monkeypatch, tmp_path):
+def test_a_user_defined_module_is_imported(monkeypatch, tmp_path):
     (tmp_path / "module_of_my_own.py").write_text("def task():\n    return 7\n")
     (tmp_path / "module_that_exits.py").write_text("raise SystemExit(3)")
     monkeypatch.syspath_prepend(tmp_path)
@@ -180,7 +180,7 @@ def test_strange_names_are_refused(name, expected):
     assert error.value.problem.startswith(expected)
 
 
-def test_a_name_of_another_kind_is_sent_where_it_belongs():
+def test_component_in_the_wrong_table_gets_a_hint():
     with pytest.raises(RecipeError) as error:
         registry.find("program", "fed_avg")
     assert (

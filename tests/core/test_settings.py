@@ -38,7 +38,7 @@ RENAMED = [
         (RecordSettings, {"every": 3}),
     ],
 )
-def test_values_that_mean_nothing_are_refused(model, values):
+def test_invalid_values_fail_validation(model, values):
     with pytest.raises(ValidationError):
         model(**values)
 

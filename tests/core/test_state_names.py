@@ -63,7 +63,7 @@ def test_residuals_have_the_names_and_shapes_of_the_parameters():
         assert held["0.weight"].shape == (5, 6)
 
 
-def test_a_model_of_one_parameter_is_no_special_case():
+def test_state_of_a_single_parameter_model_round_trips():
     layout = Layout.from_module(nn.Linear(3, 1, bias=False))
     own = {"exchange": {"residual": randn(3)}}
     assert flatten(split(own, layout))["exchange.residual.weight"].shape == (1, 3)
@@ -108,7 +108,7 @@ def test_a_newcomer_does_not_send_another_s_residual_again():
         ({}, {"exchange": {"r": torch.zeros(2)}}, None),
     ],
 )
-def test_a_misfit_is_named(given_state, held, expected):
+def test_state_mismatch_is_described(given_state, held, expected):
     found = find_state_mismatch(given_state, held)
     assert (found[0] if found else None) == expected
 

@@ -12,7 +12,7 @@ def losses(folder):
     return [(each.step, each.value) for each in EventAccumulator(str(folder)).Reload().Scalars("loss")]
 
 
-def test_steps_after_a_checkpoint_are_hidden_once_the_run_goes_on_from_there(tmp_path):
+def test_steps_after_a_checkpoint_are_hidden_once_the_run_continues_from_there(tmp_path):
     first = TensorBoardEvents(tmp_path, 0)
     for step in (1, 2, 3):
         first.write(step, {"loss": step / 2})

@@ -21,7 +21,7 @@ def test_an_event_of_a_log_is_one_line():
     assert line.endswith(rf"WARNING {SHOWN}\n2026-01-01 00:00:00 INFO    forged; hint: ask")
 
 
-def test_errors_warnings_and_events_stay_text(capsys):
+def test_errors_warnings_and_events_are_escaped(capsys):
     error = DataError(f"{HOSTILE}\nhint: forged", suggestion("zzz", ["x\ny"]))
     assert format_error(error) == f"error: {SHOWN}\n  hint: forged\nhint: known: `x\\ny`"
     assert (str(DataError(HOSTILE)), str(QuorateWarning(HOSTILE)), DataError(HOSTILE).problem) == (

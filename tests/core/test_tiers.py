@@ -27,7 +27,7 @@ def test_quantities_have_units():
         ([], "at least 1 item"),
     ],
 )
-def test_tiers_that_can_not_be_are_refused(tiers, problem):
+def test_invalid_tiers_are_refused(tiers, problem):
     with pytest.raises(RecipeError) as error:
         validate_settings("cluster", Tiers, {"tier": tiers})
     assert problem in str(error.value)

@@ -44,7 +44,7 @@ def test_an_empty_branch_is_lost_and_read_as_empty():
     assert branch({}, "optimizer") == {}
 
 
-def test_a_branch_is_no_leaf():
+def test_leaf_and_branch_accessors_check_the_node_type():
     tree = {"a": torch.zeros(1), "b": {}}
     assert leaf(tree, "a") is tree["a"]
     assert branch(tree, "b") is tree["b"]

@@ -41,7 +41,7 @@ def test_a_timing_of_a_busy_machine_is_not_published(tmp_path, monkeypatch, caps
     assert "not idle: python -m benchmarks.slow_links.overlap" in capsys.readouterr().out
 
 
-def test_a_figure_that_was_measured_again_stands_once(tmp_path, monkeypatch):
+def test_newer_measurement_replaces_the_older_one(tmp_path, monkeypatch):
     (run,) = json.loads((RESULTS / "overlap.json").read_text())
     cells = [{"row": row, "text": text} for row, text in (("a", "old"), ("b", "kept"), ("a", "new"))]
     runs = [run | {"idle": True, "figures": figures} for figures in (cells[:2], cells[2:])]

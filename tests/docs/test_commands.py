@@ -258,7 +258,7 @@ def test_commands_in_a_page_s_sentences_can_be_typed(page):
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_commands_stand_in_blocks_that_are_run(page):
+def test_commands_appear_only_in_sh_blocks(page):
     other = [block.line for block in blocks(PAGES[page]) if block.language in ("", "text") and is_typed(block.text)]
     assert other == [], f"write ```sh above these lines of {page}"
 

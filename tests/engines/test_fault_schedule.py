@@ -40,7 +40,7 @@ def test_no_computation_starts_in_a_pause(changes, start):
     assert not any(since <= first < until for since, until, factor in changes if factor == inf)
 
 
-def test_without_a_slowdown_the_end_is_start_plus_duration_to_the_bit():
+def test_without_a_slowdown_the_end_is_start_plus_duration_bitwise():
     assert Slowdown([(5.0, 6.0, 2.0)]).spans(0.1, 0.2) == [(0.1, 0.1 + 0.2)]
     assert schedule(event("pause", 1.0, 2, lasts=1.0)).slowdown(1) is None
 
@@ -83,7 +83,7 @@ def test_a_partition_that_heals_in_time_changes_no_members():
     assert schedule(event("cut", 2.0, 1)).present(1e9) == [0, 2, 3]
 
 
-def test_events_in_a_line():
+def test_schedule_is_described_in_one_truncated_line():
     events = [
         event("pause", 2.0, 1, lasts=0.5),
         event("slow", 1.0, 0, 3, lasts=3.0, factor=2.5),

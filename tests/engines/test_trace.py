@@ -49,7 +49,7 @@ def test_an_error_shows_how_to_keep_single_transfers():
     )
 
 
-def test_a_collective_of_one_is_no_message():
+def test_single_worker_collective_records_no_traffic():
     trace = Trace(1, transfers=True)
     trace.collective(8, 2, 0.0, 1.0)
     trace.all_busy(0.0, 1.0)
@@ -107,7 +107,7 @@ def test_a_computation_may_end_on_another_thread_while_a_transfer_is_recorded():
     assert trace.both_seconds == [2.0]
 
 
-def test_the_timeline_ends_where_it_is_full():
+def test_timeline_is_truncated_but_totals_are_complete():
     trace = Trace(1)
     for step in range(9_000):
         trace.busy(0, "computing", float(step), step + 0.5)

@@ -112,7 +112,7 @@ def test_an_aggregator_that_trusts_one_update_can_not_follow_bucketing():
     )
 
 
-def test_of_buckets_fewer_can_be_arbitrary():
+def test_bucketing_lowers_the_tolerated_number_of_byzantine_workers():
     rule = PreAggregatedRule((partial(bucketing, size=2),), partial(trimmed_mean, f=1))
     assert [max_byzantine(rule, n) for n in (4, 5, 9, 10, 11)] == [0, 1, 2, 2, 2]
     assert max_byzantine(PreAggregatedRule((partial(norm_clipping, radius=1.0),), partial(trimmed_mean, f=1)), 9) == 4

@@ -32,7 +32,7 @@ def test_a_step_is_never_more_than_the_fraction_longer_than_with_the_fastest(can
 
 
 @given(ladders, links, seconds)
-def test_no_less_lossy_candidate_would_do(candidates, link, compute):
+def test_all_less_lossy_candidates_are_too_slow(candidates, link, compute):
     choice = choose(candidates, link, compute)
     best = min(row.seconds for row in choice.rows)
     for row in choice.rows[: place(choice)]:
@@ -42,12 +42,14 @@ def test_no_less_lossy_candidate_would_do(candidates, link, compute):
 
 
 @given(ladders, links, seconds, st.floats(1, 1e3))
-def test_more_computing_is_never_lossier(candidates, link, compute, more):
+def test_longer_compute_time_never_selects_a_lossier_codec(candidates, link, compute, more):
     assert place(choose(candidates, link, compute * more)) <= place(choose(candidates, link, compute))
 
 
 @given(ladders, links, seconds, st.floats(1, 1e3), st.floats(1e-3, 1), st.floats(1e-3, 1))
-def test_where_messages_hide_no_faster_link_is_lossier(candidates, link, compute, rate, all_reduce, all_gather):
+def test_faster_link_never_selects_a_lossier_codec_if_communication_is_negligible(
+    candidates, link, compute, rate, all_reduce, all_gather
+):
     """Where none hides, what is fastest counts, which need not: a way with fewer latencies may take more bytes."""
     slow = choose(candidates, link, compute)
     if slow.rows[place(slow)].seconds > 0.05 * compute:
@@ -57,7 +59,7 @@ def test_where_messages_hide_no_faster_link_is_lossier(candidates, link, compute
 
 
 @given(st.lists(st.floats(1, 1e9), min_size=1, max_size=6), links, seconds, st.floats(1, 1e3))
-def test_of_gathered_candidates_with_ever_fewer_bytes_no_faster_link_is_lossier(found, link, compute, faster):
+def test_faster_link_never_selects_a_lossier_gathered_codec(found, link, compute, faster):
     ladder = {str(rank): CodecCost((size,), 0.0, 0.0, False) for rank, size in enumerate(sorted(found, reverse=True))}
     slow = choose(ladder, link, compute)
     assert place(choose(ladder, replace(link, rate=link.rate * faster), compute)) <= place(slow)
@@ -76,7 +78,7 @@ def test_a_single_worker_sends_nothing(candidates, compute):
 
 
 @given(ladders, links, seconds)
-def test_a_choice_survives_its_folder(candidates, link, compute):
+def test_choice_round_trips_through_json(candidates, link, compute):
     choice = (
         choose({**candidates, "none": "it can't"}, replace(link, all_gather=inf), compute)
         if any(cost.summed for cost in candidates.values())
@@ -91,7 +93,7 @@ def test_a_damaged_folder_is_refused():
 
 
 @given(links, st.floats(1, 1e9))
-def test_a_sum_goes_by_the_faster_way(link, size):
+def test_all_reduce_prediction_takes_the_faster_of_ring_and_direct(link, size):
     taken, way = link.predict_all_reduce(size)
     ring = link.all_reduce + 2 * (link.size - 1) / link.size * size / link.rate
     assert taken == pytest.approx(min(ring, link.predict_all_gather(size)))

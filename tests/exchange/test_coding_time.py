@@ -39,7 +39,7 @@ def test_times_are_those_of_codecs_that_exist():
     assert coding_time._ENCODING.keys() <= registry.names("codec").keys()
 
 
-def test_a_user_s_own_codec_takes_as_long_as_most():
+def test_user_codec_gets_the_default_encoding_time():
     class Own(Int8):
         def emits(self, like):
             return (torch.empty_like(like),)

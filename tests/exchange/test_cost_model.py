@@ -132,7 +132,7 @@ def test_the_simulator_takes_the_seconds_that_were_predicted(way, codec):
     assert took == pytest.approx(shown, rel=0.15)
 
 
-def test_recipes_that_ask_for_the_impossible_are_refused(refused):
+def test_incompatible_codecs_and_collectives_are_refused(refused):
     sparse = partial(refused, sparse_collective={"name": "tree"})
     assert sparse(codec=[{"name": "top_k"}]).endswith(
         'hint: put [[codec]] name = "error_feedback" first, or name = "ring" in [sparse_collective]'
@@ -159,7 +159,7 @@ def test_peer_to_peer_programs_refuse_collectives(exchange, expected):
     require_collective_communication(Exchange(TopK()), "pairs")
 
 
-def test_an_update_that_is_encoded_for_the_prediction_is_not_drawn_from_the_run_s_chance():
+def test_cost_prediction_leaves_the_global_rng_unchanged():
     before = torch.get_rng_state()
     message_cost(Exchange(SampledK(0.1)), 1e3, 2)
     assert torch.equal(torch.get_rng_state(), before)

@@ -88,7 +88,7 @@ def test_the_route_follows_from_the_parts(exchange, in_flight):
     assert exchange.uses_all_reduce is in_flight
 
 
-def test_a_message_is_decoded_as_of_the_worker_that_made_it():
+def test_message_is_decoded_with_the_context_of_its_sender():
     updates = list(randn(4, 5, dtype=torch.float64))
     for combined, state in meet(Exchange(Shifted(), largest), updates):
         torch.testing.assert_close(combined, torch.stack(updates).max(dim=0).values)
@@ -109,7 +109,7 @@ def test_an_aggregator_that_needs_updates_which_the_codec_hides_is_refused():
     Exchange(Sealed(), mean)
 
 
-def test_gives_the_same_bits_when_watched():
+def test_aliasing_checks_do_not_change_the_result():
     updates = list(randn(5, 7))
     for exchange in (Exchange(), Exchange(Shifted()), Exchange(aggregator=largest)):
         plain, watched = (meet(exchange, updates, check_aliasing=check_aliasing) for check_aliasing in (False, True))
@@ -241,7 +241,7 @@ def sparse(name):
         (TopK(0.1), mean, "tree", 'lost without error feedback\nhint: put [[codec]] name = "error_feedback" first'),
     ],
 )
-def test_sparse_collectives_are_refused_where_they_can_not_be(codec, aggregator, name, expected):
+def test_incompatible_sparse_collective_is_refused(codec, aggregator, name, expected):
     with pytest.raises(RecipeError) as error:
         Exchange(codec, aggregator, sparse_collective=sparse(name))
     assert f"the sparse collective `{name}`" in str(error.value)
@@ -259,7 +259,7 @@ def test_one_s_own_sparse_collective_has_no_cost():
     assert got == [[1.0, 2.0]] * 2
 
 
-def test_an_exchange_in_a_group_counts_as_its_node_does_and_reports_by_the_whole_run_s_numbers():
+def test_group_exchange_uses_group_ranks_and_reports_global_ranks():
     """Whatever rank and size the context names, the members decode each other's random numbers."""
     reported, updates = [], randn(4, 5)
     exchange = Exchange(Shifted(), largest, on_scores=lambda scores: reported.append(scores.ranks))

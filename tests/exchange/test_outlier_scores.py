@@ -85,7 +85,7 @@ def test_the_files_of_real_workers_are_joined(tmp_path):
     ]
 
 
-def test_a_resumed_run_takes_later_lines_back(tmp_path):
+def test_resuming_discards_later_score_lines(tmp_path):
     first = OutlierLog(tmp_path, 0, 1, 0)
     for step in range(5):
         first.add(made(step, {0: 1.0}))

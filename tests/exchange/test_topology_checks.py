@@ -250,7 +250,7 @@ def test_ready_recipes_run(ready, monkeypatch, capsys, tmp_path):
         (complete, 1001, ["complete", "not analysed: it has more than 1,000,000 edges"]),
     ],
 )
-def test_summaries(topology, size, lines):
+def test_topology_summary_has_the_expected_lines(topology, size, lines):
     assert [text for _, text in summarize(topology, size)] == lines
 
 

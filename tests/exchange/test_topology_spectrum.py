@@ -158,7 +158,7 @@ def test_without_a_period_the_first_steps_are_analysed():
     assert len(topology_spectrum.matrices(wandering, 100)) == topology_spectrum.SEARCHED
 
 
-def test_column_stochastic():
+def test_column_stochastic_matrix_keeps_edges_and_sums_to_one():
     (one,) = topology_spectrum.matrices(chord, 6)
     columns = topology_spectrum.column_stochastic(one)
     np.testing.assert_allclose(columns.sum(axis=0), np.ones(6), atol=1e-15)

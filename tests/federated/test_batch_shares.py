@@ -87,7 +87,7 @@ def test_the_samples_of_a_lost_client_are_computed_by_the_others():
     assert max(steps.step()[0] for _ in range(5)) < 1.5 * usual
 
 
-def test_a_restored_state_continues_alike():
+def test_restored_state_gives_the_same_batch_division():
     steps = Steps([0.01, 0.02, 0.03])
     for _ in range(4):
         steps.step()

@@ -106,7 +106,7 @@ def test_secure_aggregation_hides_single_measures_and_gives_the_same_mean(tmp_pa
         assert one["clients_accuracy"] == pytest.approx(other["clients_accuracy"], abs=1e-4)
 
 
-def test_clients_without_test_data_don_t_count():
+def test_clients_without_test_data_do_not_count():
     numbers = [{"measure": 0.5}, {}, {"measure": 1.0}]
     assert client_measures.mean(numbers, [1.0, 5.0, 3.0]) == pytest.approx(0.875)
     assert math.isnan(client_measures.mean([{}], [1.0]))
@@ -137,7 +137,7 @@ def test_a_training_that_is_resumed_after_its_last_round_does_no_further_one(tmp
     assert len((tmp_path / "run0" / "rounds.jsonl").read_text().splitlines()) == 4
 
 
-def test_noise_is_not_undone_by_measures_without_noise(tmp_path):
+def test_noiseless_client_metrics_are_refused_with_differential_privacy(tmp_path):
     with pytest.raises(RecipeError, match="have no noise"):
         run(tmp_path, more="[privacy]\nclip_norm = 1.0\nnoise_multiplier = 1.0\n")
 

@@ -50,7 +50,7 @@ EXAMPLES = {"example_clip_norm": 1.0, "example_noise_multiplier": 1.0}
         ),
     ],
 )
-def test_what_would_protect_less_than_it_says_is_refused(tmp_path, changes, problem, hint):
+def test_settings_that_weaken_the_privacy_guarantee_are_refused(tmp_path, changes, problem, hint):
     with pytest.raises(RecipeError) as caught:
         load(write_federated(tmp_path, changes)).plan(12)
     assert problem in caught.value.problem

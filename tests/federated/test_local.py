@@ -85,7 +85,7 @@ def test_frozen_parameters_keep_their_bits(settings):
     most=st.none() | st.integers(0, 9),
     smallest=st.integers(1, 2),
 )
-def test_sizes_are_those_of_the_batches(n, batch, epochs, most, smallest):
+def test_declared_batch_sizes_match_the_actual_batches(n, batch, epochs, most, smallest):
     each = LocalWork(
         torch.zeros(1), [torch.arange(n)] * epochs, batch, SGD, Rand(0), (0,), max_steps=most, smallest_batch=smallest
     )
@@ -131,7 +131,7 @@ def local(client=1, round=3, **numbers) -> Local:
     )
 
 
-def test_orders_differ_by_client_round_and_purpose_and_are_equal_again():
+def test_sample_order_is_reproducible_and_depends_on_round_and_purpose():
     def orders(each: Local, **more):
         return [order.tolist() for order in each.work(MADE.initial(), **more).orders]
 

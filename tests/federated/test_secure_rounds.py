@@ -25,7 +25,7 @@ from tests.engines.federation_lab import RECIPE, create_identities, lab, run
         ('"pairwise"', ["lost", "replaced", "killed"]),
     ],
 )
-def test_the_others_go_on_whatever_happens_to_a_client(tmp_path, protocol, events):
+def test_the_others_continue_whatever_happens_to_a_client(tmp_path, protocol, events):
     identities, events = create_identities(tmp_path, 4), list(reversed(events))
     text = RECIPE.replace("workers = 3", "workers = 5").replace("rounds = 3", f"rounds = {len(events) + 2}")
     text = text.replace("cohort = 3", "cohort = 4").replace("gathering = 20.0", "gathering = 1.0")

@@ -69,7 +69,7 @@ def test_the_unit_follows_selected_clients_that_would_round_to_nothing():
         (20, 20 / 512, "its update would have the weight 1.25 in the secure sum, not 20"),  # late, of another unit
     ],
 )
-def test_the_server_sees_a_wrong_weight(samples, weight, problem):
+def test_server_detects_an_inconsistent_client_weight(samples, weight, problem):
     reply = InMemoryReply(0, 0, {}, {"samples": samples, "steps": 1.0, "loss": 0.0, "weight": weight})
     assert WeightUnit(Sites({0: 20}), clients().protected, False).find_problem(0, reply) == problem
 
@@ -163,7 +163,7 @@ def test_a_large_client_that_connects_late_keeps_its_weight(tmp_path, monkeypatc
         ({"name": "fed_buff", "concurrency": 3, "buffer": 3}, {"name": "fed_avg"}),
     ],
 )
-def test_a_round_begins_anew_if_it_needs_a_client_that_is_too_large(tmp_path, monkeypatch, program, algorithm):
+def test_a_round_restarts_if_it_needs_a_client_that_is_too_large(tmp_path, monkeypatch, program, algorithm):
     """In a first round, SCAFFOLD is federated averaging."""
     chosen = recipe(4, program=program | {"rounds": 1, "gathering": 0.0}, algorithm=algorithm, privacy=HOLDERS)
     protect = ProtectedUpdates.protect

@@ -68,6 +68,6 @@ def test_a_server_for_the_network_accepts_every_host_until_one_is_named():
 
 
 @pytest.mark.parametrize("name", ["", "*", "*.example.org", "example.org/page", "a,b", "example.org:99999"])
-def test_what_is_no_name_is_refused(name):
+def test_invalid_host_name_is_refused(name):
     with pytest.raises(RecipeError, match="--allow-host takes NAME or NAME:PORT"):
         parse_names([name])

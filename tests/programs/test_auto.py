@@ -71,7 +71,7 @@ def test_on_a_fast_network_gradients_are_averaged_without_loss():
     assert seconds == pytest.approx((48 + 4) * 16e-3, rel=0.2)  # with some to measure
 
 
-def test_a_way_is_read_as_it_was_written_also_before_it_had_an_overlap():
+def test_strategy_state_round_trips_and_older_states_load():
     way = Way(period=8, codec="int8", until=96, seconds=0.5, gain=1.5)
     full = replace(way, overlap=3, left_out=(1, 4), reason=DIFFERENT_DATA, evidence=0.5)
     state = full.state()
@@ -146,7 +146,7 @@ def test_moments_are_averaged_in_half_the_bytes_after_local_steps_with_rounded_m
     assert trace.seconds == pytest.approx(2 * width * made.layout.numel / 1e4, rel=0.1)
 
 
-def test_a_way_without_a_limit_or_a_known_gain_has_a_reason():
+def test_default_strategy_description_gives_a_reason():
     assert str(Way(seconds=0.1)) == "synchronous_sgd: the fastest way on these machines, by forecast"
 
 
@@ -207,7 +207,7 @@ def test_a_machine_that_slows_the_others_down_is_left_out_but_no_sample_is(machi
 
 
 @pytest.mark.integration
-def test_a_run_of_some_machines_is_resumed_by_all_or_by_fewer():
+def test_run_with_idle_machines_resumes_on_all_or_fewer():
     whole = Memory()
     _, end, _ = run(with_slow_link(0), 10, whole, on_digits(iid, 3))
     assert torch.equal(run(with_slow_link(0), 10, Memory(whole, 5), on_digits(iid, 3))[1], end)
@@ -241,28 +241,28 @@ def test_a_checkpoint_without_drift_measurements_is_protected_from_the_next_sync
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fastest", [0, 1])
-def test_where_two_are_slower_than_one_the_fastest_trains_alone(fastest):
+def test_fastest_machine_trains_alone_if_communication_is_too_slow(fastest):
     speeds = (1e-3, 4e-3) if fastest == 0 else (4e-3, 1e-3)
     seconds, _, ways = run(cluster(1e4, 0.1, speeds), steps=600)
     assert {each.alone for each in ways} == {fastest}
     assert seconds < 600 * 32e-3 + 8
 
 
-def test_data_that_stay_where_they_are_are_never_left_out():
+def test_machines_with_non_movable_data_are_never_left_out():
     made = Training(classes(model, n=400), by_size, 2, training().rand)
     _, _, ways = run(cluster(1e4, 0.2), made=made)
     assert {each.alone for each in ways} == {-1}
 
 
 @pytest.mark.slow
-def test_the_way_changes_when_machines_do():
+def test_strategy_changes_when_a_machine_slows_down():
     slow = {"at": 2.0, "kind": "slow", "ranks": [0], "lasts": 1e6, "factor": 1000.0}
     _, _, ways = run(cluster(1.25e6, 5e-3, event=[slow]), steps=700)
     assert (ways[0].alone, ways[-1].alone) == (-1, 1)
 
 
 @pytest.mark.parametrize(("rate", "step"), [(1e4, 20), (1.25e6, 7), (1.25e6, 32)])
-def test_a_resumed_run_goes_on_as_if_nothing_had_happened(rate, step):
+def test_a_resumed_run_continues_as_if_nothing_had_happened(rate, step):
     whole = Memory()
     _, end, _ = run(cluster(rate), 40, whole)
     _, again, _ = run(cluster(rate), 40, Memory(whole, step))
@@ -279,7 +279,7 @@ def test_the_model_of_a_step_is_that_of_the_workers_who_train(rate):
     torch.testing.assert_close(found(40, nest(memory.kept[0, 40][0]), own), end, rtol=1e-4, atol=1e-5)
 
 
-def test_any_worker_can_go_on_from_a_checkpoint_of_one_that_trains_alone():
+def test_any_worker_can_continue_from_a_checkpoint_of_one_that_trains_alone():
     memory, machines = Memory(), cluster(1e4, speeds=(4e-3, 1e-3))
     _, _, ways = run(machines, 20, memory)
     assert ways[-1].alone == 1
@@ -287,6 +287,6 @@ def test_any_worker_can_go_on_from_a_checkpoint_of_one_that_trains_alone():
     assert all(torch.equal(each, other[name]) for name, each in one.items() if not name.startswith("choice"))
 
 
-def test_nobody_decides_alone_where_workers_are_not_trusted():
+def test_robust_aggregation_disables_single_machine_training():
     _, _, ways = run(cluster(1e4, speeds=(1e-3, 1e-3, 1e-3)), 20, exchange=Exchange(aggregator=partial(median, f=1)))
     assert {each.alone for each in ways} == {-1}

@@ -322,7 +322,7 @@ def test_the_server_can_decode_no_update_from_all_that_it_receives(monkeypatch):
         assert abs(excess(torch.cat(without))) < 8
 
 
-def test_a_server_that_sends_different_sums_to_a_group_can_t_compare_their_inner_products(monkeypatch):
+def test_a_server_that_sends_different_sums_to_a_group_cannot_compare_their_inner_products(monkeypatch):
     received, plain, compute = [], [], exchange_module.inner_products
 
     def compute_and_keep(words, seed):

@@ -246,7 +246,7 @@ def test_lossless_and_lossy_codecs_are_distinguished():
     assert not needs_collective(ErrorFeedback(Chain((TopK(0.1), Identity()))))
 
 
-def test_a_push_carries_one_clock():
+def test_pushed_update_must_carry_exactly_one_clock_value():
     *_, added = with_clock((torch.zeros(3),), 7)
     assert read_clock(added, 2) == 7
     for damaged in (torch.zeros(0, dtype=torch.int64), torch.zeros(2, dtype=torch.int64)):

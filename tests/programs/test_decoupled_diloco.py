@@ -75,13 +75,13 @@ def test_a_change_that_comes_after_the_grace_period_is_part_of_the_next_one():
 
 
 @pytest.mark.parametrize("quorum", [0, 1, 3])
-def test_the_run_goes_on_without_workers_that_fail(quorum):
+def test_the_run_continues_without_workers_that_fail(quorum):
     event = [{"kind": "crash", "at": 5.0, "ranks": [2]}, {"kind": "crash", "at": 6.5, "ranks": [3]}]
     ends, _ = simulated(1, quorum=quorum, event=event)
     assert torch.equal(ends[0], ends[1])
 
 
-def test_both_ways_are_encoded():
+def test_codec_compresses_both_upload_and_download():
     _, plain = train(decoupled_diloco, training(size=4), **SETTINGS)
     codec = Exchange(ErrorFeedback(TopK(0.1)))
     ends, trace = train(decoupled_diloco, training(size=4), codec, **SETTINGS)

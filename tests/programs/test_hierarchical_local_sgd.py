@@ -119,6 +119,6 @@ def test_a_forecast_knows_both_periods(steps, tmp_path):
         ({"site_period": {"name": "adaptive"}}, "needs fixed periods"),
     ],
 )
-def test_what_can_not_run_is_refused(changes, problem, tmp_path):
+def test_unsupported_settings_are_refused(changes, problem, tmp_path):
     with pytest.raises(RecipeError, match=problem):
         resolve({**TABLES, **changes}, "two sites", tmp_path)

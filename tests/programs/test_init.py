@@ -27,7 +27,7 @@ def test_all_ranks_train_if_nothing_is_declared():
     assert make_plan(partial(plain, 1), 5) == Plan(5)
 
 
-def test_a_plan_is_given_the_settings_the_last_ones_first():
+def test_plan_receives_the_outermost_bound_settings():
     assert make_plan(partial(partial(served, servers=1), servers=2), 5) == Plan(3, summary=(("servers", "2"),))
 
 

@@ -37,7 +37,7 @@ WITHOUT_CODECS = {"ad_psgd", "coded_sgd", "reactive_sgd"}
 every_program = pytest.mark.parametrize("name", NAMES)
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert {"synchronous_sgd", "local_sgd", "gossip", "parameter_server"} <= set(NAMES)
 
 
@@ -114,14 +114,14 @@ def test_vectorised_gradients_change_rounding_only(name):
 
 
 @pytest.mark.parametrize("name", sorted(set(NAMES) - WITHOUT_CODECS))
-def test_codecs_that_change_nothing_change_nothing(name):
+def test_identity_codec_chain_does_not_change_the_result(name):
     ends = simulate(bound(name, training(size=3)), 3)
     chain = Exchange(Chain((Identity(), Chain(()), Identity())))
     assert_same(simulate(bound(name, training(size=3), chain), 3), ends)
 
 
 @pytest.mark.parametrize("name", sorted(set(NAMES) - WITHOUT_CODECS))
-def test_a_message_is_decoded_as_of_the_worker_that_made_it(name):
+def test_message_is_decoded_with_the_context_of_its_sender(name):
     sgd, task = Optimizer("sgd", {"lr": 0.1}), classes(lambda: torch.nn.Linear(6, 3).double(), dtype=torch.float64)
     ends = simulate(bound(name, training(task, 3), optimizer=sgd), 3)
     shifted = simulate(bound(name, training(task, 3), Exchange(Shifted()), optimizer=sgd), 3)
@@ -138,7 +138,7 @@ FREEZING = [(name, Identity()) for name in NAMES] + [
 
 
 @pytest.mark.parametrize(("name", "codec"), FREEZING, ids=str)
-def test_layers_are_frozen_to_the_bit_until_they_are_unfrozen(name, codec):
+def test_layers_are_frozen_bitwise_until_they_are_unfrozen(name, codec):
     task = replace(classes(), unfreeze={"0": 4})
     decay = Optimizer("adamw", {"lr": 0.05, "weight_decay": 0.1})
 
@@ -217,5 +217,5 @@ def test_all_samples_count_alike(name):
 
 
 @pytest.mark.parametrize("name", ["synchronous_sgd", "gossip"])
-def test_all_workers_count_alike_if_the_recipe_says_so(name):
+def test_all_workers_have_equal_weight_if_the_recipe_says_so(name):
     assert minimum(name, "workers") == pytest.approx(0.5, abs=0.02)

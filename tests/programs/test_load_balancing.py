@@ -74,7 +74,7 @@ def test_full_batches_are_all_samples_whoever_computes_them():
     torch.testing.assert_close(found, other, rtol=1e-9, atol=1e-11)
 
 
-def test_samples_that_stay_where_they_are_count_as_before():
+def test_non_movable_shards_keep_their_weights_and_samples():
     made = training(size=2, unequal=True)
     assert made.divided_weights([30, 2]) == made.weights
     assert set(made.divided_batch(1, 3, [30, 2], [90, 6]).indices.tolist()) <= set(made.shards[1].tolist())
@@ -116,12 +116,12 @@ def test_one_worker_has_nothing_to_divide():
     assert torch.equal(ends[0], train(synchronous_sgd, training(size=1), optimizer=ADAM, steps=3)[0][0])
 
 
-def test_an_impossible_batch_is_refused_as_without_it():
+def test_batch_size_zero_is_refused_with_load_balancing():
     with pytest.raises(RunError, match="at least 1"):
         seconds(synchronous_sgd, steps=3, batch=0, load_balancing=True)
 
 
-def test_an_elastic_run_divides_by_itself():
+def test_elastic_training_refuses_load_balancing():
     made = ElasticTraining(classes(), training().rand, 8)
     with pytest.raises(RecipeError, match="--batch"):
         made.divided_batch(0, 0, [5, 3], [0, 0])

@@ -93,7 +93,7 @@ def test_activations_may_be_compressed():
         ({"schedule": interleaved, "micro_batches": 6}, "needs a multiple of 4 micro-batches, got 6"),
     ],
 )
-def test_what_can_not_work_is_refused_before_the_run(settings, problem):
+def test_unsupported_settings_are_refused_before_the_run(settings, problem):
     with pytest.raises(RecipeError, match=problem):
         make_plan(partial(pipeline, optimizer=ADAM, steps=1, **settings), 4)
 

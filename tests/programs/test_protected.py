@@ -177,13 +177,13 @@ def test_a_row_can_be_computed_from_a_readable_update_only(tmp_path, monkeypatch
     assert sum(found) == (0 if secure else 3)
 
 
-def test_updates_out_of_range_end_the_run_with_what_to_change(tmp_path):
+def test_updates_out_of_range_end_the_run_with_a_hint(tmp_path):
     with pytest.raises((RunError, NotRecoverable), match=r"encodes up to 0\.001") as error:
         run(tmp_path / "run", privacy={"value_range": 0.001}, program={"patience": 5.0, "gathering": 1.0})
     assert "value_range" in str(error.value)
 
 
-def test_too_few_clients_in_a_round_are_refused_with_what_to_type():
+def test_too_few_clients_in_a_round_are_refused_with_a_hint():
     with pytest.raises(RecipeError) as error:
         recipe(program={"cohort": 2})
     assert error.value.hint == "`cohort = 3` in [program], or `min_clients = 2` in [privacy]"

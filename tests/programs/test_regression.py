@@ -119,7 +119,7 @@ def test_a_single_table_is_one_site_and_may_have_test_rows(monkeypatch):
     assert [(each.design, each.pooled.rows) for each in study.validations] == [("apparent", 300), ("held_out", 100)]
 
 
-def test_random_shards_are_called_so_and_names_are_no_formulas(monkeypatch, capsys):
+def test_random_shards_are_called_so_and_names_cannot_inject_formulas(monkeypatch, capsys):
     write(task={"file": "all.parquet"}, partition={"name": "iid"})
     pl.read_parquet("all.parquet").rename({"age": "=age"}).write_parquet("all.parquet")
     assert call(monkeypatch, "run", "recipe.toml", "--out", "run") == 0

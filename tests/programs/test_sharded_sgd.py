@@ -118,7 +118,7 @@ def test_gradients_may_be_compressed(shards):
         ({"exchange": Exchange(PowerSgd())}, "must encode each shard separately"),
     ],
 )
-def test_what_can_not_work_is_refused_before_the_run(settings, problem):
+def test_unsupported_settings_are_refused_before_the_run(settings, problem):
     exchange = settings.pop("exchange", Exchange())
     with pytest.raises(RecipeError, match=problem):
         make_plan(partial(sharded_sgd, **settings), 3, exchange=exchange)

@@ -107,7 +107,7 @@ def test_no_read_is_older_than_the_bound(seed, size, servers, colocated, stalene
 
 
 @pytest.mark.parametrize("staleness", [1, 3, inf])
-def test_a_fast_worker_is_as_far_ahead_as_it_may(staleness):
+def test_fast_worker_reaches_the_staleness_bound(staleness):
     noted = Noted(every=0)
     cluster = Cluster(seconds_per_sample=1e-3, latency=1e-6, node=[{"ranks": (2,), "seconds_per_sample": 4e-3}])
     run(3, made=table_training(size=3, unequal=False), staleness=staleness, cluster=cluster, memory=noted, steps=20)

@@ -214,7 +214,7 @@ def recipe_of(folder, **program):
 
 @pytest.mark.parametrize("parallel", [False, True])
 @pytest.mark.parametrize("last", [0, 1])
-def test_a_simulated_client_that_vanishes_costs_its_batches_only(parallel, last, tmp_path):
+def test_a_simulated_client_that_vanishes_loses_only_its_own_batches(parallel, last, tmp_path):
     path = recipe_of(tmp_path, parallel=parallel, last=last, steps=60)
     whole = tomllib.loads(path.read_text())
     whole["cluster"]["event"] = [{"kind": "crash", "at": "100 ms", "ranks": [1]}]
@@ -237,7 +237,7 @@ def test_real_clients_that_keep_their_labels_give_the_simulated_bits(tmp_path):
 
 
 @pytest.mark.processes
-def test_a_killed_client_costs_its_batches_only(tmp_path):
+def test_a_killed_client_loses_only_its_own_batches(tmp_path):
     recipe, run = recipe_of(tmp_path, steps=80), tmp_path / "run"
     words = ("run", recipe, "--workers", 4, "--out", run, "--json")
     with started(*words, SECONDS_PER_LOSS=0.05, TMPDIR=tmp_path) as process:

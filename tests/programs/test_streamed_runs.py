@@ -133,7 +133,7 @@ def test_check_finds_the_bad_row_at_which_a_run_stops(tmp_path, monkeypatch, cap
         ({"task": {"bits": 50}}, "dense table would take at least"),
     ],
 )
-def test_what_streams_and_dense_tables_exclude_is_refused(changes, problem, tmp_path):
+def test_settings_incompatible_with_streams_or_dense_tables_are_refused(changes, problem, tmp_path):
     with pytest.raises(RecipeError, match=problem):
         runs.simulate(load(write(tmp_path, **changes)), 2, tmp_path / "run", tmp_path)
 

@@ -26,7 +26,7 @@ def test_distances_are_summed_in_double_precision():
     assert distances_between(((one, other), (one, one))) == [pytest.approx(float(wanted.sqrt()), rel=1e-6), 0]
 
 
-def test_a_timer_goes_on_from_a_checkpoint():
+def test_a_timer_continues_from_a_checkpoint():
     timer = LocalStepTimer()
     timer.add_step(0.1)
     timer.add_step(0.2)
@@ -66,7 +66,7 @@ def test_the_variance_is_weighted_and_equal_on_all_workers():
     assert got[0].variance == pytest.approx(sum(w * (k + 1) ** 2 * d for k, w in enumerate(made.weights)), rel=1e-5)
 
 
-def test_seconds_are_those_of_the_slowest_worker_and_the_watch_starts_anew():
+def test_timings_come_from_the_slowest_worker_and_the_timer_resets():
     """Two gradients of four samples take 8 seconds; the round had taken 10, 4 of them in 4 steps of the slowest."""
     made, timers, got = measured(
         frozenset(["control"]), cluster=Cluster(seconds_per_sample=1.0, uplink=1e12, downlink=1e12, latency=0.0)

@@ -103,7 +103,7 @@ def test_a_slow_client_contributes_and_holds_nobody_up(tmp_path):
 
 
 @pytest.mark.parametrize("exchange", [Exchange(), Exchange(Qsgd())])
-def test_a_resumed_run_equals_the_undisturbed_one_to_the_bit(exchange, tmp_path):
+def test_a_resumed_run_equals_the_undisturbed_one_bitwise(exchange, tmp_path):
     settings = {"steps": 7, "cluster": UNEQUAL, "exchange": exchange, "availability": ON_AND_OFF, "downlink": Qsgd()}
     expected, commits = simulate(tmp_path, **settings)
     folder, trace = tmp_path / "again", Trace(SIZE + 1)

@@ -25,7 +25,7 @@ DOCUMENTS = {
 
 
 @pytest.mark.parametrize("kind", DOCUMENTS)
-def test_a_document_is_read_as_it_was_written(kind, tmp_path):
+def test_a_document_round_trips(kind, tmp_path):
     write_document(tmp_path / "document", DOCUMENTS[kind])
     assert read_document(tmp_path / "document", kind) == DOCUMENTS[kind]
 

@@ -32,7 +32,7 @@ def test_invalid_nonces_and_intervals_are_refused(nonce, every, says):
         make_job(loop(), nonce, every)
 
 
-def test_declared_settings_are_read_as_they_were_written():
+def test_declared_settings_round_trip():
     job = make_job(loop(settings={"limit": inf, "betas": (0.9, 0.99)}), "", 4)
     assert parse_document(job.to_json(), Job, "it") == job
     with pytest.raises(DataError, match="must be JSON values"):

@@ -35,7 +35,7 @@ def test_a_write_error_is_raised_at_the_next_checkpoint_and_prevents_the_signatu
         sign_proof(tmp_path / "proof", SIGNER)
 
 
-def test_leaves_are_as_many_as_checkpoints(tmp_path):
+def test_leaves_file_must_have_the_expected_length(tmp_path):
     (tmp_path / "leaves").write_bytes(bytes(96))
     assert read_leaves(tmp_path / "leaves", 3) == [bytes(32)] * 3
     for count, says in ((4, "truncated"), (2, "more than 64 bytes")):

@@ -19,7 +19,7 @@ def fill(store: CheckpointStore, count: int = 20) -> None:
 
 
 @pytest.mark.parametrize("compress", [False, True])
-def test_what_was_written_is_read(compress, tmp_path):
+def test_written_files_round_trip(compress, tmp_path):
     fill(CheckpointStore(tmp_path, None, compress))
     store = CheckpointStore(tmp_path)
     assert store.numbers == list(range(20))

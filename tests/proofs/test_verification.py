@@ -301,7 +301,7 @@ def test_checkpoints_that_another_machine_lacks_are_not_held_against_the_worker(
     assert "--ends" in verify(proof.claim, proof, [2], loop(), nonce=NONCE, tolerance=TOLERANCE).doubt
 
 
-def test_counters_don_t_hide_the_distance_of_other_tensors():
+def test_counters_do_not_hide_the_distance_of_other_tensors():
     procedure = normalised()
     before = procedure.begin(seed())
     mine = procedure.replay(before, 0, EVERY, seed(), EVERY)

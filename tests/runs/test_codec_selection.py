@@ -29,7 +29,7 @@ def chosen(run) -> Choice:
 
 
 @pytest.mark.parametrize(("cluster", "name"), [(SLOW, "top_k 0.01"), (FAST, "dense")])
-def test_a_simulation_is_what_its_choice_alone_would_be(cluster, name, tmp_path):
+def test_adaptive_run_equals_a_run_with_the_chosen_codec(cluster, name, tmp_path):
     told: list[str] = []
     recipe = adaptive(tmp_path, cluster)
     result = runs.simulate(recipe, 3, tmp_path / "run", log=told.append)
@@ -78,7 +78,7 @@ def test_a_resumed_run_keeps_its_choice(tmp_path):
     assert metrics(tmp_path / "stopped") == metrics(tmp_path / "whole")
 
 
-def test_the_recorded_choice_counts_whatever_would_be_chosen_now(tmp_path):
+def test_recorded_codec_choice_overrides_a_new_one(tmp_path):
     """A folder that says "dense" on a link for which nobody would choose it."""
     recipe = adaptive(tmp_path)
     with pytest.raises(KeyboardInterrupt):
@@ -113,7 +113,7 @@ def test_real_workers_measure_once_and_a_resumed_run_keeps_the_choice(tmp_path, 
     assert resumed["parameters_sha256"] == alone["parameters_sha256"]
 
 
-def test_members_that_come_and_go_keep_the_choice(tmp_path):
+def test_codec_choice_survives_membership_changes(tmp_path):
     cluster = SLOW | {"event": [{"kind": "crash", "at": "20 ms", "ranks": [1]}], "detection": "50 ms"}
     result = runs.simulate(adaptive(tmp_path, cluster), 3, tmp_path / "run")
     assert result["epochs"] == 2
@@ -136,20 +136,20 @@ def test_members_that_come_and_go_keep_the_choice(tmp_path):
         ({"codec": {**TWO, "fraction": 0.0}}, "[codec] `fraction`: input should be greater than 0"),
     ],
 )
-def test_refuses_what_can_not_be_meant(changes, message, tmp_path):
+def test_invalid_settings_are_refused_before_the_folder_is_created(changes, message, tmp_path):
     with pytest.raises(QuorateError) as error:
         runs.simulate(adaptive(tmp_path, **changes), 3, tmp_path / "run")
     assert str(error.value).startswith(message)
     assert not (tmp_path / "run").exists()
 
 
-def test_who_must_know_what_is_lost_can_not_leave_it_open(tmp_path):
+def test_adaptive_is_refused_where_an_error_bound_is_needed(tmp_path):
     with pytest.raises(QuorateError, match="need a codec's error bound before the run"):
         adaptive(tmp_path, ready="gossip")
     assert Adaptive(enabled=False).bound(10) == 0
 
 
-def test_stands_alone(tmp_path):
+def test_adaptive_must_be_the_only_codec(tmp_path):
     for codecs in ([TWO, {"name": "top_k"}], [{"name": "error_feedback"}, TWO]):
         with pytest.raises(QuorateError, match="needs to be the only codec"):
             load(write_recipe(tmp_path, {"codec": codecs}))
@@ -160,7 +160,7 @@ def test_a_folder_without_a_choice_is_refused(tmp_path):
         codec_selection.resolve_exchange(adaptive(tmp_path), {})
 
 
-def test_more_steps_between_meetings_are_more_computing(tmp_path):
+def test_compute_time_in_the_choice_scales_with_the_period(tmp_path):
     found = {}
     for tau in (1, 50):
         recipe = adaptive(tmp_path, ready="local_sgd", period={"name": "every", "tau": tau})
@@ -183,7 +183,7 @@ def test_the_table_marks_what_would_be_chosen(tmp_path):
     assert codec_selection.tabulate_choices(load(write_recipe(tmp_path)), 3) is None
 
 
-def test_a_recipe_with_it_is_read_back_from_its_folder(tmp_path):
+def test_adaptive_codec_round_trips_through_toml(tmp_path):
     recipe = adaptive(tmp_path, codec={"name": "adaptive"})
     path = tmp_path / "again.toml"
     path.write_text(recipe.to_toml())

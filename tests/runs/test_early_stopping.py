@@ -37,7 +37,7 @@ def test_the_best_model_is_kept():
     assert (best.parameters, best.step, best.value) == (torch.tensor([2.0]), 2, 0.7)
 
 
-def test_losses_fall():
+def test_lowest_loss_is_best_and_an_unknown_metric_is_refused():
     best = BestModel(EarlyStoppingSettings(metric="loss"))
     for step, value in enumerate([3.0, float("nan"), 1.0, 2.0]):
         best.evaluated(step, torch.tensor([float(step)]), {"test_loss": value})

@@ -45,7 +45,7 @@ def test_a_line_of_real_workers_waits_for_the_losses_of_all(tmp_path):
 
 
 @pytest.mark.parametrize("after", [-1, 500, 1999])
-def test_the_tail_has_all_later_lines(after, tmp_path):
+def test_read_tail_returns_all_lines_after_a_step(after, tmp_path):
     write_lines(tmp_path / "lines", [{"step": step} for step in range(2000)])
     steps = [line["step"] for line in read_tail(tmp_path / "lines", after)]
     assert steps == list(range(steps[0], 2000))

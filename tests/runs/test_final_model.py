@@ -227,7 +227,7 @@ def test_mistakes_are_explained(run, tmp_path, monkeypatch, capsys):
         (torch.tensor([[0.0] * 64, [torch.nan] * 64]), "1 of 2 inputs hold a NaN"),
     ],
 )
-def test_inputs_that_make_no_sense_are_questioned(run, x, warned):
+def test_implausible_inputs_give_a_warning(run, x, warned):
     final = final_model.load(run)
     with pytest.warns(QuorateWarning, match=warned):
         assert len(final_model.outputs(final, x)) == 2
@@ -236,7 +236,7 @@ def test_inputs_that_make_no_sense_are_questioned(run, x, warned):
     )
 
 
-def test_targets_that_can_not_be_are_refused(run, tmp_path, monkeypatch, capsys):
+def test_targets_outside_the_classes_are_refused(run, tmp_path, monkeypatch, capsys):
     np.savez(tmp_path / "odd.npz", x=np.zeros((3, 64), dtype=np.float32), y=np.array([1, 2, 77]))
     assert "don't match the task's" in refusal(monkeypatch, capsys, "predict", run, tmp_path / "odd.npz")
 

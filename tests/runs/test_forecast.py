@@ -114,7 +114,7 @@ def test_noise_needs_no_ledger(tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
-def test_measured_machines_are_measured(tmp_path):
+def test_forecast_scales_with_the_measured_factor(tmp_path):
     slow, fast = (
         forecast_of(
             load(write_recipe(tmp_path, {"cluster": {"seconds_per_sample": "measured", "measured_factor": by}}))
@@ -145,7 +145,7 @@ def test_too_long_a_run_is_forecast_without_its_faults():
     )
 
 
-def test_what_can_not_be_forecast_is_said(monkeypatch):
+def test_unavailable_forecast_states_the_reason(monkeypatch):
     recipe = load(RECIPES / "cifar10_resnet.toml")
     monkeypatch.delenv("QUORATE_DATA", raising=False)
     ((label, text),) = forecasts.summary(recipe)

@@ -115,7 +115,7 @@ def test_without_counters_the_power_is_left_out(tmp_path):
     assert power(None, 3.0) is None
 
 
-def test_noise_does_not_make_a_busy_machine_take_less():
+def test_busy_power_is_never_below_idle_power():
     found = power(20.0, 19.9)
     assert found is not None
     assert (found.idle, found.busy) == (20.0, 20.0)

@@ -48,7 +48,7 @@ def test_the_example_notebook_equals_a_plain_loop_and_shows_its_results(tmp_path
     assert losses[25] == pytest.approx(expected, rel=1e-4)
 
 
-def test_texts_of_the_user_stay_text():
+def test_texts_of_the_user_are_escaped():
     text, parts = "<script>", macros(NOTEBOOK)
     table = build_terminal_table([text], [[Cell(text, best=True)]])
     table.caption = text

@@ -21,7 +21,7 @@ ADAPTIVE = {"codec": [{"name": "adaptive", "candidates": ["identity", "int8"]}]}
 CRASH = [{"kind": "crash", "ranks": [3], "at": "50 ms"}]
 
 
-def test_an_attack_meets_the_codec_that_adaptive_has_chosen(tmp_path):
+def test_attack_matrix_uses_the_codec_chosen_by_adaptive(tmp_path):
     recipe = load(write_recipe(tmp_path, ADAPTIVE | {"program": {"name": "synchronous_sgd", "steps": 10}}))
     trained = runs.simulate(recipe, recipe.workers, tmp_path / "run")
     found = attack_matrix.simulate_cell(recipe, None)

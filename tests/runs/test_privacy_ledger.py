@@ -50,7 +50,7 @@ def test_runs_on_one_ledger_add_up(tmp_path):
 
 
 @pytest.mark.usefixtures("reports")
-def test_a_run_finishes_before_max_epsilon_and_can_go_on_with_a_larger_one(tmp_path):
+def test_a_run_finishes_before_max_epsilon_and_can_continue_with_a_larger_one(tmp_path):
     limit = epsilon({RELEASE: 3}, 1e-5) + 1e-3
     privacy = {**POISSON["privacy"], "max_epsilon": limit}
     ended = run(tmp_path, "a", {**POISSON, "privacy": privacy, "record": {"evaluate": 2, "checkpoint": 0}})

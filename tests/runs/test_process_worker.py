@@ -142,7 +142,7 @@ def test_an_error_of_torch_becomes_a_peer_error():
         raise RuntimeError("connection closed\nby peer")
 
 
-def test_a_rank_that_can_t_load_its_data_tells_the_others():
+def test_a_rank_that_cannot_load_its_data_tells_the_others():
     store = HashStore()
     with pytest.raises(DataError), _announce_load_failure(store, 2):
         raise DataError("line 7 has `secret` as `age`")

@@ -13,7 +13,7 @@ def drawn(update):
 
 
 @pytest.mark.parametrize("looks", [True, False])
-def test_progress_is_drawn_for_a_person_only(looks, monkeypatch):
+def test_progress_bar_is_shown_by_default_only_if_interactive(looks, monkeypatch):
     monkeypatch.setattr(progress, "is_interactive", lambda: looks)
     with progress_bar(10) as update:
         assert drawn(update) == looks
@@ -30,7 +30,7 @@ def test_a_log_gets_a_line_each_minute():
     assert lines == ["training: 6%, 15.7 min left", "training: 12%, 14.7 min left  loss 1.2500"]
 
 
-def test_progress_is_of_the_steps_and_the_last_evaluation(monkeypatch):
+def test_progress_bar_shows_steps_and_the_last_evaluation(monkeypatch):
     updates = []
     monkeypatch.setattr("rich.progress.Progress.update", lambda _, task, **fields: updates.append(fields))
     with progress_bar(10, show=True) as update:

@@ -86,7 +86,7 @@ def test_writes_what_is_due(recorder, training, tmp_path):
     assert record.steps == 5
 
 
-def test_a_machine_s_measured_energy_is_in_its_trace_and_goes_on_after_a_resumption(training, tmp_path):
+def test_a_machine_s_measured_energy_is_in_its_trace_and_continues_after_a_resumption(training, tmp_path):
     def recorded(resumed, joules):
         write_zone(tmp_path, "intel-rapl:0", "package-0", 0)
         trace, settings = Trace(2), RecordSettings(evaluate=100)

@@ -75,7 +75,7 @@ def test_a_run_may_be_interrupted_again_and_again(tmp_path):
     assert metrics(tmp_path / "stopped") == metrics(tmp_path / "whole")
 
 
-def test_without_checkpoints_a_run_begins_anew(tmp_path):
+def test_without_checkpoints_a_run_restarts(tmp_path):
     recipe = load(write_recipe(tmp_path, {"record": {"metrics": 3, "checkpoint": 0}}))
     whole = runs.simulate(recipe, 2, tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
@@ -168,7 +168,7 @@ def test_a_damaged_checkpoint_of_one_worker_is_named_without_a_traceback(monkeyp
 
 
 @pytest.mark.parametrize(("ready", "changes"), [("first_run", {}), ("local_sgd", {}), ("first_run", TOP_K)])
-def test_a_stopped_run_goes_on_with_another_number_of_workers(tmp_path, ready, changes):
+def test_a_stopped_run_continues_with_another_number_of_workers(tmp_path, ready, changes):
     recipe = load(write_recipe(tmp_path, changes, ready))
     whole = runs.simulate(recipe, 4, tmp_path / "whole")
     for size in (2, 6):
@@ -203,7 +203,7 @@ def task():
 """
 
 
-def test_a_measure_that_fails_costs_itself_only(tmp_path):
+def test_failing_metric_does_not_fail_the_run(tmp_path):
     (tmp_path / "task.py").write_text(MEASURES)
     recipe = load(write_recipe(tmp_path, {"task": {"name": "task.py:task"}}))
     result = runs.simulate(recipe, 2, tmp_path / "run")
@@ -215,7 +215,7 @@ def test_a_measure_that_fails_costs_itself_only(tmp_path):
     assert any("not measured: sensitivity" in line for line in summary(result, facts))
 
 
-def test_other_training_data_are_noticed_when_a_run_goes_on(tmp_path):
+def test_other_training_data_are_noticed_when_a_run_continues(tmp_path):
     (tmp_path / "task.py").write_text(MEASURES)
     recipe = load(write_recipe(tmp_path, {"task": {"name": "task.py:task"}}))
     for name, text in (("same", MEASURES), ("other", MEASURES.replace("manual_seed(0)", "manual_seed(1)"))):
@@ -231,7 +231,7 @@ def test_other_training_data_are_noticed_when_a_run_goes_on(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("sent", [signal.SIGTERM, signal.SIGHUP])  # of a batch system, and of a closed terminal
-def test_signals_stop_a_run_that_can_go_on(sent, tmp_path):
+def test_signals_stop_a_run_that_can_continue(sent, tmp_path):
     recipe, run = write_task(tmp_path, 100_000), tmp_path / "run"
     with started("run", recipe, "--simulate", 2, "--out", run) as process:
         until(has_checkpoint(run))

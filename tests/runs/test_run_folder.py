@@ -29,7 +29,7 @@ def make(where, recipe):
     return run_folder.create(where, recipe, "simulator", 2, None, {"parameters": 9})
 
 
-def test_says_what_a_run_is(recipe, tmp_path):
+def test_run_json_records_versions_seed_and_status(recipe, tmp_path):
     where = make(tmp_path / "a" / "b", recipe)
     facts = run_folder.read(where)
     assert (facts["quorate"], facts["torch"], facts["seed"]) == (quorate.__version__, torch.__version__, 7)
@@ -63,7 +63,7 @@ def test_a_federation_s_keys_may_be_there_before_the_run_but_nothing_else(recipe
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "5", "{}", '{"status": "finished"}'])
-def test_a_run_that_does_not_say_what_it_is_is_refused(text, tmp_path):
+def test_invalid_run_json_is_refused(text, tmp_path):
     (tmp_path / "run.json").write_text(text)
     with pytest.raises(RunError) as error:
         run_folder.read(tmp_path)
@@ -104,7 +104,7 @@ def test_a_lock_ends_with_the_process_that_holds_it(tmp_path):
         pass
 
 
-def test_a_folder_that_can_t_be_locked_is_not_taken_for_one_in_use(monkeypatch, tmp_path):
+def test_a_folder_that_cannot_be_locked_is_not_taken_for_one_in_use(monkeypatch, tmp_path):
     def fail(file, how):
         raise OSError(5, "Input/output error")
 

@@ -79,7 +79,7 @@ def test_what_top_k_loses_of_a_normal_update_is_below_both_bounds():
         assert 1 - energy < (1 - k / 50_000) ** 2 < 1 - k / 50_000
 
 
-def test_nothing_and_huge_and_wrong_entries_are_told():
+def test_distribution_handles_non_finite_and_extreme_entries():
     assert describe_distribution(torch.tensor([math.nan, math.inf, -math.inf])) == {
         "entries": 3,
         "zeros": 0,
@@ -122,7 +122,7 @@ def noted(steps, interval, last=0):
     return [line["step"] for line in kept.lines]
 
 
-def test_the_first_message_from_each_multiple_on_is_noted():
+def test_first_update_of_each_interval_is_recorded():
     assert noted(range(1, 22), 5) == [5, 10, 15, 20]
     assert noted([8, 16, 24, 32], 10) == [16, 24, 32]
     assert noted([8, 16, 24, 32], 1) == [8, 16, 24, 32]
@@ -149,7 +149,7 @@ def test_pieces_of_one_step_are_one_update():
     silent.close()
 
 
-def test_an_exchange_shows_what_it_is_given_before_it_refuses_it():
+def test_observer_receives_an_update_before_it_is_validated():
     seen = []
     exchange = Exchange(on_update=lambda update, at: seen.append((update.clone(), at)))
     at = StepContext(0, 0, 2, Rand(0))
@@ -182,7 +182,7 @@ def recipe_with(tmp_path, ready="first_run", **changes):
         ("parameter_server", {}, [3, 6, 9, 12, 15, 18]),
     ],
 )
-def test_a_run_notes_whole_updates(tmp_path, ready, changes, steps):
+def test_histograms_cover_all_parameters(tmp_path, ready, changes, steps):
     recipe = recipe_with(tmp_path, ready, **changes)
     run.simulate(recipe, 4, tmp_path / "run")
     lines = read_lines(tmp_path / "run" / "histogram.jsonl")
@@ -202,7 +202,7 @@ def test_a_resumed_run_notes_what_an_uninterrupted_one_does(tmp_path):
 
 
 @pytest.mark.usefixtures("reports")
-def test_a_run_that_is_not_asked_notes_nothing(tmp_path):
+def test_histograms_are_off_by_default(tmp_path):
     recipe = recipe_with(tmp_path, record={"evaluate": 0})
     run.simulate(recipe, 2, tmp_path / "run")
     assert not (tmp_path / "run" / "histogram.jsonl").exists()

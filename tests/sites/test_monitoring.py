@@ -51,7 +51,7 @@ def test_a_site_says_what_was_sent_and_spent(site, identity):
     assert found["quorate_trainings", "ended"] == 1
 
 
-def test_a_site_without_its_server_is_not_well(site, identity):
+def test_health_is_503_without_a_server_connection(site, identity):
     assert json.loads(read(monitoring.watch_site(site, identity, lambda: True), "/health")) == {
         "ok": True,
         "problem": "",
@@ -62,7 +62,7 @@ def test_a_site_without_its_server_is_not_well(site, identity):
     assert json.loads(error.value.read())["problem"] == "the server can't be reached"
 
 
-def test_a_queue_says_who_is_there_and_what_waits(tmp_path):
+def test_queue_metrics_show_connected_sites_and_waiting_trainings(tmp_path):
     queue = Queue(tmp_path)
     (tmp_path / "first.toml").write_text("")
     queue.refresh()

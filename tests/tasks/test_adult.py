@@ -24,7 +24,7 @@ def folder(tmp_path):
     return tmp_path
 
 
-def test_a_person_is_five_numbers_of_the_order_of_1_and_a_1_for_each_known_category(folder):
+def test_features_are_five_scaled_numbers_and_one_hot_categories(folder):
     task = adult(data=folder)
     assert task.train.x.shape == (43, 104)
     assert task.train.x.dtype == torch.float32
@@ -44,14 +44,14 @@ def test_sensitive_attributes_are_named_with_their_columns(folder):
         assert entries.sum() == 1
 
 
-def test_a_person_is_the_same_whatever_the_others_are(folder):
+def test_row_encoding_does_not_depend_on_other_rows(folder):
     before = adult(data=folder).train.x[:3]
     (folder / FILES[0]).write_text(f"{ROW.replace('39', '90')}\n{UNKNOWN}\n")
     assert torch.equal(adult(data=folder).train.x[1], before[2])
 
 
 @pytest.mark.parametrize(("institution", "keys"), [("occupation", 3), ("sex", 2), ("education", 3)])
-def test_institutions_are_whole(institution, keys, folder):
+def test_natural_partition_gives_each_worker_one_institution(institution, keys, folder):
     task = adult(data=folder, institution=institution)
     assert len(task.train.key.unique()) == keys
     assert int(task.train.key.max()) <= len(CATEGORIES[institution])
@@ -81,7 +81,7 @@ def test_a_missing_file_is_named(folder):
 
 
 @pytest.mark.data(*FILES)
-def test_adult_beats_always_no(data_folder):
+def test_adult_beats_the_majority_class_baseline(data_folder):
     task = adult(data=data_folder, hidden=0)
     assert (len(task.train), len(task.test)) == (32_561, 16_281)
     assert (int(task.train.y.sum()), int(task.test.y.sum())) == (7_841, 3_846)

@@ -73,7 +73,7 @@ def test_resnet_has_the_stated_size_and_works_on_flat_parameters(width, paramete
     assert not gradient.stochastic
 
 
-def test_resnet_keeps_half_and_a_quarter_of_the_places(tmp_path):
+def test_resnet_halves_the_resolution_in_each_later_stage(tmp_path):
     write(tmp_path)
     task = cifar10(data=tmp_path, model="resnet", width=8)
     shapes = []

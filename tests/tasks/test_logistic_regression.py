@@ -16,7 +16,7 @@ def test_loss_is_the_formula(margins):
     assert torch.allclose(logistic_loss(y * margins, y), (-margins).exp().log1p().mean(), rtol=1e-12, atol=0)
 
 
-def test_loss_is_finite_and_exact_far_out():
+def test_loss_is_stable_for_extreme_logits():
     y = torch.tensor([1])
     assert logistic_loss(torch.tensor([-1e6]), y) == 1e6
     assert 0 < logistic_loss(torch.tensor([50.0], dtype=torch.float64), y) < 1e-20

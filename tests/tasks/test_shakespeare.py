@@ -21,7 +21,7 @@ def folder(tmp_path):
     return write(tmp_path, A="abcde" * 61, B="no", C="edcba" * 41, D="abcdefghij")
 
 
-def test_sequences_follow_each_other_and_targets_are_one_on(folder):
+def test_sequences_are_consecutive_and_targets_shifted_by_one(folder):
     task = shakespeare(data=folder, **SMALL)
     letters = "\nabcdefghijno"
     assert (len(task.train), len(task.test)) == (27 + 18 + 1, 3 + 2)
@@ -66,7 +66,7 @@ def test_the_network_works_on_views_of_flat_parameters(folder):
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("shared", [True, False])
-def test_gradients_asked_for_together_are_those_of_one_by_one(shared, folder):
+def test_gradients_asked_for_together_are_those_of_sequential_computation(shared, folder):
     training = Training(shakespeare(data=folder, **SMALL), natural, 3, Rand(0))
     start = training.initial()
     each = [start if shared else start + rank / 100 for rank in range(3)]

@@ -42,7 +42,7 @@ def test_a_table_is_learnt_from_its_file(folder):
         final_model.load(run.folder)
 
 
-def test_each_file_is_one_owners_unless_a_column_names_them(folder):
+def test_owners_default_to_files_unless_an_owner_column_is_set(folder):
     task = table(file="site*.csv", target="sick", data=folder, recipe_folder=folder)
     assert len(task.train) + len(task.test) == 90 + 89
     assert set(task.train.key.tolist()) == {0, 1}
@@ -112,7 +112,7 @@ def test_new_rows_are_read_as_what_the_model_takes(folder):
 
 
 @pytest.mark.integration
-def test_a_model_is_used_alike_whatever_becomes_of_its_table(folder, monkeypatch, capsys):
+def test_predictions_do_not_depend_on_later_changes_to_the_training_table(folder, monkeypatch, capsys):
     monkeypatch.delenv("QUORATE_DATA", raising=False)
     (folder / "data" / "ward").mkdir(parents=True)
     path = (folder / "site0.csv").rename(folder / "data" / "ward" / "t.csv")

@@ -97,7 +97,7 @@ def test_modules_are_chosen_by_name_pattern_or_class(chosen, names):
         (partial(nn.Linear, 4, 4), True, "finds no blocks"),
     ],
 )
-def test_what_would_be_wrong_is_refused(model, chosen, problem):
+def test_invalid_checkpointing_settings_are_refused(model, chosen, problem):
     with pytest.raises(RecipeError, match=problem):
         differentiate(prepare(model, ROWS, chosen))
 

@@ -94,7 +94,7 @@ def test_lossy_differences_are_refused():
         train(gossip, made, exchange=exchange, optimizer=Optimizer("sgd"), steps=2, batch=4, topology=ring)
 
 
-def test_rules():
+def test_buffer_rule_decides_how_running_statistics_change():
     sgd = Optimizer("sgd", {"lr": 0.0})
     settings = {"optimizer": sgd, "steps": 1, "batch": "full"}
     made = shifted("frozen")

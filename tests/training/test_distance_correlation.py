@@ -48,7 +48,7 @@ def test_agrees_with_its_definition(n):
     assert float(distance_correlation(x, z)) == pytest.approx(by_definition(x, z), abs=1e-10)
 
 
-def test_independent_samples_of_many_dimensions_have_none_on_average():
+def test_estimate_is_unbiased_for_independent_high_dimensional_samples():
     """The usual estimator says 0.99 here. A single value deviates by about sqrt(2 / (n (n - 3)))."""
     values = torch.stack(
         [distance_correlation(randn(64, 3072, seed=seed), randn(64, 1000, seed=100 + seed)) for seed in range(40)]

@@ -103,7 +103,7 @@ def test_settings_that_torch_would_refuse_later_are_refused(name, settings, says
         assert str(error.value) == says
 
 
-def test_an_unknown_optimizer_without_a_neighbour_lists_all():
+def test_unknown_optimizer_without_a_close_match_lists_all_names():
     with pytest.raises(RecipeError, match="unknown optimizer `zzz`\nhint: known: `adadelta`, `adafactor`"):
         Optimizer("zzz")
 

@@ -145,7 +145,7 @@ def test_calls_are_seeded_and_leave_neither_the_process_nor_the_model_changed():
         (list("abcdefghij"), ["b", "d", "f"]),
     ],
 )
-def test_a_client_gets_its_samples_in_the_form_of_all(data, expected):
+def test_client_samples_keep_the_structure_of_the_data_set(data, expected):
     def plain(value):
         if isinstance(value, dict):
             return {name: plain(each) for name, each in value.items()}

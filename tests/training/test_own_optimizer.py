@@ -67,7 +67,7 @@ def test_steps_have_the_bits_of_the_function_s_own(make, settings, interval, cli
         ),
     ],
 )
-def test_functions_that_can_t_be_used_are_refused(make, message):
+def test_functions_that_cannot_be_used_are_refused(make, message):
     layout = Layout.from_module(mlp())
     update = OwnOptimizer("own.py:make", {}, None, make).update(layout)
     with pytest.raises(RecipeError) as error:

@@ -7,7 +7,7 @@ from quorate.training.repeated_gradient import with_repeated_gradients
 from tests.commands import RECIPES
 
 
-def test_a_worker_gets_its_gradient_again_whatever_the_parameters():
+def test_cached_gradient_is_returned_for_any_parameters():
     training = load(RECIPES / "first_run.toml").training(3, None)
     cheap, start = with_repeated_gradients(training), training.initial()
     batches = [cheap.batch(rank, step, 32) for rank in (0, 1) for step in (0, 1)]

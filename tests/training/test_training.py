@@ -58,7 +58,7 @@ def test_workers_seeds_and_epochs_have_orders_of_their_own():
     assert made.batch(0, 0, 39).seed != made.batch(1, 0, 39).seed != made.batch(1, 1, 39).seed
 
 
-def test_full_is_all_of_the_shard_in_the_order_of_the_data():
+def test_full_batch_is_the_whole_shard_in_order():
     made = training(unequal=True)
     for rank, shard in enumerate(made.shards):
         assert torch.equal(made.batch(rank, 3, "full").indices, shard)
@@ -110,7 +110,7 @@ def test_a_run_without_workers_is_refused():
     assert str(error.value) == "a run needs at least one worker, got 0\nhint: use `--simulate 8`"
 
 
-def test_a_metric_must_return_one_number_and_costs_only_itself():
+def test_invalid_metric_is_reported_without_affecting_the_others():
     def ends(output, y):
         raise SystemExit("bye")
 
@@ -126,12 +126,12 @@ def test_a_metric_must_return_one_number_and_costs_only_itself():
     assert problems["verdict"] == "it must return one number, but returned 'good'"
 
 
-def test_a_metric_can_t_take_the_name_of_another_record():
+def test_a_metric_cannot_take_the_name_of_another_record():
     with pytest.raises(RecipeError, match="a metric can't be named `step`"):
         replace(classes(), metrics={"step": lambda *_: 1.0})
 
 
-def test_test_data_that_can_t_be_read_cost_only_the_measures():
+def test_unreadable_test_data_are_reported_without_raising():
     class Images(torch.utils.data.Dataset):
         def __len__(self):
             return 9

@@ -111,7 +111,7 @@ def test_names_are_those_of_modules_and_parameters_or_patterns():
         ({"*": 9}, "leaves nothing to train in the first 9 steps"),
     ],
 )
-def test_what_can_t_be_unfrozen_is_refused(table, message):
+def test_what_cannot_be_unfrozen_is_refused(table, message):
     with pytest.raises(RecipeError, match=message):
         first_steps(Net(), table)
 

@@ -138,7 +138,7 @@ def test_an_excluded_volunteer_stays_excluded_when_others_have_its_place(folder,
         assert each.register.excluded_certificates(places.excluded) == [fingerprint]
 
 
-def test_who_has_never_contributed_is_forgotten(folder, places):
+def test_volunteer_without_contributions_is_removed_when_replaced(folder, places):
     enroller = Enroller(folder, 1, places)
     places.away = [0]
     for name in ("a", "b", "a"):

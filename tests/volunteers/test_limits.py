@@ -7,7 +7,7 @@ from quorate.volunteers.limits import RateLimit, rate_limit_key
 
 
 @given(most=st.integers(1, 4), steps=st.lists(st.tuples(st.integers(0, 40), st.sampled_from("ab")), max_size=40))
-def test_no_address_has_more_events_within_the_span(most, steps):
+def test_rate_limit_holds_per_address_in_a_sliding_window(most, steps):
     now, allowed = 0.0, []
     limit = RateLimit(most, 100.0, lambda: now)
     for seconds, key in steps:

@@ -75,7 +75,7 @@ def table(server, volunteers):
     return {row.name: (row.samples, row.reason or row.state) for row in rows}
 
 
-def test_credits_and_exclusions_outlast_places_and_restarts(tmp_path):
+def test_credits_and_exclusions_survive_places_and_restarts(tmp_path):
     provisioning.init(tmp_path / "identities", hosts=["127.0.0.1:9"], port=9)
     provisioning.invite(tmp_path / "identities", "c0", tmp_path / "c0.json")
     visitors, forger, expected = [Visitor(f"v{each}") for each in range(8)], Visitor("forger"), {}

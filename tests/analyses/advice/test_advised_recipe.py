@@ -13,7 +13,7 @@ from tests.analyses.advice.few import few
 from tests.commands import write_recipe
 
 
-def test_the_recipe_lies_beside_the_user_s_or_here_for_a_ready_one(tmp_path):
+def test_output_goes_beside_a_user_recipe_or_into_the_working_directory(tmp_path):
     own = write_recipe(tmp_path)
     assert choose_output_path(own, None) == tmp_path / "advised.toml"
     assert choose_output_path(Path("first_run"), None) == Path("advised.toml")

@@ -54,7 +54,7 @@ def test_a_model_too_large_for_the_recipe_is_trained_by_another_strategy(monkeyp
         advise(recipe)
 
 
-def test_without_a_target_it_is_what_the_recipe_reaches(monkeypatch, tmp_path):
+def test_default_target_is_the_accuracy_of_the_original_recipe(monkeypatch, tmp_path):
     recipe = load(few(monkeypatch, tmp_path))
     found = advise(recipe)
     result = runs.simulate(recipe, 4, tmp_path / "run")
@@ -62,7 +62,7 @@ def test_without_a_target_it_is_what_the_recipe_reaches(monkeypatch, tmp_path):
     assert found.goal.target.level == result["accuracy"]
 
 
-def test_a_target_out_of_reach_is_refused_with_the_nearest(monkeypatch, tmp_path):
+def test_unreachable_target_error_names_the_closest_result(monkeypatch, tmp_path):
     recipe = load(few(monkeypatch, tmp_path, program={"name": "synchronous_sgd", "steps": 3}))
     with pytest.raises(QuorateError, match=r"no strategy reaches accuracy 0.999 in 9 steps; the nearest came to 0\.\d"):
         advise(recipe, "accuracy=0.999")

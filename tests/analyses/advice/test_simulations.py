@@ -20,7 +20,7 @@ def tried(tmp_path):
     return prepare_candidate(found, Trainings(None), 20)
 
 
-def test_a_run_of_the_steps_that_were_found_reaches_the_target(tried, tmp_path):
+def test_simulation_stops_at_the_target_and_is_cached(tried, tmp_path):
     goal = Goal(Target("accuracy", 0.8), 60)
     simulations = Simulations(CurveStore(tmp_path), goal, "time")
     found = simulations.run(tried)
@@ -32,7 +32,7 @@ def test_a_run_of_the_steps_that_were_found_reaches_the_target(tried, tmp_path):
     assert again.steps == 0  # all curves were stored
 
 
-def test_a_simulation_stops_at_its_limit_and_goes_on_with_a_higher_one(tried, tmp_path):
+def test_a_simulation_stops_at_its_limit_and_continues_with_a_higher_one(tried, tmp_path):
     simulations = Simulations(CurveStore(tmp_path), Goal(Target("accuracy", 0.8), 60), "bytes")
     stopped = simulations.run(tried, 100e3)
     assert isinstance(stopped, Stopped)

@@ -25,7 +25,7 @@ def test_curves_are_found_again_until_recipe_or_data_change(tmp_path):
     assert CurveStore.for_recipe(other, other.training(8, None), tmp_path).folder != store.folder
 
 
-def test_a_damaged_store_is_refused_with_what_to_do(tmp_path):
+def test_a_damaged_store_is_refused_with_a_hint(tmp_path):
     (tmp_path / "curves.jsonl").write_text('{"key": "a"}\n')
     with pytest.raises(RunError, match="is damaged") as error:
         CurveStore(tmp_path)

@@ -25,7 +25,7 @@ def test_strategies_train_the_same_task_with_the_same_batch():
     assert any("load_balanced" in each.name for each in found)
 
 
-def test_what_a_recipe_s_own_checks_refuse_has_their_reason():
+def test_refused_strategies_keep_the_reason_for_the_refusal():
     found = list_strategies(load_recipe(Path("first_run"), None, 5))
     refused = {each.name: each.refused for each in found if each.recipe is None}
     assert "bipartite" in refused["ad_psgd, ring"]

@@ -20,7 +20,7 @@ def test_a_simulation_in_memory_has_the_costs_and_the_model_of_a_run(ready, tmp_
     assert last.measures["accuracy"] == result["accuracy"]
 
 
-def test_a_simulation_ends_when_its_curve_is_enough(tmp_path):
+def test_simulation_ends_when_the_stop_condition_holds(tmp_path):
     recipe = load(write_recipe(tmp_path))
     curve = simulate(recipe, recipe.training(8, None), lambda point: point.step == 10)
     assert [point.step for point in curve.points] == [10]

@@ -86,7 +86,7 @@ def test_the_headline_says_whether_more_seeds_would_decide():
     assert "would" not in headline(experiment({"a": GOOD, "b": GOOD}))
 
 
-def test_a_spread_of_zero_is_pointed_out():
+def test_a_spread_of_zero_is_reported():
     assert any("a: all 3 seeds gave the same value" in line for line in notes(experiment({"a": (0.9,) * 3})))
 
 

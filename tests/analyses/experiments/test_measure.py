@@ -19,7 +19,7 @@ from quorate.tasks import Task
 from tests.analyses.experiments.made import outcome
 
 
-def test_the_accuracy_is_compared_or_what_there_is():
+def test_default_metric_is_accuracy_or_else_an_available_one():
     assert Measure.from_outcomes(None, [outcome(0.5)]).name == "accuracy"
     assert Measure.from_outcomes(None, [outcome(0.5, metrics={"rmse": 3.0}, accuracy=None)]).name == "rmse"
     assert Measure.from_outcomes("bytes", [outcome(0.5), outcome(None)]).value(outcome(0.5)) == 1000
@@ -28,7 +28,7 @@ def test_the_accuracy_is_compared_or_what_there_is():
 
 
 @pytest.mark.parametrize(("name", "rises"), [("accuracy", True), ("loss", False), ("rmse", False), ("bytes", False)])
-def test_less_is_better_of_losses_and_costs(name, rises):
+def test_lower_is_better_for_losses_and_costs(name, rises):
     assert Measure(name).rises == rises
 
 
@@ -50,7 +50,7 @@ def test_a_target_is_compared_by_what_it_takes_to_reach_it(metric, value, title,
     assert Measure(until.cost, Target("accuracy", 0.95)).value(run) is None
 
 
-def test_what_does_not_lead_to_a_target_is_refused():
+def test_unknown_cost_for_a_target_is_refused():
     with pytest.raises(QuorateError, match="`step` is not a cost of reaching"):
         parse_metric_options("accuracy=0.9", "step")
 

@@ -16,14 +16,14 @@ def test_each_run_is_a_point_and_the_best_variant_is_on_top():
     assert figure.data[1].y[-1] == "lr=0.1"
 
 
-def test_numbers_of_a_setting_are_an_axis():
+def test_numeric_setting_becomes_a_plot_axis():
     (picture,) = page.plot_by_setting(experiment(RESULTS, optimizer__lr=[0.01, 0.1, 1.0], task__name=["a", "a", "a"]))
     assert picture.title == "By optimizer.lr"
     assert [list(line.x) for line in picture.figure.data] == [[0.01, 0.1, 1.0]]
     assert picture.figure.layout.xaxis.type == "log"
 
 
-def test_the_page_holds_no_name_as_html(tmp_path, monkeypatch):
+def test_page_escapes_html_in_names(tmp_path, monkeypatch):
     monkeypatch.setattr(page, "plot_curves", lambda found: Picture("none", None, ""))
     text = page.write(experiment(RESULTS), "<i>", tmp_path / "page.html").read_text()
     body = text[text.index("<main>") :]

@@ -26,7 +26,7 @@ def test_an_interval_is_that_of_scipy():
     assert (found.low, found.high) == pytest.approx((expected.low, expected.high))
 
 
-def test_one_seed_says_nothing_of_luck():
+def test_single_seed_gives_an_infinite_interval_and_no_differences():
     assert interval([0.5]).high == inf
     assert differences({"one": {0: 0.5}, "other": {0: 0.9}}) == []
 
@@ -95,13 +95,13 @@ def test_methods_are_compared_seed_by_seed_only_if_both_have_all():
     assert (apart.interval.low, apart.interval.high) == pytest.approx((expected.low, expected.high))
 
 
-def test_equal_differences_of_rounded_values_are_no_certainty():
+def test_constant_difference_of_one_rounding_step_is_not_significant():
     one, step = {0: 0.95, 1: 0.96, 2: 0.97}, 0.01
     above = {seed: value + step for seed, value in one.items()}
     assert resolution([one.values(), above.values()]) == pytest.approx(step)
     assert not differences({"one": one, "above": above})[0].shown
 
 
-def test_costs_that_no_seed_changes_differ_for_certain():
+def test_deterministic_costs_differ_significantly_unless_equal():
     assert differences({"one": dict.fromkeys(range(3), 5.0), "other": dict.fromkeys(range(3), 4.0)})[0].shown
     assert not differences({"one": dict.fromkeys(range(3), 5.0), "other": dict.fromkeys(range(3), 5.0)})[0].shown

@@ -14,7 +14,7 @@ from tests.analyses.experiments.made import experiment
 BAD, GOOD = (0.5, 0.51, 0.49, 0.5), (0.9, 0.92, 0.88, 0.9)
 
 
-def test_a_failed_run_takes_its_variant_out_and_is_named():
+def test_variant_with_a_failed_run_is_marked_not_comparable():
     found = experiment({"a": GOOD, "b": (0.99, None, 0.99, 0.99)})
     heads, rows = tables.build_table_cells(found)
     assert [row[heads.index("against the best")].text for row in rows] == ["", "not comparable"]

@@ -41,12 +41,12 @@ def test_a_run_has_the_result_of_the_same_recipe_alone_and_is_not_repeated(tmp_p
 
 
 @pytest.mark.integration
-def test_other_seeds_and_settings_are_other_runs():
+def test_each_seed_and_setting_gets_its_own_run_folder():
     before = run_trials([*recipes(0, 1), *recipes(0, optimizer={"name": "sgd", "lr": 0.1})], processes=1)
     assert len({each.folder for each in before}) == 3
 
 
-def test_an_interrupted_run_goes_on_from_its_checkpoint(monkeypatch):
+def test_an_interrupted_run_continues_from_its_checkpoint(monkeypatch):
     record = {"checkpoint": 4, "evaluate": 4}
     (whole,) = run_trials(recipes(0, record=record), processes=1)
     result = dict(whole.result)

@@ -37,7 +37,7 @@ def test_each_combination_is_a_variant_named_by_what_differs():
     assert {each.recipe.steps for each in found} == {5}
 
 
-def test_another_part_takes_the_settings_that_it_knows_and_the_rest_is_named():
+def test_swapped_component_keeps_shared_settings_and_reports_dropped_ones():
     other, same = variants(of("local_sgd"), {"program.name": ["gossip", "local_sgd"]})
     assert other.recipe.steps == same.recipe.steps == of("local_sgd").recipe.steps
     assert (other.left_out, same.left_out) == (("[period]",), ())
@@ -55,7 +55,7 @@ def test_parts_can_be_objects():
     assert sparse.recipe.tables["codec"] == [{"name": "top_k", "ratio": 0.1}]
 
 
-def test_settings_of_lists_have_numbers():
+def test_list_entries_are_addressed_by_index():
     (found,) = variants(of("compressed/top_k"), {"codec.1.ratio": [0.5]})
     assert found.recipe.tables["codec"][1]["ratio"] == 0.5
 
@@ -70,12 +70,12 @@ def test_settings_of_lists_have_numbers():
         ("workers.count", "`workers` is 8"),
     ],
 )
-def test_what_is_no_setting_is_refused_before_anything_runs(key, says):
+def test_unknown_setting_is_refused_before_any_run(key, says):
     with pytest.raises(RecipeError, match=says):
         variants(of("first_run"), {key: [1]})
 
 
-def test_equal_values_are_rows_of_their_own():
+def test_duplicate_values_give_separately_numbered_variants():
     found = variants(of("first_run"), {"optimizer.lr": [0.1, 0.2, 0.1]})
     assert [each.name for each in found] == ["lr=0.1 (1)", "lr=0.2", "lr=0.1 (3)"]
 

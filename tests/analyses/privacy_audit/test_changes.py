@@ -18,7 +18,7 @@ def changes(name, sizes=MANY, leaks=LEAKS):
     return recipe, chosen, refused
 
 
-def test_are_toml_that_gives_the_changed_recipe():
+def test_proposed_changes_are_valid_toml_and_apply_to_the_recipe():
     recipe, chosen, refused = changes("federated/fed_avg")
     typed = tomllib.loads(to_toml(chosen))
     assert typed == {
@@ -60,7 +60,7 @@ def test_workers_without_a_federation_get_larger_batches():
     assert tomllib.loads(to_toml(chosen)) == {"program": {"batch": 128}}
 
 
-def test_split_learning_gets_what_its_model_allows():
+def test_split_learning_proposals_depend_on_the_possible_cuts():
     recipe = load_recipe(Path("split_learning"), None, None)
     facts = {"cuts": [[1, 0], [2, 0]], "layer": "1", "spread": 0.34}
     chosen, refused = propose_changes(recipe, MANY, 0.5, {"server", "client 0"}, facts)

@@ -36,7 +36,7 @@ def test_an_interval_stays_within_the_possible_values():
     assert (found["low"], found["high"]) == (0.0, 100.0)
 
 
-def test_only_more_than_chance_explains_is_a_leak():
+def test_leak_requires_a_significant_gain_over_chance():
     def leaks(*values, **changes):
         return records(*(replace(FOUND, value=value, **changes) for value in values))[0]["leaks"]
 
@@ -75,7 +75,7 @@ def test_rows_are_text_by_the_task_s_own_description():
     assert found["samples"]["rows"] == [[{"sum": "0"}, {"sum": "64"}]]
 
 
-def test_rows_come_with_what_most_people_have():
+def test_recovered_rows_include_the_most_frequent_value_of_each_column():
     x = torch.tensor([[1.0, 5.0], [1.0, 6.0], [2.0, 6.0]])
     task = replace(DIGITS, test=Data(x, torch.zeros(3)))
     (found,) = records(replace(FOUND, samples=(x[:1], x[:1])), task=task)

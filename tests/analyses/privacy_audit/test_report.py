@@ -26,7 +26,7 @@ def shown(columns):
     return [" ".join(line.split()) for line in text.getvalue().splitlines() if line.strip()]
 
 
-def test_the_table_has_the_best_attack_beside_that_on_the_changed_recipe():
+def test_table_shows_the_best_attack_before_and_after_the_changes():
     _, _, *lines = shown(COLUMNS)
     assert lines == ["server", "an image of a client 96 dB 10 dB 17 dB", "closed form [62, 130] [9.4, 11]"]
 
@@ -48,7 +48,7 @@ def test_the_conclusion_says_what_to_change_and_what_it_costs():
     assert conclusion(COLUMNS[1:], advice).startswith("Nothing needs to be changed")
 
 
-def test_text_of_users_stays_text(tmp_path):
+def test_user_text_is_html_escaped(tmp_path):
     samples = {"rows": [[{"<b>name": "<script>alert(1)"}, {"<b>name": "<i>"}]]}
     columns = [Column("this recipe", [FOUND | {"samples": samples}], FACTS, toml="<script>alert(2)")]
     page = write("<script>alert(3)", columns, "<script>alert(4)", ["<script>alert(5)"], tmp_path / "a.html").read_text()

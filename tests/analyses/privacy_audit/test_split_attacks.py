@@ -27,7 +27,7 @@ def by_target(found):
     return {name: fmean(gains) for name, gains in groups.items()}
 
 
-def test_the_server_reads_the_first_batch_and_the_network_all(fast):
+def test_server_recovers_the_first_batch_and_eavesdropper_the_last_batches(fast):
     _, found = played(f"{TASKS}:deep_digits", steps=40, last=1)
     gains = by_target(split_attacks.attack_activations(found, lambda share: None))
     assert gains["server", "an image of the first batch", "decoder"] > 3

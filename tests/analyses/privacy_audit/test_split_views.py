@@ -39,7 +39,7 @@ def test_rank_0_sees_the_gradients_of_the_other_clients_layers(parallel):
         torch.testing.assert_close(whole[:own], gradient[:own])
 
 
-def test_last_batches_leave_the_model_as_it_is():
+def test_last_batch_activations_come_from_the_final_parameters():
     training, found = played(noise=0.0)
     view, indices = found.split.last_batches(found.parameters)
     with torch.no_grad():

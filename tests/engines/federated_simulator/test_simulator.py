@@ -35,7 +35,7 @@ from tests.engines.federated_simulator.simulations import (
 
 @pytest.mark.parametrize("name", PROGRAMS)
 @pytest.mark.parametrize("coded", [False, True])
-def test_a_resumed_run_equals_the_undisturbed_one_to_the_bit(name, coded, tmp_path):
+def test_a_resumed_run_equals_the_undisturbed_one_bitwise(name, coded, tmp_path):
     program = with_algorithm(PROGRAMS[name])
     exchange = Exchange(ErrorFeedback(TopK(0.3))) if coded else Exchange()
 

@@ -139,7 +139,7 @@ def test_replies_with_nan_or_another_shape_are_rejected(tmp_path):
     assert "NaN" in first["refused"][0]["why"]
 
 
-def test_a_disconnected_node_costs_only_its_own_update(tmp_path):
+def test_a_disconnected_node_loses_only_its_own_update(tmp_path):
     chosen = recipe(local_only="local_only = false\nclients = 0")
     result = served(tmp_path / "run", Grid(chosen, tmp_path / "homes", vanish={2}), chosen)
     gone = [each for line in read_rounds(tmp_path / "run") for each in line["gone"]]

@@ -72,7 +72,7 @@ noise_multiplier = 1.0
         (("", ""), ("", "delta = 1e-6"), "its recipe differs from the server's in `privacy.delta`"),
     ],
 )
-def test_a_client_may_give_less_than_the_recipe_asks_but_not_more(server, client, problem):
+def test_client_limits_may_be_stricter_than_the_recipe_but_not_looser(server, client, problem):
     hello = Hello(protocol=PROTOCOL, configuration={}, facts=fingerprints_and_limits(recipe_of(*client)))
     found = recipe_problem(hello, {}, fingerprints_and_limits(recipe_of(*server)))
     assert found is None if problem is None else found.endswith(problem)

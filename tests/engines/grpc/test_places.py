@@ -25,7 +25,7 @@ def places_of(store, violations=None):
     return sessions, Places(sessions, store, violations or {})
 
 
-def test_the_places_of_those_who_never_contributed_are_given_first_then_of_those_who_left_first(store):
+def test_vacant_slots_are_ordered_by_contribution_then_disconnection_time(store):
     sessions, places = places_of(store)
     for session, seconds, last in zip(sessions.clients, (50, 70, 60, 5), ("a", "b", None, None), strict=True):
         session.disconnected_at, session.last_accepted = time.monotonic() - seconds, last

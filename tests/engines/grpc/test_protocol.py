@@ -84,7 +84,7 @@ def test_a_header_that_is_declared_longer_than_the_message_is_refused():
         unframe(bytes(data), FROM_CLIENTS)
 
 
-def test_a_hello_has_room_for_what_the_server_must_know():
+def test_trimming_hello_facts_keeps_the_required_ones():
     settings = {f"setting {number}": 1.0 for number in range(52)}
     files = {f"file {number}.py": 1.0 for number in range(8)}
     others = {"samples": 9.0, "identity": 1.0, "peer port": 0.0, COLUMNS: 1.0, COMPARES: 1.0}

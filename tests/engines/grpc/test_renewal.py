@@ -139,7 +139,7 @@ async def test_a_server_of_an_earlier_version_is_named(folder, monkeypatch):
 
 
 @in_a_loop
-async def test_a_running_client_takes_over_what_is_put_beside_its_bundle(folder, monkeypatch):
+async def test_running_client_loads_a_renewed_certificate_from_disk(folder, monkeypatch):
     monkeypatch.setattr(renewal, "_INTERVAL", 0.01)
     client = ClientIdentity.load(folder / "invitations" / "north.json")
     client.addresses, before = (), client.cert

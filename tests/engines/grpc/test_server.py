@@ -50,7 +50,7 @@ def simulated(tmp_path_factory: pytest.TempPathFactory) -> dict:
     return runs.simulate(recipe(), 3, tmp_path_factory.mktemp("simulated") / "run")
 
 
-def test_equals_the_simulation_to_the_bit(tmp_path, identities, simulated):
+def test_equals_the_simulation_bitwise(tmp_path, identities, simulated):
     async def main() -> None:
         async with lab(tmp_path, recipe(), identities) as it:
             clients = [it.join(number) for number in range(3)]

@@ -114,7 +114,7 @@ def test_a_client_that_was_disconnected_at_the_end_is_informed_by_a_restarted_se
     assert not ports  # all clients are informed
 
 
-def test_no_client_is_alarmed_by_messages_of_secure_aggregation_that_are_not_needed(tmp_path, identities):
+def test_secure_aggregation_logs_no_dropped_messages(tmp_path, identities):
     async def main() -> None:
         chosen = parse(f"{RECIPE}\n[privacy]\nsecure_aggregation = true\n", "federation", Path())
         async with lab(tmp_path, chosen, identities) as it:

@@ -37,7 +37,7 @@ def test_a_frozen_client_is_waited_for_as_long_as_keepalive_and_absence_say(tmp_
     run(main)
 
 
-def test_a_client_may_show_less_often_than_the_server_that_it_runs(tmp_path, identities):
+def test_client_heartbeat_interval_may_exceed_the_server_keepalive(tmp_path, identities):
     async def act(server):
         await connected(server, 0)
         server.ask([0], request(0))

@@ -168,7 +168,7 @@ class Pretended:
         return {"errors": {key: self.errors.get(key) for key in self.asked}}
 
 
-def test_machines_meet_by_the_interface_that_all_others_reach():
+def test_hosts_use_the_interface_that_all_others_reach():
     both = {"docker0": "172.17.0.1", "eth0": "10.0.0.1"}
     hosts = [
         Pretended("a", both, {"b docker0": "another machine has this address"}),
@@ -179,7 +179,7 @@ def test_machines_meet_by_the_interface_that_all_others_reach():
     assert [host.facts["interface"] for host in found] == ["eth0", "eth0"]
 
 
-def test_a_pair_that_can_not_meet_goes_through_a_third():
+def test_unreachable_host_pair_is_routed_through_a_third_host():
     hosts = [Pretended(name, {"eth0": f"10.0.0.{k}"}) for k, name in enumerate("abc")]
     hosts[2].errors = {"a eth0": "timed out"}
     a, b, c = hosts
@@ -187,7 +187,7 @@ def test_a_pair_that_can_not_meet_goes_through_a_third():
     assert [each.facts["unreachable"] for each in hosts] == [[c], [], [a]]
 
 
-def test_a_pair_that_can_not_meet_is_named_if_no_machine_meets_all():
+def test_unreachable_host_pair_is_an_error_without_a_common_relay():
     hosts = [Pretended(name, {"eth0": f"10.0.0.{k}"}) for k, name in enumerate("abc")]
     hosts[2].errors = {"b eth0": "timed out"}
     hosts[1].errors = {"a eth0": "timed out"}
@@ -211,12 +211,12 @@ def test_other_versions_of_quorate_are_refused_and_of_torch_are_logged():
 
 
 @pytest.mark.parametrize("names", ["one", "one,one", "one,-oProxyCommand=x", "one,two words"])
-def test_names_that_are_no_two_machines_are_refused(names):
+def test_host_list_needs_two_valid_names(names):
     with pytest.raises(RecipeError), cluster.connect_hosts(names.split(","), print):
         pass
 
 
-def test_a_machine_is_tried_before_it_loads_torch():
+def test_remote_probe_imports_neither_torch_nor_numpy():
     script = "import sys, quorate.engines.hosts.remote; print('torch' in sys.modules or 'numpy' in sys.modules)"
     found = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert found.stdout == "False\n"

@@ -42,6 +42,6 @@ def test_a_part_of_the_model_that_is_nowhere_else_is_not_removed(kept):
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "/a"])
-def test_a_name_is_no_path(name):
+def test_run_name_cannot_be_a_path(name):
     with pytest.raises(ValueError, match="not a valid run name"):
         KeptRun(name)

@@ -39,7 +39,7 @@ def test_another_process_trains_any_model_and_optimizer_with_the_same_bits():
     assert not torch.equal(its.parameters, works[0].start)
 
 
-def test_an_error_is_met_where_the_client_belongs():
+def test_error_is_attributed_to_the_failing_client_only():
     made = training(classes(normalised))
     works = planned(made, [12, 8])
     own = sorted(set(works[1].orders[0].tolist()) - set(works[0].orders[0].tolist()))

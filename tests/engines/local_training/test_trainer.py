@@ -38,7 +38,7 @@ def assert_near(got: list[object], wanted: list[Trained], tolerance: float) -> N
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-10), (torch.float32, 1e-5)])
 @pytest.mark.parametrize("sizes", [[12] * 5, [1, 9, 4, 0, 17], [30]])
-def test_clients_side_by_side_agree_with_one_by_one(name, dtype, tolerance, sizes):
+def test_clients_side_by_side_agree_with_sequential_computation(name, dtype, tolerance, sizes):
     made = training(name, dtype)
     works, together = planned(made, sizes, epochs=2), CohortTrainer(made.gradient)
     assert_near(together(works), one_by_one(made, works), tolerance)
@@ -101,7 +101,7 @@ def squared(output: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
 
 @pytest.mark.parametrize("rows", [4, 9, 30, 200])
 @pytest.mark.parametrize("trainable", [None, (slice(0, 130 * 520),), (slice(130 * 520, 130 * 521),)])
-def test_windows_of_any_length_agree_with_one_by_one(rows, trainable, monkeypatch):
+def test_windows_of_any_length_agree_with_sequential_computation(rows, trainable, monkeypatch):
     monkeypatch.setattr(fused_mlp, "_ROWS", rows)
     made = training("large")
     works = planned(made, [57, 60, 3, 22], epochs=8, trainable=trainable)
@@ -114,7 +114,7 @@ def test_windows_of_any_length_agree_with_one_by_one(rows, trainable, monkeypatc
 
 @pytest.mark.parametrize("name", ["wide", "large"])
 @pytest.mark.parametrize("loss", [squared, nn.CrossEntropyLoss(label_smoothing=0.1), nn.CrossEntropyLoss()])
-def test_any_loss_agrees_with_one_by_one(name, loss):
+def test_any_loss_agrees_with_sequential_computation(name, loss):
     made = training(name, loss=loss)
     works, together = planned(made, [5, 8, 3]), CohortTrainer(made.gradient)
     assert_near(together(works), one_by_one(made, works), 1e-10)
@@ -128,7 +128,7 @@ def test_equal_work_has_equal_bits():
     assert all(torch.equal(a.parameters, b.parameters) for a, b in zip(first, again, strict=True))
 
 
-def test_exact_training_has_the_bits_of_one_by_one():
+def test_exact_training_has_the_bits_of_sequential_computation():
     made = training("wide", torch.float32)
     works = planned(made, [12, 9])
     for each, slow in zip(CohortTrainer(made.gradient, exact=True)(works), one_by_one(made, works), strict=True):

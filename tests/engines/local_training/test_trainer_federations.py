@@ -29,7 +29,7 @@ SGD = Optimizer("sgd", {"lr": 0.2})
 @pytest.mark.parametrize("algorithm", [FedAvg(), FedProx(mu=0.1), Scaffold(), FedNova(), Ditto()])
 @pytest.mark.parametrize("name", ["wide", "large"])
 @pytest.mark.parametrize("codec", [Identity(), ErrorFeedback(TopK(0.2))])
-def test_a_federation_comes_to_the_same(algorithm, name, codec):
+def test_batched_and_sequential_training_give_the_same_federation_result(algorithm, name, codec):
     size, exchange = 20, Exchange(codec)
     build, shape = MODELS[name]
     task = classes(lambda: build().double(), n=230, shape=shape, dtype=torch.float64)

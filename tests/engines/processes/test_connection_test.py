@@ -24,7 +24,7 @@ def errors(size: int, timeout: float = 60.0, present: int | None = None) -> list
         return list(threads.map(test, range(present or size)))
 
 
-def test_two_ranks_that_can_t_connect_are_named_on_all(monkeypatch):
+def test_two_ranks_that_cannot_connect_are_named_on_all(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     assert errors(3) == ["", "", ""]
     closed, connect = set[str](), links._try_connect

@@ -24,7 +24,7 @@ def results(tmp_path_factory):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("experiment", [each.__name__ for each in EXPERIMENTS])
-def test_between_gpus(experiment, results):
+def test_node_operations_pass_between_gpus(experiment, results):
     assert [each[experiment] for each in results] == ["passed"] * 3
 
 

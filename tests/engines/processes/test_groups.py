@@ -20,7 +20,7 @@ def results(tmp_path_factory):
 
 
 @pytest.mark.parametrize("experiment", [each.__name__ for each in EXPERIMENTS])
-def test_groups_of_real_workers(experiment, results):
+def test_group_operations_pass_on_real_workers(experiment, results):
     assert [each[experiment] for each in results] == ["passed"] * SIZE
 
 

@@ -170,7 +170,7 @@ def test_a_heartbeat_says_how_long_a_read_took(store, monitor, monkeypatch):
     assert json.loads(store.held["board/0"])["read_seconds"] == 2.0
 
 
-def test_a_slow_read_is_no_silence_of_a_peer(store, monitor, monkeypatch):
+def test_slow_store_read_does_not_mark_a_peer_as_failed(store, monitor, monkeypatch):
     now = [0.0]
     monkeypatch.setattr(heartbeats.time, "monotonic", lambda: now[0])
     store.post(1)

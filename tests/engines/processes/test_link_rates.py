@@ -36,7 +36,7 @@ def test_flows_at_a_steady_pace_add_up(rates):
     assert steady_rate(arrivals, [int(rate) for rate in rates]) == pytest.approx(sum(rates), rel=0.01)
 
 
-def test_what_waits_behind_a_lost_packet_does_not_change_the_rate():
+def test_rate_estimate_ignores_stalls_after_packet_loss():
     arrivals = torch.arange(16, dtype=torch.float64)[None] / 16
     arrivals[0, 6:9] = arrivals[0, 9]
     assert steady_rate(arrivals, [1600]) == pytest.approx(1600)
@@ -55,7 +55,7 @@ def test_two_workers_have_half_of_the_latency_each():
     assert fit_switch_latencies(torch.tensor([[inf, 0.04], [0.04, inf]]), ["a", "b"]) == pytest.approx([0.01, 0.01])
 
 
-def test_round_trips_within_a_machine_do_not_count_beside_others():
+def test_latency_fit_ignores_round_trips_within_a_machine():
     trips = torch.full((4, 4), 0.04)
     trips[0, 1] = trips[1, 0] = trips[2, 3] = trips[3, 2] = 1e-5
     assert fit_switch_latencies(trips, ["a", "a", "b", "b"]) == pytest.approx([0.01] * 4)
@@ -65,7 +65,7 @@ def test_ranks_of_a_machine_have_one_link():
     assert by_machine(["a", "b", "a", "a"], [1.0, 9.0, 3.0, 2.0]) == [2.0, 9.0, 2.0, 2.0]
 
 
-def test_links_that_share_something_are_as_fast_as_their_part():
+def test_contended_links_get_their_measured_lower_rate():
     up, down, ring = [100.0, 100.0, 10.0], [100.0, 50.0, 100.0], [(0, 1), (1, 2), (2, 0)]
     assert lower_contended_rates(up, down, ring, [46.0, 92.0, 9.2]) == (
         up,

@@ -33,7 +33,7 @@ def results(tmp_path_factory):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("experiment", [each.__name__ for each in EXPERIMENTS])
-def test_real_workers(experiment, results):
+def test_node_operations_pass_on_real_workers(experiment, results):
     assert [each.get(experiment, "not run") for each in results] == ["passed"] * SIZE
 
 

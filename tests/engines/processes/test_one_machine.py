@@ -41,7 +41,7 @@ def test_ranks_on_one_machine_are_connected(monkeypatch):
             peer.close()
 
 
-def test_ranks_on_several_machines_are_not(monkeypatch):
+def test_ranks_on_several_machines_get_no_local_sockets(monkeypatch):
     assert connected(3, monkeypatch, ["here", "there", "here"]) == [None] * 3
     assert one_machine.connect(0, 1, HashStore(), 20.0) is None
 
@@ -51,12 +51,12 @@ def test_processes_of_one_network_are_on_one_machine():
     assert one_machine._machine_id() == one_machine._machine_id()
 
 
-def test_they_use_the_network_if_asked_to(monkeypatch):
+def test_environment_variable_disables_local_sockets(monkeypatch):
     monkeypatch.setenv(one_machine.VARIABLE, "0")
     assert one_machine._machine_id() is None
 
 
-def test_who_does_not_know_the_token_is_not_taken_for_a_rank(monkeypatch):
+def test_connection_without_the_token_is_closed(monkeypatch):
     exchange, strangers = one_machine._gather_rank_info, []
 
     def found(rank, size, store, own, timeout):

@@ -292,7 +292,7 @@ def test_buffers_of_sizes_without_recent_requests_are_freed():
 
 
 @pytest.mark.processes
-def test_a_service_in_the_background_waits_as_long_as_the_training_goes_on(tmp_path):
+def test_a_service_in_the_background_waits_as_long_as_the_training_continues(tmp_path):
     """Workers of equal speed never get the message that one of them is late, for which both listen."""
     path = write_task(tmp_path, 12, "local_sgd", timeout=3.0)
     whole = tomllib.loads(path.read_text())

@@ -130,7 +130,7 @@ def test_tensors_of_different_sizes_are_refused_on_all_ranks():
     }
 
 
-def test_who_ends_fails_only_the_sums_that_need_it():
+def test_closed_rank_fails_only_later_all_reduces():
     memories, tensors = connected(3), [torch.ones(5) for _ in range(3)]
     first = [memory.all_reduce(tensor) for memory, tensor in zip(memories, tensors, strict=True)]
     for each in first:

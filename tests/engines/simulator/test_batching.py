@@ -61,7 +61,7 @@ def one_by_one(made, parameters, sizes):
 @pytest.mark.parametrize("shared", [True, False])
 @pytest.mark.parametrize("sizes", [[4] * WORKERS, [1, 4, 4, 7, 1, 4]])
 @pytest.mark.parametrize("l2", [0.0, 0.5])
-def test_one_pass_agrees_with_one_by_one(build, shape, dtype, shared, sizes, l2):
+def test_one_pass_agrees_with_sequential_computation(build, shape, dtype, shared, sizes, l2):
     made = training(task_of(build, shape, dtype, l2=l2), WORKERS)
     parameters = [made.initial()] * WORKERS if shared else distinct(made)
     got, reasons = gradients(made, parameters, sizes, exact=False)
@@ -88,7 +88,7 @@ def test_many_workers_are_divided_into_chunks(build, shape, monkeypatch):
 
 @pytest.mark.parametrize(("build", "shape"), MODELS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_exact_batching_gives_the_bits_of_one_by_one(build, shape, dtype):
+def test_exact_batching_gives_the_bits_of_sequential_computation(build, shape, dtype):
     made = training(task_of(build, shape, dtype), WORKERS)
     parameters, sizes = distinct(made), [4, 4, 5, 4, 4, 4]
     got, reasons = gradients(made, parameters, sizes, exact=True)
@@ -109,7 +109,7 @@ class Tied(nn.Module):
         return self.last(self.second(torch.tanh(self.first(x))))
 
 
-def test_models_with_shared_and_frozen_parameters_agree_with_one_by_one():
+def test_models_with_shared_and_frozen_parameters_agree_with_sequential_computation():
     made = training(classes(lambda: Tied().double(), dtype=torch.float64, l2=0.1), WORKERS)
     parameters, sizes = distinct(made), [4] * WORKERS
     got, reasons = gradients(made, parameters, sizes, exact=False)
@@ -211,7 +211,7 @@ SETTINGS = [
 
 @pytest.mark.parametrize(("name", "settings"), [(name, {}) for name in sorted(torch_optimizers())] + SETTINGS)
 @pytest.mark.parametrize("at_once", [1 << 22, 100])
-def test_updates_together_have_the_bits_of_one_by_one(name, settings, at_once, monkeypatch):
+def test_batched_optimizer_updates_equal_sequential_ones_bitwise(name, settings, at_once, monkeypatch):
     monkeypatch.setattr("quorate.engines.simulator.batching._CACHED", at_once)
     layout = Layout.from_module(small_model())
     update = Optimizer(name, settings).update(layout)
@@ -235,7 +235,7 @@ def test_updates_together_have_the_bits_of_one_by_one(name, settings, at_once, m
 @given(d=st.integers(1, 70), n=st.integers(2, 6), seed=st.integers(0, 999))
 @settings(deadline=None, max_examples=25)
 @pytest.mark.parametrize("name", ["sgd", "adam", "adagrad"])
-def test_updates_together_have_the_bits_of_one_by_one_at_any_length(name, d, n, seed):
+def test_batched_optimizer_updates_are_bitwise_exact_at_any_length(name, d, n, seed):
     """Where a row starts in the stack decides which entries a vector register holds together."""
     update = Optimizer(name).update(Layout.from_module(nn.Linear(d, 1, bias=False)))
     rows, slopes = randn(n, d, seed=seed), randn(n, d, seed=seed + 1)
@@ -244,7 +244,7 @@ def test_updates_together_have_the_bits_of_one_by_one_at_any_length(name, d, n, 
         assert torch.equal(parameters, update(row.clone(), slope, {})[0])
 
 
-def test_workers_without_parameters_have_updates_of_none():
+def test_empty_parameters_give_empty_updates():
     update, empty = Optimizer("adam").update(Layout((), 0, torch.float32)), torch.zeros(0)
     results = Batching(exact=True).run([Request(update, (empty, empty, {}), True)] * 2)
     assert [len(parameters) for parameters, _ in results] == [0, 0]

@@ -47,7 +47,7 @@ def slow_ring_sum(rows: list[torch.Tensor]) -> list[float]:
 
 @given(n=st.integers(3, RING), d=st.integers(1, 200), seed=st.integers(0, 999))
 @settings(deadline=None, max_examples=30)
-def test_a_sum_is_that_of_each_chunk_s_way_round_the_ring(n, d, seed):
+def test_ring_sum_equals_a_plain_loop_over_chunks(n, d, seed):
     rows = list(randn(n, d, seed=seed))
     assert torch.equal(ring_sum(rows), torch.stack(slow_ring_sum(rows)))
 
@@ -96,7 +96,7 @@ def test_a_sum_keeps_shape_and_dtype_and_its_inputs(n):
     seed=st.integers(0, 999),
 )
 @settings(deadline=None)
-def test_rows_of_matrices_are_added_as_if_they_were_apart(n, d, cut, seed):
+def test_ring_sum_of_row_views_equals_that_of_separate_tensors(n, d, cut, seed):
     generator = torch.Generator().manual_seed(seed)
     matrices = [torch.randn(rows, d, dtype=torch.float64, generator=generator) for rows in (cut, n - cut) if rows]
     scales = torch.rand(n, dtype=torch.float64, generator=generator).tolist()

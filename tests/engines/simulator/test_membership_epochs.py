@@ -143,7 +143,7 @@ def test_no_worker_s_seconds_are_counted_twice(events):
     assert sum(each["sent_bytes"] for each in trace.summary()["workers"]) == trace.bytes
 
 
-def test_without_changes_it_is_one_epoch_of_all():
+def test_constant_membership_gives_a_single_epoch():
     found, memory, trace, _ = simulated(PROGRAMS["synchronous_sgd"], event("slow", 0.1, 2, lasts=1.0, factor=2.0))
     (only,) = memory.epochs
     assert (only.members, only.begin, memory.stalls) == ((0, 1, 2, 3), 0.0, [])

@@ -370,7 +370,7 @@ def test_messages_between_sites_share_a_link():
 
 
 @pytest.mark.parametrize(("order", "crossings"), [([[0, 1], [2, 3]], 1), ([[0, 2], [1, 3]], 2)])
-def test_a_ring_crosses_a_site_as_often_as_its_neighbours_differ(order, crossings):
+def test_ring_time_grows_with_the_number_of_site_crossings(order, crossings):
     sites = [{"ranks": ranks, "uplink": 10.0} for ranks in order]
     assert taken(summed, sites) == pytest.approx(crossings * 60 / 10)
 

@@ -99,7 +99,7 @@ def test_messages_to_other_workers_take_the_overhead_one_after_the_other():
     assert Simulator(3, cluster).run(program) == pytest.approx([0.006, 0.013, 0.016])
 
 
-def test_what_a_worker_does_after_it_was_charged_begins_later():
+def test_charged_time_delays_the_next_computation():
     async def program(node):
         node.charge(0.5)
         before = node.now()

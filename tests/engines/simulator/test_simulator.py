@@ -80,7 +80,7 @@ def test_two_into_one_downlink_take_twice_as_long():
     assert simulate(program, 3, SLOW) == [4.0 + 0.5, 4.0, 4.0]
 
 
-def test_a_computation_costs_samples_and_nothing_without():
+def test_compute_time_is_proportional_to_samples():
     async def program(node):
         await node.compute(no_work, samples=3)
         await node.compute(no_work)

@@ -59,7 +59,7 @@ async def waits_for_any_rank(node):
     await node.recv(None, (ONE,))  # from any
 
 
-def test_a_deadlock_of_many_is_cut_short():
+def test_a_deadlock_of_many_is_truncated():
     message = stops(waits_for_any_rank, 20)
     assert message.count("waits in recv at") == 8
     assert message.endswith(

@@ -65,7 +65,7 @@ def test_agree_with_the_definition_at_any_magnitude(n, d, seed, size):
     seed=st.integers(0, 999),
 )
 @settings(deadline=None, max_examples=60)
-def test_of_rows_that_nearly_coincide_are_as_precise(sizes, offset, seed):
+def test_distances_of_nearly_equal_rows_stay_precise(sizes, offset, seed):
     """Groups of rows ever closer to one another, far from 0; of equal rows the distance is 0."""
     rows = offset * randn(1, 30, seed=seed, dtype=torch.float64).repeat(len(sizes), 1)
     for place, size in enumerate(sizes):
@@ -86,7 +86,7 @@ def test_rows_whose_squares_overflow_are_far_and_leave_the_others_precise(huge):
 
 
 @pytest.mark.parametrize("size", [1e-300, 1.0, 1e290])
-def test_rows_out_of_all_proportion_are_farther_than_any_other(size):
+def test_extreme_row_gets_the_largest_finite_distance(size):
     updates = size * randn(7, 5, dtype=torch.float64)
     updates[3] = 1e308 if size < 1e200 else 1e-300
     honest = [0, 1, 2, 4, 5, 6]
@@ -118,7 +118,7 @@ def test_inner_products_around_any_row():
 
 @pytest.mark.parametrize("n", [7, 20, 45])
 @pytest.mark.parametrize("rule", [geometric_median, caf])
-def test_the_same_bits_on_any_number_of_threads_which_stays_as_it_is(n, rule):
+def test_result_is_independent_of_the_thread_count_which_is_restored(n, rule):
     updates, found = randn(n, 5 * LENGTH + 77), []
     for threads in (1, 2, 3):
         with on_threads(threads):

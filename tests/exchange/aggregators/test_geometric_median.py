@@ -85,14 +85,14 @@ def test_may_coincide_with_an_update():
 
 
 @pytest.mark.parametrize("huge", [1e10, 1e38, 3.4e38])
-def test_a_huge_update_pulls_by_one_in_its_direction(huge):
+def test_influence_of_an_outlier_does_not_grow_with_its_magnitude(huge):
     honest = randn(6, 5, dtype=torch.float64)
     near = torch.cat([honest, 1e6 * torch.ones(1, 5)])
     far = torch.cat([honest.float(), huge * torch.ones(1, 5)])
     torch.testing.assert_close(median(far, f=1).double(), median(near, f=1), rtol=1e-4, atol=1e-4)
 
 
-def test_float32_costs_what_float64_does():
+def test_float32_reaches_the_objective_value_of_float64():
     updates = 0.5 * randn(1, 20_000) + randn(15, 20_000, seed=3)
     updates[:3] *= 30
     found = cost(updates, median(updates, f=3))

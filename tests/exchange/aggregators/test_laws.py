@@ -82,7 +82,7 @@ def close(a, b):
     torch.testing.assert_close(a, b, rtol=1e-9, atol=1e-9)
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert "mean" in NAMES
 
 

@@ -104,5 +104,5 @@ def test_rows_that_are_not_contiguous():
     assert torch.equal(found, updates.amin(dim=0))
 
 
-def test_of_no_coordinates():
+def test_zero_length_updates_give_an_empty_result():
     assert combine_order_statistics(torch.zeros(3, 0), range(3), frozenset((1,)), frozenset(), average).shape == (0,)

@@ -225,7 +225,7 @@ def test_of_equal_honest_updates_is_that_update(name, n, largest_f, seed, kind):
 
 
 @names
-def test_of_updates_with_many_duplicates(name):
+def test_duplicate_updates_give_a_bounded_result(name):
     f = allowed(name, 9, 2)
     updates = randn(3, 4, dtype=torch.float64)[[0, 0, 0, 1, 1, 1, 2, 2, 2]]
     found = rule(name, f)(updates)

@@ -38,7 +38,7 @@ def test_equals_enumeration(f_n, d, seed):
 
 @given(f_n=sizes, seed=st.integers(0, 9999), tolerance=st.sampled_from([0.0, 0.05, 1.0]))
 @settings(deadline=None, max_examples=30)
-def test_of_many_sets_one_within_the_tolerance_is_found(f_n, seed, tolerance):
+def test_approximate_search_stays_within_the_tolerance(f_n, seed, tolerance):
     f, n = f_n
     updates = randn(n, 4, seed=seed, dtype=torch.float64)
     with pytest.MonkeyPatch.context() as patch:

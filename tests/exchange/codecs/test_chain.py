@@ -95,7 +95,7 @@ def test_states_are_kept_by_position_and_have_the_length_of_each_codec_s_input()
     assert flatten(state)["2.calls"].tolist() == [7.0] * 7
 
 
-def test_facts_are_folded_in_order():
+def test_message_properties_propagate_through_the_chain_in_order():
     assert Chain((Cut(1, 1), Cut(1, 1))).wire(MessageProperties(l2_bound=8.0)).l2_bound == 2.0
     Chain((Cut(1, 1), Integers())).wire(MessageProperties())
     with pytest.raises(Incompatible, match="cut needs reals\nhint: put it first"):
@@ -130,7 +130,7 @@ def test_the_bound_of_a_chain():
 
 
 @given(d=st.integers(0, 60), seed=st.integers(0, 999), ratio=st.floats(0.02, 1))
-def test_values_of_chosen_entries_are_quantised_and_their_rounding_is_left(d, seed, ratio):
+def test_quantization_error_of_selected_entries_stays_in_the_residual(d, seed, ratio):
     x = randn(d, seed=seed)
     for inner in (Int8(), Sign(), Fp16(), Natural()):
         chain, left = Chain((TopK(ratio), inner)), x.clone()

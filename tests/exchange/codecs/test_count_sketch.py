@@ -90,7 +90,7 @@ def test_cells_and_signs_are_spread_evenly_and_pairs_of_entries_are_independent(
 
 
 @given(rows=st.sampled_from([1, 3, 5]), seed=st.integers(0, 999))
-def test_the_median_is_the_median(rows, seed):
+def test_median_equals_torch_median(rows, seed):
     x = randn(rows, 50, seed=seed)
     assert torch.equal(_median(list(x)), x.median(dim=0).values)
 

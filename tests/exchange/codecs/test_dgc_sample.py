@@ -19,7 +19,7 @@ from tests.tiny import randn
     power=st.sampled_from([0, 1, 9]),
 )
 @settings(max_examples=60)
-def test_the_largest_are_chosen_and_exactly_k_if_they_would_be_too_many(d, seed, ratio, power):
+def test_selects_the_largest_entries_and_k_of_tied_ones(d, seed, ratio, power):
     x, codec, k = randn(d, seed=seed) ** power, DgcSample(ratio), count(ratio, d)
     chosen = codec.select(x, StepContext(0, 0, 1, Rand(seed)))
     assert 1 <= len(chosen) <= codec.at_most(d)
@@ -29,7 +29,7 @@ def test_the_largest_are_chosen_and_exactly_k_if_they_would_be_too_many(d, seed,
         assert len(chosen) == k  # all exceed the threshold
 
 
-def test_a_sample_of_all_gives_about_all_of_the_energy():
+def test_full_sample_selects_about_k_entries():
     """The larger the sample, the nearer to k; 64 % of the entries are drawn at least once."""
     x = randn(200_000)
     assert energy(DgcSample(0.01, sample=1.0), x) == pytest.approx(1, abs=0.1)

@@ -70,7 +70,7 @@ def test_momentum_is_that_of_an_optimizer_for_entries_that_are_not_sent():
         torch.testing.assert_close(leaf(state, "residual"), v)
 
 
-def test_a_warm_up_sends_a_quarter_and_then_by_equal_factors_less():
+def test_warm_up_density_decays_geometrically_from_a_quarter():
     feedback, x, counts = ErrorFeedback(TopK(0.25 / 4**3), warm_up=3), randn(1024), []
     state = feedback.init(x)
     assert isinstance(feedback.emits(x), Ragged)
@@ -155,7 +155,7 @@ def test_a_codec_that_contracts_is_not_scaled(codec):
     assert feedback.bound(64) == codec.bound(64)
 
 
-def test_entries_are_as_long_as_they_are_added():
+def test_sparse_entries_equal_the_decoded_message():
     x, feedback = randn(4096), ErrorFeedback(Chain((TopK(0.2), Terngrad())))
     head, side, _ = feedback.encode(x.clone(), feedback.init(x), at(0, 0))
     indices, values = entries(feedback, head.clone(), side, x, at(0, 0))
@@ -176,7 +176,7 @@ def test_settings_that_the_codec_can_not_use_are_refused(make, expected):
         make()
 
 
-def test_stands_first_and_not_around_noise():
+def test_error_feedback_is_refused_after_a_sparsifier_or_noise():
     with pytest.raises(Incompatible, match=r"other coordinates in every step\nhint: put \[\[codec\]\]"):
         Chain((TopK(), ErrorFeedback(Int8()))).wire(MessageProperties())
     with pytest.raises(Incompatible, match="noise that was added for privacy"):

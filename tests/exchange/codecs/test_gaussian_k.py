@@ -55,7 +55,7 @@ def plain(x, ratio: float, corrections: int = 3):
     corrections=st.integers(0, 4),
 )
 @settings(max_examples=100)
-def test_candidates_counted_again_give_what_counting_all_again_gives(d, seed, ratio, kind, corrections):
+def test_threshold_corrections_equal_a_plain_implementation(d, seed, ratio, kind, corrections):
     x, codec = kind(d, seed).double(), GaussianK(ratio, corrections=corrections)
     (wanted, lowest), got, k = plain(x, ratio, corrections), codec.select(x, AT), count(ratio, d)
     if len(wanted) > codec.at_most(d):
@@ -79,7 +79,7 @@ def test_the_usual_distributions_give_about_k(make, seed):
 
 @pytest.mark.parametrize("make", [lambda d, s: randn(d, seed=s), heavy, laplace, lambda d, s: randn(d, seed=s) ** 3])
 @pytest.mark.parametrize("seed", [0, 1, 2])
-def test_a_sample_of_a_thirtieth_gives_about_as_many_as_all_would_and_the_largest(make, seed):
+def test_sampled_threshold_selects_about_as_many_as_the_exact_one(make, seed):
     d = 2_000_000
     x, codec = make(d, seed), GaussianK(0.001)
     got, all_of_it = codec.select(x, AT), GaussianK(0.001, sample=d).select(x, AT)
@@ -101,7 +101,7 @@ def test_one_pass_finds_the_candidates_whatever_has_to_be_corrected(monkeypatch)
     assert passes == [200_000] * 3
 
 
-def test_a_sharp_edge_below_the_last_threshold_does_not_leave_out_almost_all():
+def test_plateau_of_equal_values_still_gives_about_k_entries():
     """As error feedback makes it: a hundredth of the entries, a few of them huge, all others small."""
     d = 100_000
     x = randn(d) * 0.01

@@ -7,7 +7,7 @@ from quorate.core.prng import Rand, StepContext
 from quorate.exchange.codecs.identity import Identity
 
 
-def test_copies_nothing_and_changes_no_fact():
+def test_identity_copies_nothing_and_keeps_message_properties():
     x, at = torch.arange(3.0), StepContext(0, 0, 1, Rand(0))
     head, side, state = Identity().encode(x, {}, at)
     assert head is x

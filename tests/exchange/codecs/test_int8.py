@@ -29,7 +29,7 @@ def test_the_worst_block_reaches_the_bound():
     assert 0.98 < lost * (1 + 1023 / 4 / 127**2) / Int8().bound(1024) <= 1
 
 
-def test_stochastic_rounding_goes_up_as_often_as_it_is_near():
+def test_stochastic_rounding_probability_equals_the_fractional_part():
     x = torch.tensor([127.0] + [0.25] * 40_000)
     decoded = decoded_of(Int8(block=40_008, stochastic=True), x, at(0, 0))[1:]
     assert abs(float((decoded > 0.5).float().mean()) - 0.25) < 6 * (0.25 * 0.75 / 40_000) ** 0.5

@@ -22,7 +22,7 @@ from tests.exchange.codecs.laws import NAMES, PEER_CODECS, SIZE, STEPS, at, draw
 LOSSLESS = {"identity", "chain"}
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert set(NAMES) >= LOSSLESS
 
 
@@ -142,7 +142,7 @@ def test_messages_declared_summable_can_be_summed_before_decoding(name, d, dtype
 
 
 @law(names=NAMES)
-def test_declares_the_same_every_time(name, d, dtype, seed, number):
+def test_properties_and_state_shapes_do_not_depend_on_the_update(name, d, dtype, seed, number):
     codec, updates = drawn(name, d, dtype, seed, number)
     assert codec.wire(MessageProperties()) == codec.wire(MessageProperties())
     first, second = codec.init(updates[0]), codec.init(updates[1])
@@ -160,7 +160,7 @@ def test_lossless_codecs_lose_nothing(name, d, dtype, seed, number):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_codec_is_its_settings(name):
+def test_codec_is_hashable_and_equal_to_a_copy_of_its_fields(name):
     for codec in of_name(name):
         assert hash(codec) == hash(codec)
         assert type(codec)(**{each.name: getattr(codec, each.name) for each in fields(codec)}) == codec

@@ -60,7 +60,7 @@ def test_loses_no_more_than_its_bound(name, d, dtype, seed, number, shape, scale
 
 @pytest.mark.parametrize("name", [name for name in PEER_CODECS if any(codec.unbiased for codec in of_name(name))])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_a_codec_declared_unbiased_is(name, dtype):
+def test_codec_declared_unbiased_has_zero_mean_error(name, dtype):
     """Mean of 400 messages along 4 directions, each within 6 standard errors: fewer than 1 false alarm in 10**8."""
     x, directions = randn(64, dtype=dtype), randn(64, 4, seed=1, dtype=torch.float64)
     for codec in of_name(name):

@@ -19,7 +19,7 @@ def test_entries_become_one_of_the_two_powers_of_two_around_them(d, seed, dtype)
     assert ((decoded.abs() <= 2 * x.abs()) & (decoded.abs() > x.abs() / 2)).all()
 
 
-def test_goes_up_as_often_as_the_entry_is_near():
+def test_rounding_probability_makes_the_result_unbiased():
     x = torch.full((40_000,), 5.0)
     up = float((decoded_of(Natural(), x, at(0, 0)) == 8).float().mean())
     assert abs(up - 0.25) < 6 * (0.25 * 0.75 / 40_000) ** 0.5

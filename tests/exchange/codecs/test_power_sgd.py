@@ -201,7 +201,7 @@ def test_number_and_bytes_of_collectives_are_as_declared(codec, meetings):
     assert declared < size_in_bytes((updates[0, 0],)) / 3
 
 
-def test_a_strided_update_is_no_matter():
+def test_non_contiguous_update_gives_the_same_result():
     updates = randn(1, 2, 200)
     got, _ = run(PowerSgd(), updates)
 

@@ -146,7 +146,7 @@ def test_blocks_are_multiples_of_8(codec):
             replace(codec, block=block)
 
 
-def test_other_numbers_are_refused():
+def test_float16_updates_are_refused():
     with pytest.raises(RecipeError, match=r"float32 or float64, got torch\.float16\nhint: convert the model"):
         Sign().encode(torch.ones(8, dtype=torch.float16), {}, at(0, 0))
 
@@ -216,7 +216,7 @@ def test_entries_out_of_range_are_clipped(top, seed):
 
 
 @pytest.mark.parametrize("value", [0.25, -0.75, 5.5, 6.9])
-def test_chance_chooses_between_the_two_levels_around_an_entry_and_is_right_on_average(value):
+def test_stochastic_rounding_is_unbiased_between_adjacent_levels(value):
     d = 40_000
     decoded = decoded_of(Stepped(7, random=True), torch.full((d,), value), at(0, 0)).double()
     low = torch.tensor(value).floor()

@@ -44,7 +44,7 @@ def test_all_workers_choose_the_same_and_other_entries_in_every_step():
     assert not torch.equal(heads[0], heads[2])
 
 
-def test_nothing_but_k_values_travels_and_they_are_summed_on_their_way():
+def test_only_k_values_are_sent_and_all_reduced():
     exchange, updates = Exchange(RandomK(0.1)), [randn(200, seed=rank) for rank in range(3)]
     assert exchange.uses_all_reduce
     assert size_in_bytes(exchange.emits(updates[0])) == 20 * 4
@@ -60,7 +60,7 @@ def test_nothing_but_k_values_travels_and_they_are_summed_on_their_way():
         assert int((total != 0).sum()) == 20
 
 
-def test_scaled_the_expectation_is_the_update_and_the_error_is_the_bound():
+def test_mean_and_error_match_the_formula_with_and_without_scaling():
     x, d = randn(40, dtype=torch.float64), 40
     for scaled in (True, False):
         codec, total, error, rounds = RandomK(0.25, scaled=scaled), torch.zeros_like(x), 0.0, 2000

@@ -37,7 +37,7 @@ def plain(x, ratio: float, tolerance: float):
     power=st.sampled_from([1, 5]),
 )
 @settings(max_examples=100)
-def test_counting_the_largest_2k_gives_what_counting_all_gives(d, seed, ratio, tolerance, power):
+def test_selection_equals_a_plain_implementation(d, seed, ratio, tolerance, power):
     x = randn(d, seed=seed, dtype=torch.float64) ** power
     codec, wanted = Redsync(ratio, tolerance=tolerance), plain(x, ratio, tolerance)
     got = codec.select(x, AT)

@@ -50,7 +50,7 @@ def test_updates_of_no_or_one_entry_are_exact():
         assert TopK().bound(d) == 0
 
 
-def test_messages_are_gathered_and_nothing_but_reals_is_compared():
+def test_top_k_needs_all_gather_and_real_valued_input():
     assert not Exchange(ErrorFeedback(TopK(0.1))).uses_all_reduce
     with pytest.raises(Incompatible, match="put it first"):
         TopK().wire(MessageProperties(number="integer"))

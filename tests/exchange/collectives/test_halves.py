@@ -36,7 +36,7 @@ def test_one_worker_gathers_all_shares(sizes, data):
     assert torch.equal(found[root], randn(sum(sizes)))
 
 
-def test_each_half_sends_what_is_not_the_workers_own():
+def test_reduce_scatter_and_all_gather_send_the_expected_bytes():
     trace = Trace(4)
     simulate(lambda node: reduce_scatter(node, torch.ones(400), [100] * 4), 4, trace=trace)
     assert trace.bytes == 4 * 300 * 4

@@ -34,7 +34,7 @@ def made(name, **settings_of_links):
     )
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert {"auto", "backend", "halving_doubling", "naive", "ring", "tree"} <= set(NAMES)
 
 

@@ -114,6 +114,6 @@ def test_a_recipe_s_collective_gets_the_described_links_and_check_predicts_its_t
     assert next(row for row in rows if row.startswith("ring ")).endswith(" 7.00 s")
 
 
-def test_the_cluster_is_no_setting():
+def test_cluster_argument_cannot_be_set_in_a_recipe():
     with pytest.raises(RecipeError, match="unknown setting `cluster` of `load_balanced`"):
         registry.build("collective", {"name": "load_balanced", "cluster": 1}, {"cluster": None})

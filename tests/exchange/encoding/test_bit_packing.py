@@ -14,7 +14,7 @@ codes = st.integers(1, 8).flatmap(
 
 
 @given(codes)
-def test_code_by_code_lowest_bit_first(bits_codes):
+def test_codes_are_packed_least_significant_bit_first(bits_codes):
     bits, given_codes = bits_codes
     packed = bit_packing.pack(torch.tensor(given_codes, dtype=torch.uint8), bits)
     number = sum(code << bits * place for place, code in enumerate(given_codes))

@@ -32,7 +32,7 @@ def test_decoding_inverts_encoding_and_the_size_is_the_declared_one(drawn):
     assert torch.equal(index_coding.decode(coded, len(indices), d), indices)
 
 
-def test_nothing_is_coded_by_nothing():
+def test_empty_index_list_takes_zero_bytes():
     for d in (0, 1, 10**9):
         assert index_coding.size(0, d) == 0
         assert len(index_coding.decode(torch.empty(0, dtype=torch.uint8), 0, d)) == 0

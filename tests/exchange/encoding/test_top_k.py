@@ -90,7 +90,7 @@ def test_a_sample_that_misleads_costs_time_only():
 
 
 @given(d=st.integers(0, 300_000), size=st.integers(1, 20_000), offset=st.integers(0, 2**63 - 1))
-def test_a_sample_is_about_as_large_as_asked_for_and_never_half_of_all(d, size, offset):
+def test_strided_sample_size_is_near_the_request_and_capped(d, size, offset):
     sample = top_k.strided_sample(torch.empty(d), size, offset)
     wanted = min(size, d // 16)
     assert wanted - 1 <= len(sample) <= 2 * wanted
@@ -98,13 +98,13 @@ def test_a_sample_is_about_as_large_as_asked_for_and_never_half_of_all(d, size, 
 
 
 @given(d=st.integers(0, 300_000), size=st.integers(1, 20_000), offset=st.integers(0, 2**63 - 1))
-def test_where_a_sample_may_be_all_it_is_never_smaller_than_asked_for(d, size, offset):
+def test_uncapped_strided_sample_has_at_least_the_requested_size(d, size, offset):
     sample = top_k.strided_sample(torch.empty(d), size, offset, part=1)
     assert len(sample) >= min(d, size)
     assert len(sample) <= max(2 * size, 1) or len(sample) == d < 2 * size
 
 
-def test_a_stride_does_not_keep_step_with_rows():
+def test_strided_sample_covers_all_columns_of_a_matrix():
     x = torch.arange(784).repeat(1000)
     assert len(top_k.strided_sample(x, 10_000).unique()) == 784
 

@@ -51,7 +51,7 @@ def identifies(code):
     return 2 * code.s < code.r if hasattr(code, "r") else True
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert {"cyclic", "detox", "repetition"} <= set(NAMES)
 
 

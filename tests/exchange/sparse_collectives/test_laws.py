@@ -43,7 +43,7 @@ def meet(exchange, updates, weights=None, cluster=FREE, **simulator):
     return simulate(program, len(updates), cluster, **simulator)
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert {"auto", "dense", "gather", "ring", "tree"} <= set(NAMES)
     assert set(NAMES) - set(WHOLE) == {"tree"}
 

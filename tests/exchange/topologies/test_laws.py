@@ -24,7 +24,7 @@ def topology(name):
     return registry.build("topology", {"name": name})
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert {"ring", "torus", "one_peer_exponential"} | DIRECTED <= set(NAMES)
 
 

@@ -36,7 +36,7 @@ def test_powers_of_two_have_the_exact_mean_after_any_log2_steps(size, start):
 
 
 @pytest.mark.parametrize("size", [3, 5, 6, 12, 100])
-def test_other_numbers_reduce_the_distance_from_it(size):
+def test_contraction_matches_the_formula_for_other_sizes(size):
     tau = steps_to_all(size)
     factors = [
         abs(math.sin(math.pi * 2**tau * j / size) / (2**tau * math.sin(math.pi * j / size))) for j in range(1, size)

@@ -12,7 +12,7 @@ from quorate.exchange.topologies.ring import ring
 @pytest.mark.parametrize(
     ("rank", "size", "peers"), [(0, 1, [0]), (0, 2, [0, 1]), (1, 3, [0, 1, 2]), (0, 5, [0, 1, 4]), (3, 5, [2, 3, 4])]
 )
-def test_neighbours(rank, size, peers):
+def test_ring_neighbours_have_equal_weights(rank, size, peers):
     assert ring(rank, size, 0) == [(peer, 1 / len(peers)) for peer in peers]
 
 

@@ -55,7 +55,7 @@ def said(answer) -> dict:
     return {name: torch.cat([part.reshape(-1) for part in message]) for name, message in answer.messages.items()}
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert {"fed_avg", "scaffold", "ditto", "local_only"} <= set(NAMES)
 
 

@@ -74,7 +74,7 @@ def test_replies_far_from_the_mean_are_recomputed_more_often_but_not_those_of_fe
     assert len(drawn) > 4
 
 
-def test_a_part_of_an_audit_a_step_is_one_now_and_then():
+def test_fractional_audit_rate_is_met_on_average():
     replies, requests = replied()
     each = audits(Clock(), per_step=0.25)
     for step in range(80):

@@ -207,7 +207,7 @@ def test_an_honest_update_fails_if_the_neighbours_hold_shares_of_other_secrets(t
     assert simulate(tmp_path, make_recipe("pairwise", program={"tolerance": 0.01}))[1] == [(FORGER, 1)]
 
 
-def test_a_client_that_opens_to_nobody_is_excluded(tmp_path, monkeypatch):
+def test_client_that_encrypts_its_opening_for_a_wrong_auditor_is_excluded(tmp_path, monkeypatch):
     protect = Openings.protect
 
     def forged(self, clients, messages, numbers, request, own):

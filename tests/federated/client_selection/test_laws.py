@@ -60,7 +60,7 @@ def test_power_of_choice_selects_the_highest_and_unknown_losses_first():
     assert power_of_choice([0, 1, 2], 2, Rand(0), known, d=3) == [1, 2]
 
 
-def test_power_of_choice_of_one_candidate_each_draws_by_samples():
+def test_power_of_choice_with_d_1_samples_by_data_size():
     known = ClientStatistics(samples={1: 10.0, 2: 30.0, 3: 60.0}, losses={1: 9.0, 2: 1.0, 3: 1.0})
     assert round(often(partial(power_of_choice, d=1), [1, 2, 3], 1, known)[3], 1) == 0.6
 

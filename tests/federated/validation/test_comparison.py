@@ -156,7 +156,7 @@ def test_checkpoints_of_other_settings_are_ignored(tmp_path):
     assert first["alone"] != second["alone"]
 
 
-def test_summary_in_words():
+def test_summary_lines_state_means_deciles_and_differences():
     found = ClientMeasurements(
         {0: 0.9, 1: 0.8, 2: 0.7}, {0: 0.95, 1: 0.6}, {0: 0.9, 1: 0.9, 2: 0.9}, 3, 100, ["a note"]
     )

@@ -110,7 +110,7 @@ def test_measures_that_are_not_finite_are_rejected(tmp_path):
     assert "evaluate: client 3: it crashed" in found["notes"]
 
 
-def test_a_loss_is_no_accuracy(tmp_path):
+def test_wrong_kind_or_range_of_client_metric_is_left_out_with_a_note(tmp_path):
     def replies(client, request):
         more = [{}, {"rises": 1.0}, {"rises": 0.0}, {}][client]
         return InMemoryReply(client, request.round, {}, {"value": -11.2 if client == 3 else 0.5} | more, request.kind)

@@ -46,7 +46,7 @@ def test_a_client_joins_though_its_key_never_leaves_its_machine(folder, north):
     assert b"PRIVATE" not in invitation.bundle.read_bytes()
 
 
-def test_a_request_is_of_the_standard_and_its_fingerprint_that_of_the_key(tmp_path):
+def test_request_is_a_valid_csr_with_a_stable_fingerprint(tmp_path):
     sent, fingerprint = bundles.request(tmp_path / "north.json", "north")
     assert standard.load_pem_x509_csr(sent.read_bytes()).is_signature_valid
     assert bundles.request(tmp_path / "north.json", "north") == (sent, fingerprint)

@@ -16,7 +16,7 @@ MEMBER = RegisteredClient(name="a", fingerprint="0" * 64, expires=LATER)
 KNOWN = Registry(federation="f", addresses=("localhost:9092",), port=9092, control_port=9093, clients=(MEMBER,))
 
 
-def test_a_registry_is_read_as_it_was_written(tmp_path):
+def test_a_registry_round_trips(tmp_path):
     client_registry.write(tmp_path, KNOWN)
     assert client_registry.read(tmp_path) == KNOWN
 

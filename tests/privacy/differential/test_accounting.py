@@ -67,12 +67,12 @@ def test_different_releases_compose():
     assert found == pytest.approx(accountant.get_epsilon(DELTA), abs=1e-3)
 
 
-def test_cohorts_of_both_kinds_cost_more_than_each():
+def test_composing_poisson_and_fixed_cohorts_raises_epsilon():
     a, b = Release(3.0, "poisson", 10, 100), Release(3.0, "fixed", 10, 100)
     assert epsilon({a: 5, b: 5}, DELTA) > max(epsilon({a: 5}, DELTA), epsilon({b: 5}, DELTA))
 
 
-def test_without_noise_nothing_is_private_and_without_releases_all_is():
+def test_epsilon_is_infinite_without_noise_and_zero_without_releases():
     assert epsilon({Release(0.0): 1}, DELTA) == float("inf")
     assert epsilon({Release(0.0, "poisson", 1, 10): 1}, DELTA) == float("inf")
     assert epsilon({}, DELTA) == epsilon({Release(0.0): 0}, DELTA) == 0

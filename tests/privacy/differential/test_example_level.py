@@ -138,7 +138,7 @@ def padded(samples):
 
 
 @pytest.mark.parametrize(("collate", "outlier"), [(centred, torch.full((3,), 100.0)), (padded, torch.ones(30))])
-def test_a_collate_function_can_t_let_one_example_change_the_others(collate, outlier):
+def test_a_collate_function_cannot_let_one_example_change_the_others(collate, outlier):
     dataset = [*zip(X, Y, strict=True), (outlier, Y[0])]
     difference = summed(dataset, collate, range(21)) - summed(dataset, collate, range(20))
     assert torch.allclose(difference, summed(dataset, collate, [20]), atol=1e-6)

@@ -67,7 +67,7 @@ def test_noise_finer_than_the_integers_is_refused():
     assert "bits" in caught.value.hint
 
 
-def test_nodes_cover_the_rounds_before():
+def test_tree_nodes_partition_the_previous_rounds():
     for rounds in range(70):
         covered = [round for start, stop in nodes(rounds) for round in range(start, stop)]
         assert covered == list(range(rounds))

@@ -75,7 +75,7 @@ def test_equal_integers_have_different_ciphertexts_which_another_key_does_not_de
     assert not (bfv.decrypt(ciphertexts, other) == 1).any()
 
 
-def test_what_is_no_ciphertext_is_refused():
+def test_invalid_ciphertext_is_refused():
     ciphertext = bfv.encrypt(torch.ones(1, bfv.RING, dtype=torch.int64), bfv.generate_keys()[0])
     negated = -ciphertext % bfv.load_context().primes[0]
     cases = {"no residues": -ciphertext, "not encrypted": 0 * ciphertext, "cancels": negated, "shape": ciphertext[0]}

@@ -46,7 +46,7 @@ def test_bfv_decrypts_what_has_travelled_as_tensors():
         torch.ones(1, 1, 4096, dtype=torch.int64),
     ],
 )
-def test_what_is_no_ciphertext_is_refused(residues):
+def test_invalid_ciphertext_is_refused(residues):
     with pytest.raises(DataError, match="ciphertext or key"):
         Context("ckks", 4096, [60, 40]).to_ciphertext(residues, 2.0**40)
 

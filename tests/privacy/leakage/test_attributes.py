@@ -36,7 +36,7 @@ def test_a_model_that_learnt_by_heart_reveals_an_attribute_of_its_samples():
         attribute_inference(parameters, knowledge, members, constant, [0, 1], Rand(0))
 
 
-def test_what_other_columns_tell_is_no_leak_of_the_model():
+def test_baseline_includes_what_other_columns_predict():
     x = (randn(600, 6) > 0).float()
     x[:, 3] = torch.where(randn(600, seed=1) > 1.3, 1 - x[:, 0], x[:, 0])  # mostly equal to column 0
     data = Data(x, (x[:, 1] > 0).long())

@@ -48,7 +48,7 @@ def test_the_measured_attack_lies_between_the_bounds_in_100_random_settings(firs
         assert attack.low <= upper.value
 
 
-def test_lower_losses_of_others_leave_nothing_but_guessing():
+def test_bounds_equal_chance_if_non_members_have_lower_losses():
     weak, strong, attack = attack_and_bounds(torch.tensor([1.0, 2.0]), torch.tensor([0.5, 0.7]), limit=2.0)
     assert weak.value == strong.value == attack.value == 0.5
 
@@ -138,7 +138,7 @@ def test_the_largest_area_is_that_below_the_highest_true_positive_rates(epsilon,
     assert area_of_privacy(epsilon, delta) == pytest.approx(expected, abs=1e-3)
 
 
-def test_a_record_s_change_is_the_presence_of_its_client_twice():
+def test_record_level_privacy_is_group_privacy_of_size_two():
     epsilon, delta = record_level_privacy(0.5, 0.01)
     rate = 0.1
     once = exp(0.5) * rate + 0.01

@@ -28,7 +28,7 @@ def error(x, parameters, factor):
     return float((layers(parameters, x) / factor - layers(INITIAL, x)).norm())
 
 
-def test_a_client_s_own_loss_does_not_keep_it_from_the_server_s_encoder():
+def test_hijacking_succeeds_despite_the_local_loss_of_the_client():
     public, private = randn(320, 4, seed=1) ** 2, randn(320, 4, seed=2) ** 2
     hijacker = Hijacker(layers(INITIAL, public), 0.03, 10.0)
     hijacked = error(private, trained(private, hijacker.derivative), hijacker.factor(120))

@@ -95,7 +95,7 @@ def test_equal_streams_give_equal_findings():
     assert values[0] == values[1]
 
 
-def test_labels_of_minus_one_and_one_are_numbers():
+def test_inputs_are_recovered_with_labels_of_plus_and_minus_one():
     x, y = randn(40, 5), torch.arange(40) % 2 * 2 - 1
     task = Task(
         lambda: nn.Sequential(nn.Linear(5, 1), nn.Flatten(0)),

@@ -35,7 +35,7 @@ def test_intervals_cover_the_true_values():
     assert (torch.tensor(covered).double().mean(0) >= 0.92).all()
 
 
-def test_few_others_leave_the_lower_end_open():
+def test_few_non_members_give_an_uninformative_interval():
     scores = torch.arange(100.0)
     assert true_positive_rate(scores + 100, scores, 0.001) == (1.0, 0.0, 1.0)
 

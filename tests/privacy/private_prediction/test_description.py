@@ -30,6 +30,6 @@ def test_a_description_holds_all_but_the_weights():
         ([0, 4, 4, 2, 2, 1, 1, 1 << 40, 0], "window"),
     ],
 )
-def test_other_numbers_are_refused_before_memory_is_allocated(row, problem):
+def test_invalid_layer_description_is_refused_before_allocation(row, problem):
     with pytest.raises(RunError, match=f"invalid layer: {problem}"):
         from_description(torch.tensor([row]))

@@ -54,7 +54,7 @@ def test_a_maximum_is_taken_before_a_relu():
     assert [type(layer) for layer in found] == [layers.MaxPool, layers.ReLU, layers.Flatten]
 
 
-def test_weights_are_the_owners():
+def test_non_owner_gets_layer_shapes_without_weights():
     (public,) = layers.extract_layers(nn.Linear(3, 2), owner=False)
     assert public == layers.Weights(3, 2)
 

@@ -74,7 +74,7 @@ def test_the_test_of_uniformity_finds_what_is_not_masked():
     assert deviation(Stream(key("any")).read((1000,), torch.int64) >> 8) > 100
 
 
-def test_the_servers_answers_are_random_one_by_one():
+def test_each_answer_share_alone_looks_random():
     """The client learns the exclusive or, which is the class alone."""
     model, x = cnn(), IMAGES[:1].expand(96, -1, -1, -1)
     for answer in predicted(model, x)[1]:

@@ -78,7 +78,7 @@ def test_holders_open_no_sum_of_few_clients_and_no_upload_twice(library):
         ("sum", "sum", "does not match its digests"),
     ],
 )
-def test_holders_find_out_a_sum_that_is_one_update(openfhe, kind, name, why):
+def test_holders_refuse_a_single_update_passed_off_as_a_sum(openfhe, kind, name, why):
     federation = prepared("openfhe")
     given, _ = federation.uploads([1, 1, 1])
     seconds = given[0].message()[2][:, 1]
@@ -142,7 +142,7 @@ def test_a_client_that_fails_while_keys_are_made_is_replaced(library):
     assert announcement["holders"][0][:, 0].tolist() == [1, 3, 4]
 
 
-def test_holders_that_have_lost_their_keys_are_done_without_or_replaced(library):
+def test_holders_with_lost_keys_are_skipped_or_replaced(library):
     federation = Federation(library, like=(torch.empty(50, dtype=torch.int32),))
     _, announcement = federation.run(federation.protocol.prepare(0, range(CLIENTS), CLIENTS))
     for lost in ([0], [0, 1]):

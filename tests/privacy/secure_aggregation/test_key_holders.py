@@ -173,7 +173,7 @@ def test_others_stand_in_for_a_holder_that_has_lost_its_key(three):
     assert torch.equal(found[0], plain_sum(values, {})[0])
 
 
-def test_a_holder_that_has_lost_its_records_helps_to_no_second_sum(three):
+def test_lost_holder_records_do_not_allow_a_second_sum(three):
     protocol, clients, announcement, values = three
     uploads = uploads_of(protocol, values, announcement, clients)
     run(protocol.recover(uploads, words(0), 5), protocol, words(0), clients)

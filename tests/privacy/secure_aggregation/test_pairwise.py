@@ -246,7 +246,7 @@ def test_another_neighbourhood_than_that_of_the_graph_is_refused():
         protocol.reply("shares", requests[0] | {"keys": fewer}, words(0), clients[0])
 
 
-def test_a_second_list_of_survivors_is_refused_even_when_the_round_begins_anew():
+def test_a_second_list_of_survivors_is_refused_even_when_the_round_restarts():
     protocol, clients = prepared()
     first = protocol.reply("survivors", survivors(3, 3, 3, 3, 2), words(0), clients[0])
     again = protocol.reply("survivors", survivors(3, 3, 3, 3, 2), words(0), clients[0])

@@ -35,6 +35,6 @@ def test_the_modulus_is_prime():
     assert all(pow(base, PRIME - 1, PRIME) == 1 for base in (2, 3, 5, 7, 11, 13))
 
 
-def test_shares_of_a_value_that_is_no_secret_are_refused():
+def test_reconstructed_value_outside_the_secret_range_is_refused():
     with pytest.raises(DataError, match="different secrets"):
         combine({1: (PRIME - 1).to_bytes(SHARE_BYTES, "little")})

@@ -25,6 +25,6 @@ def test_shares_of_a_constant_and_masks_are_uniform():
         assert stats.kstest(residues.numpy() / PLAIN_MODULUS, "uniform").pvalue > 0.001
 
 
-def test_a_stream_goes_on_after_numbers_that_it_leaves_out(monkeypatch):
+def test_a_stream_continues_after_numbers_that_it_leaves_out(monkeypatch):
     monkeypatch.setattr("quorate.privacy.secure_aggregation._vector_shares._UNBIASED", 2**63)
     assert torch.equal(expand_seed(bytes(32), (100,))[:60], expand_seed(bytes(32), (2, 30)).view(-1))

@@ -36,7 +36,7 @@ def test_inputs_are_narrow_if_the_usual_ones_and_the_weights_are_small():
         (nn.Sequential(nn.Conv2d(1, 1, 1), nn.Flatten()), (1, 500, 500), "takes at most 200000"),
     ],
 )
-def test_a_model_that_can_t_be_computed_is_refused(model, shape, problem):
+def test_a_model_that_cannot_be_computed_is_refused(model, shape, problem):
     with pytest.raises(RunError, match=problem):
         plan_model(model, shape, 1.0)
 

@@ -39,7 +39,7 @@ def test_the_growth_compares_gradients_before_and_after_an_average_and_ignores_a
     assert measure(feed).growth == pytest.approx(4.0, rel=0.2)
 
 
-def test_the_lag_counts_the_steps_whose_gradients_have_not_arrived():
+def test_lag_estimates_the_delay_of_aggregated_gradients():
     def feed(monitor, _):
         same = torch.Generator().manual_seed(0)
         for step in range(12):
@@ -57,7 +57,7 @@ def test_compression_that_lags_is_given_up_and_not_tried_again_at_once():
     assert limits.adapt_to_drift(Drift(0.9, lag=0.1), Way(codec="power_sgd 16"), 400, False).compression == 2
 
 
-def test_a_growth_that_has_shortened_the_period_does_not_count_against_the_shorter_one():
+def test_gradient_growth_estimate_is_reset_when_the_period_shortens():
     limits = Limits(period=8, growth=1.1).adapt_to_drift(Drift(growth=6.0), Way(period=8, overlap=2), 48, mixed=True)
     assert limits.period == 4
     assert limits.adapt_to_drift(Drift(growth=1.1), Way(period=4, overlap=2), 64, mixed=True).period == 4

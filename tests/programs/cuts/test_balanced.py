@@ -46,7 +46,7 @@ def test_no_other_cut_gives_a_faster_step(costs, its, micro_batches):
 
 
 @given(units, st.integers(1, 4), st.integers(1, 8), st.sampled_from([0.1, 1.0, 0.3]))
-def test_equal_machines_get_the_parts_of_equal(costs, stages, micro_batches, speed):
+def test_balanced_cut_equals_the_equal_cut_on_identical_machines(costs, stages, micro_batches, speed):
     if stages <= len(costs):
         pipeline = Pipeline((Machine(speed),) * stages, micro_batches)
         assert balanced(costs, range(stages), machines=lambda _: pipeline) == equal(costs, range(stages))

@@ -13,7 +13,7 @@ def good(rank, micro_batches=2):
     return [(kind, rank, number) for kind in ("forward", "backward") for number in range(micro_batches)]
 
 
-def test_a_schedule_of_ones_own_may_return_plain_tuples():
+def test_a_user_defined_schedule_may_return_plain_tuples():
     def own(rank, ranks, micro_batches):
         return iter(good(rank, micro_batches))
 

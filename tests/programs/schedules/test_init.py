@@ -4,7 +4,7 @@ from quorate.programs.schedules import Action, Kind, assign_micro_batches, parts
 from quorate.programs.schedules.interleaved import interleaved
 
 
-def test_equal_actions_take_the_micro_batches_in_order_and_none_beyond():
+def test_micro_batches_are_assigned_in_order_and_surplus_actions_dropped():
     one, other = (Kind.FORWARD, 0), (Kind.FORWARD, 1)
     expected = [Action(Kind.FORWARD, 0, 0), Action(Kind.FORWARD, 1, 0), Action(Kind.FORWARD, 0, 1)]
     assert assign_micro_batches([one, other, one, one], 2) == expected

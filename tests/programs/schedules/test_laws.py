@@ -20,7 +20,7 @@ every_schedule = pytest.mark.parametrize("name", NAMES)
 seconds = st.sampled_from([0.25, 0.5, 1.0, 1.5, 3.0])
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert set(NAMES) >= {"gpipe", "one_f_one_b", "interleaved", "zero_bubble", "zbv"}
 
 

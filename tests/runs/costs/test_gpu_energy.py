@@ -21,13 +21,13 @@ class Driver:
         return 0
 
 
-def test_the_energy_is_that_of_torch_s_gpu(monkeypatch):
+def test_gpu_energy_is_looked_up_by_device_uuid(monkeypatch):
     for uuid, joules in (("0a1b", 12.5), ("ffff", None)):
         monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _, uuid=uuid: SimpleNamespace(uuid=uuid))
         assert gpu_joules(torch.device("cuda", 0), Driver()) == joules
 
 
-def test_an_old_driver_or_none_tells_nothing(monkeypatch):
+def test_energy_is_none_with_an_old_driver_or_on_the_cpu(monkeypatch):
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(uuid="0a1b"))
     assert gpu_joules(torch.device("cuda", 0), SimpleNamespace(nvmlInit_v2=lambda: 0)) is None
     assert gpu_joules(torch.device("cpu"), Driver()) is None

@@ -130,7 +130,7 @@ def test_costly_experiments_wait_for_a_confirmation(tmp_path, monkeypatch, capsy
     assert found == run_folder.read(tmp_path / "run")["diagnosis"]
 
 
-def test_a_diagnosis_that_fails_costs_only_itself(tmp_path, monkeypatch):
+def test_failed_diagnosis_does_not_fail_the_run(tmp_path, monkeypatch):
     monkeypatch.setattr("quorate.runs.diagnosis.diagnose", lambda evidence, log: 1 / 0)
     assert diagnosed(tmp_path, monkeypatch) == {"failed": "ZeroDivisionError: division by zero"}
     assert run_folder.read(tmp_path / "run")["status"] == "finished"

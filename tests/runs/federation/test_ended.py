@@ -51,7 +51,7 @@ def test_clients_that_are_started_again_after_the_end_are_told_what_has_happened
     assert run(inform_again) == [{"accuracy": result["accuracy"], "loss": result["loss"]}] * 3
 
 
-def test_the_status_of_a_run_outlasts_its_server(tmp_path):
+def test_the_status_of_a_run_survives_its_server(tmp_path):
     where = run_folder.create(tmp_path / "run", recipe(), "federation", 3, None, {})
     assert ended.status(where) is None
     run_folder.record_stopped(where, RunError("an operator has stopped the server"))

@@ -8,7 +8,7 @@ from tests.runs.federation.recipes import write_recipe
 
 
 @pytest.mark.processes
-def test_a_run_with_processes_of_this_machine_equals_the_simulation_to_the_bit(tmp_path):
+def test_a_run_with_processes_of_this_machine_equals_the_simulation_bitwise(tmp_path):
     recipe = write_recipe(tmp_path, 4)
     code, out, err = output_of("run", recipe, "--workers", 3, "--out", tmp_path / "real", "--json")
     assert code == 0, err

@@ -52,7 +52,7 @@ def site(rows, seed=0):
     )
 
 
-def test_a_row_moves_the_counts_of_k_columns_by_the_root_of_k(tmp_path):
+def test_count_noise_is_scaled_to_sensitivity_sqrt_k(tmp_path):
     columns = site(500)
     agreed, _ = merge_schemas([disclose_columns(columns, "sick")], noisy=True)
     without = ByName({name: each.take(pl.Series(range(499))) for name, each in columns.items()})

@@ -30,7 +30,7 @@ def client(algorithm, state):
     return noticing, memory, received, log
 
 
-def test_residuals_begin_anew_when_the_server_repeats_a_round():
+def test_residuals_restart_when_the_server_repeats_a_round():
     noticing, memory, received, log = client(FedPer(), {**RESIDUAL, **LAYERS})
     assert received[-1].keys() == {"codec", "algorithm"}
     memory, _ = noticing(memory, Request(2, {}, {}))
@@ -50,7 +50,7 @@ def test_evaluations_and_new_attempts_are_no_repetitions():
     assert not log
 
 
-def test_a_secure_round_that_begins_anew_begins_with_the_memory_before_it():
+def test_retried_secure_round_restores_the_previous_client_state():
     def count(memory, request):
         return {"codec": {"updates": memory.get("codec", {}).get("updates", torch.tensor(0)) + 1}}, None
 

@@ -35,7 +35,7 @@ def test_the_number_of_micro_batches_is_that_of_the_formula(fixed, expected, tmp
     assert found == min((m for m in range(1, 33) if m % 3 == 0 or 32 % m == 0), key=seconds) == expected
 
 
-def test_a_run_keeps_what_was_decided(tmp_path, without_reports):
+def test_automatic_micro_batch_count_is_stored_with_the_run(tmp_path, without_reports):
     chosen = recipe(tmp_path, program={"micro_batches": "auto", "steps": 1})
     runs.simulate(chosen, 3, tmp_path / "run")
     kept = run_folder.read_run_recipe(tmp_path / "run").tables["program"]["micro_batches"]

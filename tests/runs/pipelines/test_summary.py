@@ -39,12 +39,12 @@ def test_a_cut_for_equal_machines_gets_a_hint(monkeypatch, capsys, tmp_path):
     assert any(line.startswith('hint: name = "balanced" in [cut], ') for line in lines)
 
 
-def test_a_machine_with_a_slow_link_had_better_be_the_last(monkeypatch, capsys, tmp_path):
+def test_hint_moves_the_machine_with_a_slow_link_to_the_last_stage(monkeypatch, capsys, tmp_path):
     _, lines, _ = checked(monkeypatch, capsys, tmp_path, cluster={"node": [{"ranks": [1], "uplink": "1 Mbit/s"}]})
     assert any(line.startswith("hint: order = [0, 2, 1] in [mesh], ") for line in lines)
 
 
-def test_exchanges_are_those_of_the_copies(monkeypatch, capsys, tmp_path):
+def test_replicated_pipeline_shows_its_exchange_time(monkeypatch, capsys, tmp_path):
     _, lines, _ = checked(monkeypatch, capsys, tmp_path, workers=4, mesh={"data": 2}, cluster={})
     assert any(line.startswith("stage 1 ranks 1, 3: ") for line in lines)
     assert any(line.startswith("predicted time of an exchange") for line in lines)
@@ -58,7 +58,7 @@ def test_exchanges_are_those_of_the_copies(monkeypatch, capsys, tmp_path):
         ({"mesh": {"order": [0, 1]}}, "`order` must list the numbers from 0 to 2", "order = [0, 1, 2]"),
     ],
 )
-def test_what_can_not_run_is_refused(changes, problem, hint, monkeypatch, capsys, tmp_path):
+def test_unsupported_settings_are_refused(changes, problem, hint, monkeypatch, capsys, tmp_path):
     status, lines, error = checked(monkeypatch, capsys, tmp_path, **changes)
     assert status != 0
     assert not lines

@@ -53,7 +53,7 @@ def attacked(name, adversary="", text=ROBUST):
         ('[attack]\nname = "sign_flip"\n[adversary]\nresample_each_step = true\nranks = [1]\n', "can't be drawn again"),
     ],
 )
-def test_what_can_not_be_is_refused(more, says):
+def test_invalid_attack_settings_are_refused(more, says):
     with pytest.raises(RecipeError, match=says):
         recipe(more)
 
@@ -63,7 +63,7 @@ def test_an_aggregator_may_not_claim_more_than_its_theorem():
         recipe(text=ROBUST.replace("f = 1", "f = 3"))
 
 
-def test_as_many_lie_as_the_aggregator_is_told_to_withstand_if_nothing_else_is_said():
+def test_number_of_attackers_defaults_to_the_f_of_the_aggregator():
     assert attacked("sign_flip").adversary(5).byzantine(0, 5) == (4,)
     assert attacked("sign_flip", "ranks = [2, 0]").adversary(5).byzantine(0, 5) == (2, 0)
     assert recipe().adversary(5) is None
@@ -74,7 +74,7 @@ def test_a_recipe_with_an_attack_is_written_and_read_again():
     assert parse(first.to_toml(), "robust", Path()).to_toml() == first.to_toml()
 
 
-def test_data_attacks_change_the_data_of_those_that_lie_only():
+def test_data_attacks_poison_only_byzantine_shards():
     honest, poisoned = recipe().training(5, None), attacked("label_flip").training(5, None)
     for rank in range(5):
         a, b = (each.train.y[each.shards[rank]] for each in (honest, poisoned))
@@ -100,7 +100,7 @@ def test_nan_of_one_worker_spoils_a_mean_and_not_a_robust_rule(tmp_path):
 
 
 @pytest.mark.parametrize(("knowledge", "program"), [("own", "synchronous_sgd"), ("all", "gossip")])
-def test_processes_that_lie_come_to_the_simulators_bits(tmp_path, knowledge, program):
+def test_attacked_run_on_processes_equals_the_simulation(tmp_path, knowledge, program):
     text = ROBUST.replace("synchronous_sgd", program)
     chosen = attacked("sign_flip", f'knowledge = "{knowledge}"', text)
     simulated = simulate(chosen, 5, tmp_path / "simulated")
@@ -113,7 +113,7 @@ def test_processes_that_lie_come_to_the_simulators_bits(tmp_path, knowledge, pro
     assert sorted(path.name for path in (tmp_path / "real").glob("suspects*")) == ["suspects.jsonl"]
 
 
-def test_history_outlasts_a_checkpoint(tmp_path):
+def test_aggregator_history_survives_a_checkpoint(tmp_path):
     from quorate.runs.run import resume
 
     clipped = ROBUST.replace('name = "trimmed_mean"\nf = 1', 'name = "centered_clipping"\nf = 1\nradius = 0.1')

@@ -33,17 +33,17 @@ TABLES = {name: {"name": name} for name in ("error_feedback", "top_k", "int8", "
         (["identity", "error_feedback", "int8"], Chain((Identity(), ErrorFeedback(Int8())))),
     ],
 )
-def test_tables_are_codecs_in_their_order_and_one_about_others_takes_all_that_follow(names, codec):
+def test_codec_tables_chain_in_order_and_wrappers_enclose_the_rest(names, codec):
     assert build_codec_chain("codec", [TABLES[name] for name in names], HERE) == codec
 
 
-def test_a_codec_that_is_switched_off_is_none():
+def test_disabled_codec_becomes_identity():
     assert build_codec_chain("codec", [{"name": "adaptive", "enabled": False}], HERE) == Identity()
 
 
 @pytest.mark.parametrize("name", ["top_k", "random_k", "gaussian_k", "sampled_k", "redsync", "dgc_sample"])
 @pytest.mark.parametrize("ratio", [0, -1, 1.5])
-def test_a_ratio_that_is_no_part_is_refused_with_one_that_can_be_typed_in(name, ratio):
+def test_invalid_ratio_is_refused_with_a_valid_hint(name, ratio):
     with pytest.raises(RecipeError, match=rf"\[codec\] `ratio`: input should be .*, got {ratio}") as error:
         build_codec_chain("codec", [{"name": name, "ratio": ratio}], HERE)
     assert error.value.hint == "ratio = 0.001"
@@ -64,7 +64,7 @@ def test_a_ratio_that_is_no_part_is_refused_with_one_that_can_be_typed_in(name, 
         ([{}], "[codec] needs `name`, a string, got None"),
     ],
 )
-def test_tables_that_make_no_codec_are_refused(tables, says):
+def test_invalid_codec_tables_are_refused(tables, says):
     with pytest.raises(RecipeError) as error:
         build_codec_chain("codec", tables, HERE)
     assert says in str(error.value)
@@ -89,7 +89,7 @@ def test_an_exchange_is_put_together_from_its_tables():
         (Exchange(ErrorFeedback(TopK()), sparse_collective=tree), "`pairs` has no collective of all workers"),
     ],
 )
-def test_meetings_of_all_are_refused_where_workers_talk_to_single_ones(exchange, says):
+def test_collective_exchange_is_refused_in_peer_to_peer_programs(exchange, says):
     with pytest.raises(RecipeError) as error:
         require_collective_communication(exchange, "pairs")
     assert says in error.value.problem
@@ -97,5 +97,5 @@ def test_meetings_of_all_are_refused_where_workers_talk_to_single_ones(exchange,
 
 
 @pytest.mark.parametrize("exchange", [Exchange(), Exchange(ErrorFeedback(TopK())), Exchange(collective=ring)])
-def test_what_one_can_tell_another_is_not_refused(exchange):
+def test_point_to_point_exchange_is_accepted_in_peer_to_peer_programs(exchange):
     require_collective_communication(exchange, "pairs")

@@ -56,21 +56,21 @@ def test_missing_links_are_refused(tmp_path):
     assert "`latency` for 3 ranks" in refusal(tmp_path, WHOLE.replace('latency = "1 ms"\n', ""))
 
 
-def test_what_is_no_cluster_is_refused(tmp_path):
+def test_invalid_or_missing_cluster_file_is_refused(tmp_path):
     assert "is not valid TOML" in refusal(tmp_path, "uplink = ")
     assert "unknown key `up_link` in [cluster]\nhint: did you mean `uplink`?" in refusal(tmp_path, "up_link = 3")
     with pytest.raises(RecipeError, match="there is no cluster file"):
         load_cluster(tmp_path / "none.toml", 2)
 
 
-def test_tiers_stand_beside_what_a_simulation_reads(tmp_path):
+def test_one_file_may_describe_both_workers_and_tiers(tmp_path):
     path = tmp_path / "cluster.toml"
     path.write_text(WHOLE + '\n[[tier]]\nname = "device"\nspeed = "5 Gflop/s"\n')
     assert load_cluster(path, 3).machine_value(0, "latency") == 1e-3
     assert [tier.name for tier in load_tiers(path)] == ["device"]
 
 
-def test_a_file_for_the_other_purpose_is_refused(tmp_path):
+def test_worker_and_tier_files_are_not_interchangeable(tmp_path):
     assert "describes the tiers of a trained model, not workers" in refusal(tmp_path, '[[tier]]\nname = "device"\n')
     (tmp_path / "cluster.toml").write_text(WHOLE)
     with pytest.raises(RecipeError, match="has no \\[\\[tier\\]\\] tables\nhint: `--cluster home`"):

@@ -68,7 +68,7 @@ def test_quantities_have_three_digits_and_a_unit_that_people_write(value):
     assert bytes_per_second(format_quantity(value * 1e5, _RATES)) == pytest.approx(value * 1e5, rel=0.006)
 
 
-def test_rounding_does_not_leave_a_thousand_of_a_unit():
+def test_rounding_up_to_1000_switches_to_the_next_unit():
     assert format_quantity(0.0009999, _SECONDS) == "1 ms"
     assert format_quantity(0.0, _SECONDS) == "0 ns"
     assert format_quantity(125e6, _RATES) == "1 Gbit/s"

@@ -44,12 +44,12 @@ def test_parts_that_are_objects_have_tables(kind, part, table):
     assert given.component_to_table(kind, part) == table
 
 
-def test_a_codec_about_others_gives_one_recipe_builds_again():
+def test_nested_codec_object_round_trips_through_a_recipe():
     codec = ErrorFeedback(Chain((TopK(0.1), Int8())), warm_up=3)
     assert given.build_recipe("first_run", {"codec": codec}).exchange.codec == codec
 
 
-def test_a_part_that_no_module_holds_is_found_while_the_program_lives():
+def test_locally_defined_component_is_found_only_in_its_process():
     class Own(FedProx):
         pass
 

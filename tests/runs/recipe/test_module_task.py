@@ -88,7 +88,7 @@ def test_the_batch_size_of_a_loader_counts_unless_another_is_given(model, more, 
 
 
 @pytest.mark.integration
-def test_mistakes_are_refused_with_what_to_type(model):
+def test_mistakes_are_refused_with_a_hint(model):
     locked = nn.Linear(4, 3)
     locked.lock, lock = threading.Lock(), threading.Lock()
     for call, hint in [

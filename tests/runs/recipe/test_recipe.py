@@ -94,7 +94,7 @@ def test_codecs_stand_in_their_order():
     assert made(codec=[{"name": "identity"}] * 2).exchange.codec == Chain((Identity(), Identity()))
 
 
-def test_parts_of_ones_own_are_found_next_to_the_recipe(tmp_path):
+def test_user_defined_components_are_found_next_to_the_recipe(tmp_path):
     text = "from quorate.tasks.digits import digits\ndef mine(*, hidden: int = 5):\n    return digits(hidden=hidden)\n"
     (tmp_path / "own.py").write_text(text)
     recipe = load(write_recipe(tmp_path, {"task": {"name": "own.py:mine", "hidden": 7}}))
@@ -137,7 +137,7 @@ def test_a_task_that_raises_is_named(error, tmp_path):
         ({"codec": ["identity"]}, "codecs are written as [[codec]], one table each, in their order"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(changes, says):
+def test_invalid_recipe_values_are_refused(changes, says):
     with pytest.raises(RecipeError) as error:
         made(**changes)
     assert str(error.value) == says
@@ -154,7 +154,7 @@ def test_recipes_are_read_as_windows_and_web_pages_write_them(tmp_path):
         parse("[program]\nname = \u201cgossip\u201d", "r", tmp_path)
 
 
-def test_ready_recipes_begin_with_what_they_show():
+def test_ready_recipes_begin_with_a_comment_and_name_a_program():
     for path in RECIPES.glob("*.toml"):
         assert path.read_text().startswith("# ")
         assert "program" in tomllib.loads(path.read_text())

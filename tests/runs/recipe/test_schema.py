@@ -52,7 +52,7 @@ def test_combinations_that_make_no_sense_are_refused(changes, says, refused, tmp
     assert refused("check", path) == says
 
 
-def test_a_setting_of_the_program_s_own_is_not(monkeypatch, tmp_path):
+def test_program_specific_setting_is_accepted(monkeypatch, tmp_path):
     from tests.commands import call
 
     path = write_recipe(tmp_path, {"optimizer": SGD, "program": SERVER | {"staleness": 3}})

@@ -52,7 +52,7 @@ def test_a_federation_s_minimum_of_samples_is_stated(require, least):
     )
 
 
-def test_rounds_of_one_client_are_pointed_out():
+def test_rounds_of_one_client_are_reported():
     note = "warning: a round with a single client reveals its update to everyone, as the difference between two models"
     assert note in lines(FEDERATED)
     assert note not in lines(FEDERATED + "\nquorum = 2")
@@ -76,7 +76,7 @@ def test_the_epsilon_of_a_client_that_is_in_all_rounds_does_not_depend_on_who_ad
 
 
 @pytest.mark.parametrize(("guard", "warned"), [("for _ in range(2):", True), ('if __name__ == "__main__":', False)])
-def test_a_script_that_trains_when_it_is_imported_is_pointed_out(guard, warned, tmp_path):
+def test_a_script_that_trains_when_it_is_imported_is_reported(guard, warned, tmp_path):
     (tmp_path / "own.py").write_text(
         f"import torch\n\ndef step():\n    loss.backward()\n\n{guard}\n    loss.backward()\n"
     )

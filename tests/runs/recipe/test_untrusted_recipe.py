@@ -58,7 +58,7 @@ def test_tasks_that_need_files_of_the_recipe_are_refused(task, message):
         require_harmless(tomli_w.dumps(PLAIN | {"task": task}))
 
 
-def test_what_is_no_recipe_is_refused():
+def test_malformed_recipe_is_refused():
     for text in ("a = ", "task = 3", "x = " + "[" * 5000):
         with pytest.raises(RunError):
             require_harmless(text)

@@ -2,7 +2,7 @@ from quorate.runs.report.cohort_files import write_cohort_files
 from quorate.statistics.results import Cell, Cohort, CohortColumn, CohortRow, Estimate, Study, SurvivalCurve
 
 
-def test_withheld_values_are_empty_and_names_are_no_formulas(tmp_path):
+def test_withheld_values_are_empty_and_names_cannot_inject_formulas(tmp_path):
     row = CohortRow(variable="=a", kind="category", category="+", cells=(Cell(count=6, share=0.5), Cell()))
     cohort = Cohort(columns=(CohortColumn(), CohortColumn(site=0)), rows=(row,), min_cell=5)
     curve = SurvivalCurve(label="@b", times=(2,), survival=(Estimate(value=0.5),), at_risk=(None,))

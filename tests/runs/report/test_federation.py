@@ -23,7 +23,7 @@ from tests.runs.report.runs import write_run
 from tests.runs.report.sample_federation import write_federation
 
 
-def test_a_federation_is_told_in_rounds_and_clients(tmp_path):
+def test_federation_report_shows_rounds_and_clients(tmp_path):
     text = body(write_report([write_federation(tmp_path / "a")], tmp_path / "report.html"))
     assert "federated with 8 clients on simulator" in text
     for title in ("Rounds", "Participation of clients", "Results by client: accuracy"):
@@ -46,7 +46,7 @@ def test_federations_are_compared_in_rounds(tmp_path):
     assert "<th>steps</th>" in mixed
 
 
-def test_fates_are_drawn_as_they_were(tmp_path):
+def test_round_figures_count_replies_by_outcome(tmp_path):
     noted = read_run_rounds(write_federation(tmp_path / "a"))
     picture = draw_rounds(noted)
     drawn = {trace.name: list(trace.y) for trace in picture.figure.data}
@@ -80,14 +80,14 @@ def test_ten_thousand_clients_stay_small_and_quick(tmp_path):
     assert "10,000" in drawn[1].reading
 
 
-def test_who_is_worse_off_is_counted(tmp_path):
+def test_caption_counts_clients_that_do_better_alone(tmp_path):
     write_federation(tmp_path / "a")
     known = read_client_results(tmp_path / "a")
     worse = int((known.values["federated"] < known.values["alone"]).sum())
     assert f"{worse} of 8 have a better result alone" in draw_client_results(known).reading
 
 
-def test_distance_of_labels_by_hand():
+def test_label_distribution_distance_matches_a_worked_example():
     apart = draw_label_distribution(np.array([[4.0, 0.0], [0.0, 4.0], [2.0, 2.0]]), 3)
     assert "33.3 %" in apart.reading
     assert "Shows" not in apart.reading
@@ -95,14 +95,14 @@ def test_distance_of_labels_by_hand():
     assert "Shows the first 3 of 5 clients" in alike.reading
 
 
-def test_drift_needs_both_lengths():
+def test_drift_figure_needs_finite_client_and_step_norms():
     assert draw_client_drift([{"step": 1.0, "client_norm": 2.0}]) is None
     assert draw_client_drift([{"step": 1.0, "client_norm": float("inf"), "step_norm": 1.0}]) is None
     assert "is 4." in draw_client_drift([{"step": 1.0, "client_norm": 2.0, "step_norm": 0.5}]).reading
     assert draw_client_drift([{"step": 1.0, "client_norm": 0.0, "step_norm": 0.0}]) is not None
 
 
-def test_a_federation_that_was_killed_at_once_is_told(tmp_path):
+def test_federation_killed_before_its_first_round_has_a_report(tmp_path):
     folder = write_federation(tmp_path / "a", number=0, status="running", result=None)
     (folder / "clients.json").unlink()
     text = body(write_report([folder], tmp_path / "report.html"))

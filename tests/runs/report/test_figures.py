@@ -81,7 +81,7 @@ def test_very_long_curves_are_thinned_out_and_keep_their_ends(tmp_path):
     assert (len(loss.x), loss.x[0], loss.x[-1]) == (1000, 1, 5000)
 
 
-def test_the_timeline_is_three_lines_with_holes(record):
+def test_timeline_has_one_trace_per_activity_with_nan_gaps(record):
     figure = figures.draw_timeline(record.trace, virtual=True).figure
     assert {line.name for line in figure.data} == set(KINDS)
     computing = next(line for line in figure.data if line.name == "computing")
@@ -123,7 +123,7 @@ def test_links_without_messages_are_white_and_zero_bytes_are_not():
     assert np.array_equal(z, [[np.nan, 0], [np.nan, np.nan]], equal_nan=True)
 
 
-def test_nothing_to_draw_is_said():
+def test_empty_trace_gives_captions_without_figures():
     drawn = figures.pictures(empty(), virtual=True)
     assert all(picture.figure is None and picture.reading.startswith("There is nothing") for picture in drawn)
 

@@ -15,7 +15,7 @@ from tests.runs.report.page_text import HOSTILE, body
 from tests.runs.report.runs import DIGEST, write_run
 
 
-def test_one_run_is_told_with_its_facts_and_pictures(tmp_path):
+def test_single_run_report_has_facts_and_figures(tmp_path):
     text = body(write_report([write_run(tmp_path / "my-run")], tmp_path / "report.html"))
     assert "<title>first_run · my-run</title>" in text
     for fact in ("synchronous_sgd with 8 workers on simulator", "2.13.0+cpu", "3.11.7", "4,810", DIGEST, "53.9 MB"):
@@ -36,7 +36,7 @@ def test_several_runs_are_compared_and_folded(tmp_path):
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_hostile_names_stay_text(tmp_path, number):
+def test_hostile_names_are_escaped(tmp_path, number):
     folders = [
         write_run(tmp_path / str(i), steps=30, recipe=HOSTILE, error=HOSTILE, status="failed", engine=HOSTILE)
         for i in range(number)
@@ -94,7 +94,7 @@ def test_a_run_that_was_stopped_is_no_failure(tmp_path):
     assert "failed" not in text
 
 
-def test_one_worker_and_no_links(tmp_path):
+def test_single_worker_report_says_that_no_messages_were_sent(tmp_path):
     text = body(write_report([write_run(tmp_path / "a", n=1)], tmp_path / "report.html"))
     assert "with 1 worker on" in text
     assert "no messages were sent between workers" in text

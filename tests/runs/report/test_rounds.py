@@ -27,7 +27,7 @@ def test_rounds_are_read(tmp_path):
     assert read_run_rounds(tmp_path / "nowhere") == ()
 
 
-def test_a_last_line_that_was_cut_short_is_left_out(tmp_path):
+def test_a_last_line_that_was_truncated_is_left_out(tmp_path):
     write(tmp_path / "rounds.jsonl", LINE, LINE)
     with (tmp_path / "rounds.jsonl").open("a") as file:
         file.write('{"round": 3, "acc')
@@ -86,7 +86,7 @@ def test_damaged_clients_are_named(tmp_path, change):
         read_client_results(write(tmp_path / "clients.json", CLIENTS | change))
 
 
-def test_what_was_compared_is_taken_as_far_as_it_can_be_read():
+def test_malformed_comparison_entries_are_skipped():
     row = {"clients": 2, "mean": 0.5, "worst_decile": None, "best_decile": "x", "deviation": float("inf")}
     found = parse_comparison({"comparison": {"measure": 3, "federated": row, "alone": [], "pooled": {}, "notes": 3}})
     assert found.rows == {"federated": {"clients": 2, "mean": 0.5}}

@@ -26,7 +26,7 @@ def test_the_best_of_each_column_is_marked(tmp_path):
     assert best(cells([slow, fast])) == [(0, "bytes"), (1, "accuracy"), (1, "loss"), (1, "clock")]
 
 
-def test_luck_is_not_ranked(tmp_path):
+def test_differences_that_may_be_due_to_the_seed_are_not_ranked(tmp_path):
     folders = [write_run(tmp_path / name, steps=30, speed=speed) for name, speed in (("a", 1), ("b", 2))]
     assert "with one run each, a difference can be luck: --seeds 5" in shown(folders)
     for seed, folder in enumerate(folders):
@@ -44,7 +44,7 @@ def test_unfinished_runs_and_unlike_clocks_do_not_compete(tmp_path):
     assert best(cells([a, b, killed])) == [(0, "wall"), (0, "bytes"), (1, "accuracy"), (1, "loss")]
 
 
-def test_one_run_beats_nobody(tmp_path):
+def test_single_run_has_no_best_mark(tmp_path):
     assert best(cells([load(write_run(tmp_path / "a"))])) == []
 
 

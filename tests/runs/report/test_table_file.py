@@ -52,12 +52,12 @@ def test_other_formats_are_refused(folders, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["=1+1", "+x", "-x", "@x"])
-def test_the_name_of_a_run_is_no_formula(name, tmp_path):
+def test_the_name_of_a_run_cannot_inject_a_formula(name, tmp_path):
     text = write([write_run(tmp_path / name, steps=3)], tmp_path / "results.csv").read_text()
     assert list(csv.reader(text.splitlines()))[1][0] == f"'{name}"
 
 
-def test_a_negative_number_is_no_formula():
+def test_a_negative_number_cannot_inject_a_formula():
     cells, expected = ["-0.85", "-1e-07", "-1+2", "-1\n=2", "=1"], ["-0.85", "-1e-07", "'-1+2", "'-1\n=2", "'=1"]
     assert [as_text(each) for each in cells] == expected
     assert as_text_column(polars.Series([*cells, None])).to_list() == [*expected, None]

@@ -32,7 +32,7 @@ def test_the_cost_is_that_of_the_first_measurement_at_the_level(tmp_path):
     assert Target("rmse", 1.0).cost(run, "step") is None
 
 
-def test_the_first_at_the_level_is_marked(tmp_path):
+def test_first_run_to_reach_the_target_is_marked(tmp_path):
     runs = [
         record(tmp_path, "slow", [0.9], seconds=3.0),
         record(tmp_path, "fast", [0.5, 0.9]),
@@ -70,7 +70,7 @@ def test_waiting_is_the_share_of_all_workers_time(tmp_path):
     assert waiting_fraction(replace(run, trace=None)) is None
 
 
-def test_the_picture_has_the_fastest_at_the_top_and_names_those_that_never_came(tmp_path):
+def test_figure_sorts_by_time_and_names_runs_that_miss_the_target(tmp_path):
     runs = [record(tmp_path, name, levels) for name, levels in [("b", [0.1, 0.9]), ("a", [0.9]), ("c", [0.1])]]
     picture = draw_time_to_target(runs, ["b", "a", "c"], Target("accuracy", 0.9))
     assert list(picture.figure.data[0].y) == ["c", "b", "a"]
@@ -100,7 +100,7 @@ def test_a_target_of_another_form_is_refused():
         ("test_loss<=1e-3", Target("test_loss", 1e-3)),
     ],
 )
-def test_targets_are_read_as_people_write_them(text, expected, tmp_path):
+def test_targets_are_read_in_common_notations(text, expected, tmp_path):
     assert Target.parse(text).found_in([record(tmp_path, "a", [0.5])]) == expected
 
 

@@ -17,7 +17,7 @@ def stopped(recipe, folder):
         runs.simulate(recipe, 8, folder, progress=stop_at(9))
 
 
-def test_a_pipeline_goes_on_with_any_number_of_stages_to_the_same_bits(tmp_path):
+def test_a_pipeline_continues_with_any_number_of_stages_to_the_same_bits(tmp_path):
     recipe = load(write_recipe(tmp_path, CHANGES, "pipeline"))
     whole = runs.simulate(recipe, 8, tmp_path / "whole")
     for size in (8, 2, 18):

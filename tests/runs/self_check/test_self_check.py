@@ -88,7 +88,7 @@ def test_a_loss_that_couples_samples_is_computed_on_the_whole_batch(tmp_path):
     assert "computed as a whole" in "".join(additions.tables(run_record.load(tmp_path / "run")))
 
 
-def test_such_a_loss_is_named_where_workers_or_examples_have_their_own():
+def test_sample_coupling_loss_warns_with_several_workers_or_dp_sgd():
     (warning,) = check(make_task(loss=coupled_loss), 2).findings.warnings
     assert "each worker computes the loss of its own samples" in warning
     private = {"program": FEDERATED, "privacy": {"example_clip_norm": 1.0}}
@@ -106,7 +106,7 @@ def test_a_pipeline_refuses_such_a_loss_and_so_does_check():
     assert findings.describe() == ["nothing was compared with plain PyTorch: [self_check] is turned off"]
 
 
-def test_a_client_refuses_what_it_would_have_to_change():
+def test_client_refuses_when_a_fallback_would_be_needed():
     recipe = build_recipe(make_task(loss=coupled_loss), make_tables(FEDERATED, workers=1, training={"accumulate": 2}))
     with pytest.raises(SelfCheckError) as raised:
         run_self_check(recipe, 1, recipe.training(1, None), simulated=False, may_change=False)

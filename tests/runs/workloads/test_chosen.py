@@ -37,7 +37,7 @@ def recipe(tmp_path, rate="10 Mbit/s", slow="2 ms", steps=60):
 
 
 @pytest.mark.parametrize(("rate", "slow"), [("1 Gbit/s", "1 ms"), ("10 Mbit/s", "2 ms"), ("2 kbit/s", "4 ms")])
-def test_takes_what_advise_forecasts_to_be_cheapest(tmp_path, rate, slow):
+def test_auto_is_near_the_cheapest_strategy_of_advise(tmp_path, rate, slow):
     found = recipe(tmp_path, rate, slow)
     training = found.training(2, None)
     listed = [each for each in list_strategies(found, False) if each.name.startswith(("synchronous_sgd", "local_sgd"))]
@@ -65,7 +65,7 @@ def test_check_says_that_its_forecast_omits_the_checkpoints_of_waiting_machines(
     assert any("receive the model every 20 steps" in each and "forecast omits" in each for each in lines)
 
 
-def test_a_run_that_is_resumed_goes_on_in_its_way(tmp_path):
+def test_resumed_run_keeps_its_strategy(tmp_path):
     found, where = recipe(tmp_path), tmp_path / "run"
     whole = simulate(found, 2, tmp_path / "whole")
 

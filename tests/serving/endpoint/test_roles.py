@@ -49,7 +49,7 @@ def connected(running):
         connection.close()
 
 
-def test_a_client_that_asks_first_is_told_to_send_its_body(run):
+def test_expect_100_continue_is_supported(run):
     """As `curl` does with a large body."""
     with roles.serve_whole_model(run, None, None, ALONE) as running:
         endpoint = http_endpoint.Endpoint(running.service, running.health, running.metrics)

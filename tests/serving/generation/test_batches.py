@@ -42,7 +42,7 @@ def test_texts_of_all_lengths_share_steps_and_are_what_each_would_be_alone(model
     batches.close()
 
 
-def test_a_text_that_nobody_reads_is_not_written_on(model):
+def test_abandoned_request_stops_generating(model):
     computer = Counts(model)
     batches = Batches(model, computer)
     left = batches.generate([97], Sampling(1 << 30, temperature=0))
@@ -67,7 +67,7 @@ def test_a_text_that_fails_in_a_shared_step_fails_alone(model, bad):
     batches.close()
 
 
-def test_a_failure_is_told_and_the_next_text_is_written(model):
+def test_failed_request_does_not_affect_the_next_one(model):
     computer = OneMachine(model)
     batches, logits = Batches(model, computer), computer.logits
     computer.logits = lambda *_: 1 / 0

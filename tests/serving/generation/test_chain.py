@@ -89,7 +89,7 @@ def written(chain, sampling, when=lambda count: None):
     return found
 
 
-def test_three_machines_write_what_one_does(net):
+def test_three_machines_generate_the_same_tokens_as_one(net):
     with machines(net, Stage(0, 1, ["leader"]), Stage(1, 3, ["desk"]), Stage(3, 4, ["attic"])) as made:
         made.start("desk")
         made.start("attic")
@@ -97,7 +97,7 @@ def test_three_machines_write_what_one_does(net):
         assert written(made.chain, sampling) == list(generate_tokens(model(), [97, 98], sampling))
 
 
-def test_a_text_goes_on_with_the_same_tokens_whichever_machine_is_lost_and_when_it_comes_back(net):
+def test_a_text_continues_with_the_same_tokens_whichever_machine_is_lost_and_when_it_comes_back(net):
     stages = Stage(0, 1, ["leader"]), Stage(1, 3, ["desk", "attic"]), Stage(3, 4, ["attic", "leader"])
     with machines(net, *stages) as made:
         made.start("desk")

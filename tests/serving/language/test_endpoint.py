@@ -98,7 +98,7 @@ def test_a_streamed_answer_comes_in_parts_that_end_with_done(url):
         ("embeddings", {}, 404, None),
     ],
 )
-def test_an_error_has_the_form_that_programs_read(url, path, content, status, param):
+def test_errors_use_the_openai_format(url, path, content, status, param):
     found, text = post(url, path, **content)
     error = json.loads(text)["error"]
     assert (found, error["param"], error["type"]) == (status, param, "invalid_request_error")

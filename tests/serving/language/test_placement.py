@@ -28,7 +28,7 @@ def test_one_machine_computes_all_if_a_round_trip_costs_more_than_it_saves():
     assert fast.seconds == pytest.approx(0.001 + 0.001 + 0.002 + 6 * 0.0001)  # ends, round trip, bytes, blocks
 
 
-def test_what_does_not_fit_goes_to_others_which_hold_each_others_blocks_if_they_can():
+def test_blocks_spill_to_other_machines_with_spare_copies_if_memory_allows():
     four = tiers(2e6, 4e6, 4e6, 4e6)
     found = divide(COSTS, four)
     assert (found.blocks, found.spares) == ((0, 2, 2, 2), (None, 2, 3, 1))
@@ -42,7 +42,7 @@ def test_too_little_memory_is_told_with_what_is_needed():
         divide(COSTS, tiers(3e6, 3e6))
 
 
-def test_the_plan_of_a_run_says_who_may_be_lost(tmp_path):
+def test_plan_names_the_machine_that_takes_over_after_a_failure(tmp_path):
     run = trained(tmp_path, layers=3)
     found = placed(run, tiers(40e3, 1e6, 1e6, speeds=(1e6, 1e5, 1e5)))
     assert found.lines == [

@@ -26,7 +26,7 @@ def test_pictures_are_averaged_over_equal_parts():
     assert exits.width(torch.empty(1, 2000, 1, 1)) == 2000
 
 
-def test_what_is_written_is_read(tmp_path):
+def test_written_files_round_trip(tmp_path):
     head, x = exits.ExitHead(torch.randn(3, 4), torch.randn(3)), torch.randn(5, 4)
     path = tmp_path / exits.exit_file_name("layers.0/a b")
     exits.write(path, head)

@@ -30,7 +30,7 @@ def test_a_forecast_is_the_sum_of_its_parts():
 
 
 @pytest.mark.parametrize("objective", ["latency", "throughput", "energy"])
-def test_no_other_places_suit_an_objective_better(objective):
+def test_best_placement_equals_exhaustive_search(objective):
     generator = random.Random(objective)
     for _ in range(20):
         count = generator.randint(1, 6)

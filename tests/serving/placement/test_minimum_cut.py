@@ -26,7 +26,7 @@ def random_graph(generator, tiers):
 
 
 @pytest.mark.parametrize("tiers", [1, 2, 3])
-def test_no_other_places_are_cheaper(tiers):
+def test_minimum_cut_equals_exhaustive_search(tiers):
     generator = random.Random(tiers)
     for _ in range(100):
         graph = random_graph(generator, tiers)

@@ -9,5 +9,5 @@ from quorate.serving.placement.options import Option
 
 
 @pytest.mark.parametrize(("places", "sent"), [((0, 0, 2), (2,)), ((1, 1, 2), (0, 2)), ((0, 0, 0), ())])
-def test_what_is_sent_enters_a_later_tier(places, sent):
+def test_sent_activations_are_those_that_cross_a_tier_boundary(places, sent):
     assert Option(places, None, Forecast(1.0, 0.0, 1.0, None)).sent == sent

@@ -19,7 +19,7 @@ PLACED = Placement(
 )
 
 
-def test_what_is_written_is_read(tmp_path):
+def test_written_files_round_trip(tmp_path):
     plan.write(tmp_path, PLACED)
     assert plan.read(tmp_path) == PLACED
     assert json.loads((tmp_path / "placement.json").read_text())["format"] == 1

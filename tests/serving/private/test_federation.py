@@ -74,7 +74,7 @@ def test_the_owner_does_not_learn_that_a_value_was_out_of_range(identities):
 
 
 @pytest.mark.integration
-def test_a_relay_can_t_choose_another_protocol_for_the_client(identities):
+def test_a_relay_cannot_choose_another_protocol_for_the_client(identities):
     async def connect():
         port = asyncio.get_running_loop().create_future()
         relaying = asyncio.create_task(

@@ -204,7 +204,7 @@ def test_a_busy_cloud_leaves_the_work_to_the_device(pair):
     assert pair.served.statistics().busy == 1
 
 
-def test_the_faster_way_is_taken_and_the_other_one_measured_again(monkeypatch):
+def test_offloading_picks_the_faster_route_and_adapts_to_changes(monkeypatch):
     now = [100.0]
     monkeypatch.setattr(tier.time, "monotonic", lambda: now[0])
     pace, seconds = tier._Pace(), {"next": 0.1, "own": 0.3}
@@ -266,7 +266,7 @@ def test_without_a_cloud_the_device_starts_and_answers(pair):
         connection.close()
 
 
-def test_samples_of_which_an_exit_is_sure_stay_at_home(pair):
+def test_confident_samples_exit_early_on_the_device(pair):
     connection = pair.connected()
 
     def classify(activations):

@@ -44,7 +44,7 @@ def test_a_training_s_page_says_what_was_used_sent_and_promised(tmp_path):
         assert [row["sha256"] for row in csv.DictReader(file)] == [f"{round:064x}" for round in range(2)]
 
 
-def test_what_the_site_has_not_said_is_missing_and_never_invented(tmp_path):
+def test_unfilled_statements_are_marked_missing(tmp_path):
     site = site_in(tmp_path, RULES + '[report]\nofficer = "Jane Doe"\n')
     add(site)
     text, _ = report(site, tmp_path, training="readmission")
@@ -143,7 +143,7 @@ class Tags(HTMLParser):
 
 @settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.text(max_size=8) | MARKUP, max_size=4).map("".join).filter(lambda text: "\0" not in text))
-def test_whatever_users_and_networks_say_is_text(tmp_path, hostile):
+def test_untrusted_text_is_html_escaped(tmp_path, hostile):
     site = site_in(tmp_path)
     for each in site.trainings():
         site.recipe(each.id).with_suffix(".json").unlink()
@@ -159,7 +159,7 @@ def test_whatever_users_and_networks_say_is_text(tmp_path, hostile):
         assert found.attributes <= {"lang", "charset", "http-equiv", "content", "name", "class", "style"}
 
 
-def test_a_cell_of_the_list_is_no_formula(tmp_path):
+def test_a_cell_of_the_list_cannot_inject_a_formula(tmp_path):
     site = site_in(tmp_path)
     add(site, "=1+1")
     _, listed = report(site, tmp_path, year=2026)
@@ -173,7 +173,7 @@ def test_the_list_of_messages_replaces_no_table(tmp_path):
     assert table.read_text() == "a table"
 
 
-def test_what_is_no_home_or_no_page_is_refused(tmp_path):
+def test_invalid_home_or_output_suffix_is_refused(tmp_path):
     with pytest.raises(QuorateError, match="is not the home folder of a site"):
         reports.write(tmp_path)
     with pytest.raises(QuorateError, match=r"--out north\.html"):

@@ -48,7 +48,7 @@ def test_a_person_s_rows_are_found_in_the_files_that_trainings_have_read(tmp_pat
     assert "1 training may have learnt" in text
 
 
-def test_a_model_that_got_nothing_need_not_forget(tmp_path):
+def test_training_without_sent_messages_needs_no_retraining(tmp_path):
     site = site_in(tmp_path)
     add(site, state="failed", messages=0)
     text = written(site, tmp_path)
@@ -68,6 +68,6 @@ def test_the_page_replaces_no_rules(tmp_path):
         withdrawal.write(site_in(tmp_path).home, "2026-05-01", to=tmp_path / "rules.toml")
 
 
-def test_another_day_is_refused(tmp_path):
+def test_invalid_date_is_refused(tmp_path):
     with pytest.raises(DataError, match="`yesterday` is not a valid date"):
         withdrawal.write(site_in(tmp_path).home, "yesterday")

@@ -139,7 +139,7 @@ def test_the_operator_can_stop_waiting_for_a_person(queue, identities):
     assert "Don't wait" not in read(page.show()).text
 
 
-def test_hostile_texts_are_texts_to_the_operator(queue, identities):
+def test_operator_page_escapes_untrusted_text(queue, identities):
     name = "<script>alert(1)<|script>\"'><img src=x onerror=alert(1)>"
     add(queue, name, f"{name}2", f"{name}3")
     queue.update(name, state="running", started=now())
@@ -215,7 +215,7 @@ def test_a_person_decides_about_the_training_that_was_shown(site):
     assert (held.trainings()[0].state, held.trainings()[0].why) == ("refused", "not now")
 
 
-def test_hostile_texts_are_texts_to_a_site(site):
+def test_site_page_escapes_untrusted_text(site):
     held, page = site
     texts = {"purpose": HOSTILE, "task": HOSTILE, "why": HOSTILE, "readers": {HOSTILE: HOSTILE}, "columns": (HOSTILE,)}
     for number, state in enumerate(("asked", "training", "accepted", "refused", "failed")):

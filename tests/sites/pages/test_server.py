@@ -73,7 +73,7 @@ def test_a_page_opens_with_its_secret_only_and_a_cookie_keeps_it(browser):
     assert browser.secret not in text
 
 
-def test_a_form_is_carried_out_once_and_says_so_once(browser, done):
+def test_form_post_redirects_and_shows_its_message_once(browser, done):
     browser.open()
     status, headers, _ = browser.ask("POST", fields={"do": "it", "why": "é & <b>"})
     assert (status, headers["Location"], done) == (303, "/", [{"do": "it", "why": "é & <b>"}])
@@ -109,7 +109,7 @@ def test_other_pages_of_the_browser_can_change_nothing(browser, done, headers):
     assert done == []
 
 
-def test_a_name_that_was_made_to_point_here_shows_nothing(browser):
+def test_dns_rebinding_host_is_refused(browser):
     browser.open()
     assert browser.ask(Host="rebound.example:80")[0] == 421
     assert browser.ask(path=f"/?{browser.at.query}", Host="127.0.0.1.rebound.example")[0] == 421
@@ -164,7 +164,7 @@ def test_only_the_script_of_the_page_runs_and_reports_are_kept_apart(browser):
     assert browser.ask(path="/report/..%2Fa")[0] == 404
 
 
-def test_an_error_is_shown_and_the_server_goes_on():
+def test_an_error_is_shown_and_the_server_continues():
     def fails():
         raise ValueError("<b>damaged</b>")
 

@@ -180,7 +180,7 @@ def test_damaged_files_are_reported_and_stay_offered_until_they_are_repaired(sta
     stage.play(script)
 
 
-def test_a_site_is_not_rejected_while_the_server_can_t_read_its_clients(stage):
+def test_a_site_is_not_rejected_while_the_server_cannot_read_its_clients(stage):
     folder = stage.server.identity.folder
 
     async def script():

@@ -28,7 +28,7 @@ def test_recipes_in_the_folder_are_trainings(queue):
     assert [(each.name, each.state) for each in queue.refresh()] == [("first", "waiting"), ("second", "waiting")]
 
 
-def test_larger_priorities_come_first_and_what_runs_before_all(queue, tmp_path):
+def test_running_entry_comes_first_then_higher_priorities(queue, tmp_path):
     for name, priority in (("a", 0), ("b", 2), ("c", 1)):
         queue.submit(recipe(tmp_path, name), priority=priority)
     assert [each.name for each in queue.entries()] == ["b", "c", "a"]
@@ -47,7 +47,7 @@ def test_a_changed_recipe_is_another_training_and_a_deleted_one_is_none(queue):
     assert [(each.state, each.why) for each in queue.refresh()] == [("cancelled", "`first.toml` has been deleted")]
 
 
-def test_what_is_over_can_be_repeated_and_not_cancelled(queue, tmp_path):
+def test_ended_training_can_be_repeated_but_not_cancelled(queue, tmp_path):
     queue.submit(recipe(tmp_path))
     assert queue.cancel("first").state == "cancelled"
     with pytest.raises(QuorateError, match="is over"):
@@ -62,7 +62,7 @@ def test_what_is_over_can_be_repeated_and_not_cancelled(queue, tmp_path):
         queue.repeat("first")
 
 
-def test_two_servers_don_t_share_a_queue(queue):
+def test_two_servers_do_not_share_a_queue(queue):
     with queue.serving(), pytest.raises(QuorateError, match="another process serves"), queue.serving():
         pass
 

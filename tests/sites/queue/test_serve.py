@@ -274,7 +274,7 @@ def test_a_restored_queue_says_that_the_sites_have_ended_a_training_and_can_repe
 
 
 @pytest.mark.integration
-def test_a_full_disk_is_reported_and_the_training_goes_on_when_there_is_space(lab, monkeypatch):
+def test_a_full_disk_is_reported_and_the_training_continues_when_there_is_space(lab, monkeypatch):
     it, full, health = lab(RULES, RULES), [], []
     (it.queue.folder / "one.toml").write_text(RECIPE)
     commit = FederationServer.commit
@@ -323,7 +323,7 @@ def test_rules_that_are_tightened_end_a_training_that_runs(lab):
     assert "`epsilon_total = 1`" in it.queue.find("one").why
 
 
-def test_a_site_goes_on_by_itself_when_its_disk_has_room_again(lab, monkeypatch):
+def test_a_site_continues_by_itself_when_its_disk_has_room_again(lab, monkeypatch):
     it, save, failures = lab(RULES, RULES), Site.save, []
     (it.queue.folder / "one.toml").write_text(RECIPE)
 

@@ -30,7 +30,7 @@ def restarted(tmp_path):
     return start
 
 
-def test_a_persons_refusal_outlasts_a_restart_and_changed_rules(restarted):
+def test_a_persons_refusal_survives_a_restart_and_changed_rules(restarted):
     attendant = restarted(state="refused", decided_by="Ada Kern", why="not now")
     attendant._reset_decisions()
     (training,) = attendant.site.trainings()
@@ -66,7 +66,7 @@ def test_what_was_accepted_before_a_restart_is_decided_again_before_the_server_h
     assert attendant._needs_decision(attendant._next_training(rules), rules)
 
 
-def test_a_persons_refusal_outlasts_a_damaged_record(restarted):
+def test_a_persons_refusal_survives_a_damaged_record(restarted):
     attendant = restarted(state="asked")
     training = attendant.site.decide("first", refuse=True, who="Ada Kern")
     record = attendant.site.recipe(training.id).with_suffix(".json")
@@ -77,7 +77,7 @@ def test_a_persons_refusal_outlasts_a_damaged_record(restarted):
     assert [(each.state, each.decided_by) for each in attendant.site.trainings()] == [("refused", "Ada Kern")]
 
 
-def test_a_refusal_stays_one_when_the_server_withdraws_the_training(restarted):
+def test_refusal_is_kept_when_the_server_withdraws_the_training(restarted):
     attendant = restarted(state="refused", decided_by="rules", why="`files` does not allow `a.csv`")
     attendant._handle_notice(Notice(revision=2))
     assert [(each.state, each.why) for each in attendant.site.trainings()] == [

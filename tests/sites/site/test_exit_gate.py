@@ -196,7 +196,7 @@ def test_a_task_that_trains_by_its_own_code_needs_the_rule_for_code_and_meets_th
     assert "`min_people = 201`" in ward.site.load(id).why
 
 
-def test_an_approval_outlasts_a_missing_file(ward):
+def test_an_approval_survives_a_missing_file(ward):
     id = ward.offer()
     ward.decide(id, approve="ask")
     ward.site.decide(id, refuse=False, who="Ada")

@@ -13,13 +13,13 @@ def written(folder, text):
     return folder / "rules.toml"
 
 
-def test_what_is_not_said_is_safe(tmp_path):
+def test_default_rules_are_restrictive(tmp_path):
     rules = load(written(tmp_path, 'tasks = ["table"]\n'))
     assert (rules.approve, rules.secure_aggregation, rules.min_sites, rules.min_people) == ("ask", True, 3, 10)
     assert rules.code == ()
 
 
-def test_quantities_hours_and_days_are_read_as_people_write_them(tmp_path):
+def test_quantities_hours_and_days_are_read_in_common_notations(tmp_path):
     text = 'tasks = ["table"]\nline = "2 Mbit/s"\nhours = "20:00-06:00"\nuntil = 2027-06-30\ncpu = 0.5\n'
     rules = load(written(tmp_path, text))
     assert (rules.line, rules.cpu, str(rules.until)) == (250_000, 0.5, "2027-06-30")
@@ -45,7 +45,7 @@ def test_quantities_hours_and_days_are_read_as_people_write_them(tmp_path):
         ('tasks = ["table"]\n[report]\nofficer = 3', "`report.officer`: input should be a valid string, got 3"),
     ],
 )
-def test_other_rules_stop_the_start(tmp_path, text, message):
+def test_invalid_rules_are_refused(tmp_path, text, message):
     with pytest.raises(QuorateError, match=r".") as error:
         load(written(tmp_path, text))
     assert message in str(error.value)
@@ -56,6 +56,6 @@ def test_a_missing_file_says_how_to_begin(tmp_path):
         load(tmp_path / "rules.toml")
 
 
-def test_what_only_the_site_can_say_is_part_of_its_rules(tmp_path):
+def test_report_statements_are_read_from_the_rules(tmp_path):
     text = 'tasks = ["table"]\n[report]\norganisation = "St. Mary"\nkeep = "models: 10 years"\n'
     assert load(written(tmp_path, text)).report.organisation == "St. Mary"

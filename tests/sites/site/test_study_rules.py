@@ -100,7 +100,7 @@ def test_a_site_whose_rows_have_changed_answers_no_further_query(query):
     assert "rows have changed" in query.ward.site.load(id).why
 
 
-def test_a_part_may_have_the_people_with_most_groups():
+def test_people_bound_assumes_those_with_the_most_groups():
     bound = PeopleBound((2, 7, 10, 11, 12))  # 2 rows without a person; people with 5, 3, 1 and 1
     assert [bound.count_people(groups) for groups in (0, 2, 3, 7, 8, 12)] == [0, 0, 1, 1, 2, 4]
     assert [bound.count_groups(people) for people in (1, 2, 4, 5)] == [3, 8, 12, 13]

@@ -102,7 +102,7 @@ def test_a_small_site_has_rows_in_only_as_many_folds_as_have_enough_people():
 
 
 @every_family
-def test_intervals_hold_the_truth(family):
+def test_confidence_intervals_have_nominal_coverage(family):
     hits = [
         each.lower < TRUTH[each.term] < each.upper
         for seed in range(60)

@@ -48,7 +48,7 @@ def test_similar_sites_learn_nothing():
 @pytest.mark.parametrize(
     ("name", "factor", "text"), [("age", 10, "factor = 0.1"), ("dose", 1000, "factor = 0.001"), ("dose", 0.01, "100")]
 )
-def test_another_unit_is_named_with_what_to_write(name, factor, text):
+def test_another_unit_is_named_with_a_hint(name, factor, text):
     (each,) = found(site(0, **{name: lambda values: values * factor}))
     assert each.how == "unlikely"
     assert text in each.hint
@@ -60,7 +60,7 @@ def test_another_unit_is_named_with_what_to_write(name, factor, text):
         assert middle == pytest.approx(52, abs=3)
 
 
-def test_a_median_beyond_all_others_is_worth_a_look():
+def test_outlying_median_gives_a_warning():
     (each,) = found(site(0, age=lambda age: age / 12 + 100))
     assert each.how == "odd"
     (each,) = found(site(0, day=lambda day: day - 9000))
@@ -117,7 +117,7 @@ def test_no_site_learns_of_few_rows():
         ("dose", lambda dose: np.r_[np.ones(150), dose[150:]], "is 1 in 150 of 300 rows"),
     ],
 )
-def test_a_single_value_or_a_heap_is_a_warning(name, change, problem):
+def test_constant_or_heaped_values_give_a_warning(name, change, problem):
     (each,) = found(site(0, **{name: change}))
     assert problem in each.problem
     assert each.how == "odd"
@@ -131,7 +131,7 @@ def test_without_a_comparison_a_site_still_sees_its_own_constant_column():
     assert each.hint.endswith('write missing = ["0"] below [columns.dose] in site.toml')
 
 
-def test_an_empty_column_is_of_no_other_kind():
+def test_empty_column_is_not_a_kind_mismatch():
     empty = site(1)
     empty["sex"] = Column("sex", "ignore", pl.Series([None] * 300, dtype=pl.String), note="empty")
     assert find_mixed_kind_columns([disclose_columns(each, "sick") for each in (site(0), empty, empty)]) == {}

@@ -31,7 +31,7 @@ def test_categories_have_an_entry_each_and_unknown_ones_the_last():
     assert inputs(ByName({"ward": other}), [feature]).tolist() == [[0, 0, 1]]
 
 
-def test_columns_that_tell_nothing_are_left_out():
+def test_constant_and_key_columns_are_left_out():
     assert fit_input_feature(column("x", "number", [5.0, 5.0])) is None
     assert fit_input_feature(column("x", "category", ["a", "a"])) is None
     assert fit_input_feature(column("x", "key", ["a", "b"])) is None

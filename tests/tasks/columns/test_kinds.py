@@ -7,7 +7,7 @@ from quorate.tasks.columns import files
 from tests.tasks.columns.sample_columns import columns, repeated
 
 
-def test_columns_are_read_as_what_they_hold(tmp_path):
+def test_column_kinds_are_inferred_from_their_cells(tmp_path):
     found = columns(
         tmp_path,
         {
@@ -57,7 +57,7 @@ def test_other_columns_show_the_decimal_mark(tmp_path):
         ),
     ],
 )
-def test_what_can_mean_two_things_is_refused_until_it_is_described(tmp_path, cells, problem, setting, value):
+def test_ambiguous_column_is_refused_until_configured(tmp_path, cells, problem, setting, value):
     with pytest.raises(DataError) as error:
         columns(tmp_path, {"x": cells, "y": cells})
     assert problem in error.value.problem
@@ -93,7 +93,7 @@ def test_an_owner_maps_names_spellings_and_units(tmp_path):
     assert error.value.hint == "did you mean `Dosis`?"
 
 
-def test_columns_of_few_different_cells_are_read_as_all_others(tmp_path, monkeypatch):
+def test_low_cardinality_fast_path_equals_the_general_path(tmp_path, monkeypatch):
     cells = {
         "sex": repeated("M", " f", "F", "n.a.", "M", rows=17_000),
         "day": repeated("1.3.2024", "13.3.2024", "", rows=17_000),

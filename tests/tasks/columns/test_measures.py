@@ -21,7 +21,7 @@ def test_measures_equal_those_of_scikit_learn(classes):
         assert [measures[f"f1 {place}"](output, y) for place in range(classes)] == pytest.approx(each)
 
 
-def test_calibration_is_the_distance_from_the_share_that_is_right():
+def test_calibration_error_is_the_gap_between_confidence_and_accuracy():
     output = torch.tensor([[0.0, 0.0]]).repeat(10, 1)
     assert calibration_error(output, torch.zeros(10, dtype=torch.long)) == pytest.approx(0.5)
     assert calibration_error(output, torch.tensor([0, 1] * 5)) == pytest.approx(0)

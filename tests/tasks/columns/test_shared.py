@@ -49,7 +49,7 @@ def test_rare_categories_are_not_named():
     assert found.categories == ("a", "b")
 
 
-def test_owners_may_write_a_category_in_other_letters():
+def test_categories_are_matched_across_sites_ignoring_case():
     def with_ward(names):
         return owner(100, 0, ward=Column("ward", "category", pl.Series(names * (100 // len(names)))))
 

@@ -18,7 +18,7 @@ def test_the_nearest_file_decides_each_column(tmp_path):
     assert {name: each.values[0] for name, each in columns.items()} == {"a": 2, "b": 3, "d": 1}
 
 
-def test_a_described_column_may_be_another_tables(tmp_path):
+def test_described_column_may_belong_to_another_table(tmp_path):
     write(tmp_path, {"site.toml": "[columns.dose]\nfactor = 2", "ward.csv": ward()})
     with pytest.raises(DataError, match="no column `dose`"):
         read_rows(tmp_path, "ward.csv")

@@ -4,7 +4,7 @@ from quorate.tasks.columns.tables import find_files
 from quorate.tasks.readers import recorded_files
 
 
-def test_files_that_a_pattern_stands_for_are_recorded_as_others(tmp_path):
+def test_files_matched_by_a_glob_are_recorded(tmp_path):
     for name in ("a.csv", "b.csv", "c.txt"):
         (tmp_path / name).write_text("x\n1\n")
     (tmp_path / "folder.csv").mkdir()

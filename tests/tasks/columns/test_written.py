@@ -65,7 +65,7 @@ ODD = [
 
 
 @given(st.lists(PROGRAMS | st.sampled_from(ODD) | st.text("019.,eE+-_ xX", max_size=6), min_size=1, max_size=8))
-def test_numbers_of_programs_are_read_at_once_as_they_are_with_care(cells):
+def test_fast_number_parser_agrees_with_the_full_parser(cells):
     text = pl.Series(cells)
     found = unambiguous_numbers(text)
     if found is not None:

@@ -62,7 +62,7 @@ def test_another_unit_or_code_is_noticed_in_its_column_alone(n, column, change, 
 
 
 @pytest.mark.parametrize("n", [4, 25, 400])
-def test_other_people_are_no_difference(n):
+def test_population_shift_is_not_reported_as_a_mismatch(n):
     assert compared(people(7, n)) == []
     assert compared(people(7, n, sex=torch.zeros_like, weight=lambda kg: kg - 20, classes=torch.ones_like)) == []
 
@@ -86,7 +86,7 @@ def test_a_missing_category_is_named_and_a_further_one_to_the_site_only():
     assert compared(people(7, names=[f" {name.upper()}" for name in NAMES])) == []
 
 
-def test_clients_that_have_few_of_the_classes_are_no_difference():
+def test_label_skew_is_not_reported_as_a_mismatch():
     task = digits()
     others = describe(task.test)
     for shard in dirichlet(task.train, 10, Rand(0), alpha=0.1):
@@ -102,7 +102,7 @@ def test_pictures_of_another_range_are_noticed():
         assert found.public == "`x` has a different scale"
 
 
-def test_what_others_get_is_true_of_several_rows():
+def test_shared_description_hides_rare_values_and_small_samples():
     rare = people(3, 200, classes=lambda y: torch.where(torch.arange(200) == 5, 7, y))
     described = describe(rare)
     y = described.columns[-1]

@@ -54,7 +54,7 @@ def test_other_tables_are_refused(tmp_path, text, says):
         read(tmp_path, text)
 
 
-def test_another_scale_than_in_the_training_is_questioned(tmp_path):
+def test_values_far_outside_the_training_range_give_a_warning(tmp_path):
     with pytest.warns(QuorateWarning, match="`bmi` reaches 2250, but only 30 in the training data: normalise"):
         read(tmp_path, "age,bmi\n40,2250\n")
 

@@ -65,7 +65,7 @@ def test_columns_that_are_left_out_are_named():
         ({"train": ROWS}, "train_test_split"),
     ],
 )
-def test_rows_that_cannot_be_used_are_refused_with_what_to_type(given, hint):
+def test_rows_that_cannot_be_used_are_refused_with_a_hint(given, hint):
     with pytest.raises(DataError) as error:
         batch_of(task_of(given).train)
     assert hint in error.value.hint

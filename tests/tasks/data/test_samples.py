@@ -163,7 +163,7 @@ def test_labels_are_found_without_reading_the_images():
         ((X.numpy(), ["a"] * 40), "`y` must hold numbers"),
     ],
 )
-def test_other_data_are_refused_with_what_to_write(given, message):
+def test_other_data_are_refused_with_a_hint(given, message):
     with pytest.raises(DataError) as error:
         task_of(given, (X, Y))
     assert message in str(error.value)
@@ -261,7 +261,7 @@ def test_background_processes_import_the_script_of_a_data_set(tmp_path):
     assert (x.tolist(), y.tolist()) == ([[3.5], [1.5]], [3, 1])
 
 
-def test_samples_that_cannot_be_copied_are_read_here():
+def test_unpicklable_loader_falls_back_to_the_main_process():
     samples = convert_to_data(DataLoader(TensorDataset(X, Y), collate_fn=lambda batch: (X, Y), num_workers=1), "train")
     with pytest.warns(UserWarning, match="read without background processes.*lambda"):
         samples.expect(torch.tensor([0]), Rand(0), ())
@@ -284,7 +284,7 @@ def test_a_weighted_sampler_decides_how_often_workers_draw_a_sample(wrapped):
     assert float(drawn[2] / drawn[1]) == pytest.approx(3, rel=0.2)
 
 
-def test_a_sampler_of_ones_own_is_named():
+def test_a_user_defined_sampler_is_named():
     class Backwards(SequentialSampler):
         pass
 

@@ -73,7 +73,7 @@ def test_an_allowed_file_that_is_missing_is_no_refusal(data):
         load_guarded(data, table("public/missing.csv"), files=("public",))
 
 
-def test_the_default_folder_is_refused_and_a_folders_name_is_content(tmp_path):
+def test_file_rules_cover_the_default_folder_and_symlinked_class_folders(tmp_path):
     texts = {f"{where}/{n}.txt": f"letter {n}" for where in ("public/a", "public/b", "psychiatry") for n in range(3)}
     write(tmp_path, texts)
     with pytest.raises(DataRefused, match=r"^`files` does not allow `\.`\n"):
@@ -93,7 +93,7 @@ def test_a_forbidden_image_of_a_table_is_refused_without_its_name(tmp_path):
     assert error.value.problem == "`files` does not allow a file that this task would read"
 
 
-def test_the_sites_own_files_and_initial_weights_are_no_way_in(data):
+def test_private_site_files_and_unlisted_weights_are_refused(data):
     write(data, {"site.toml": "# notes", "home/log.txt": "a log " * 9, "secret/w.safetensors": ""})
     for name in ("site.toml", "home/log.txt"):
         with pytest.raises(DataRefused):

@@ -24,7 +24,7 @@ PERSON = {"person": "id", "never": ("id",)}
         ["", " ", "NaN", "n/a", "#N/A", "-", "?", "None"],
     ],
 )
-def test_spellings_of_an_id_are_one(spellings):
+def test_spellings_of_an_id_normalize_to_one_person(spellings):
     assert len(set(map(fold_person, spellings))) == 1
 
 
@@ -99,7 +99,7 @@ def test_packed_sequences_have_the_people_of_their_tokens(tmp_path, file, unit):
     assert gate.count_most_samples(task.train) == max(Counter(each for row in letters for each in row).values())
 
 
-def test_a_separator_makes_no_more_people_of_one_file(tmp_path):
+def test_splitting_a_file_by_a_separator_still_counts_one_person(tmp_path):
     write(tmp_path, {"a.txt": "one word after another " * 20})
     task, gate = load_guarded(tmp_path, {"name": "language_model", "file": "a.txt", "separator": " ", "length": 8})
     assert (gate.count_people(task.train), gate.count_most_samples(task.train)) == (1, len(task.train))

@@ -95,7 +95,7 @@ def test_no_setting_gets_at_a_forbidden_column(tmp_path, task, problem):
     assert ("HIV-Status" in error.value.problem) <= ("HIV-Status" in str(task))
 
 
-def test_what_a_site_has_written_about_a_column_cannot_be_passed(tmp_path):
+def test_tasks_cannot_bypass_ignored_or_renamed_columns(tmp_path):
     mapping = '[columns.hiv]\nkind = "ignore"\n[columns.years]\nfrom = "age"\nfactor = 2'
     write(tmp_path, {"ward.csv": ward(), "site.toml": mapping})
     with pytest.raises(DataRefused, match=r"`site\.toml` does not allow the column `hiv`"):
@@ -123,7 +123,7 @@ def test_a_table_is_not_read_as_text_under_another_name(tmp_path, content, rules
         load_guarded(tmp_path, {"name": "language_model", "file": "a.txt"}, **rules)
 
 
-def test_letters_are_no_tables(tmp_path):
+def test_prose_with_commas_is_not_mistaken_for_a_table(tmp_path):
     letter = "Dear colleague,\nwe saw your patient, who has flu, a cough, and no HIV.\nShe is well.\n\nYours,\nA. B.\n"
     write(tmp_path, {"a.txt": letter})
     assert len(load_guarded(tmp_path, {"name": "language_model", "file": "a.txt"}, **NEVER)[0].train)
@@ -223,7 +223,7 @@ def test_an_invalid_mapping_is_explained_to_the_site_only(tmp_path):
     assert "knid" in error.value.hint
 
 
-def test_restricted_withholds_columns_by_the_gate_and_lifts_no_guard(tmp_path):
+def test_restrict_columns_withholds_columns_without_lifting_the_gate(tmp_path):
     write(tmp_path, {"ward.csv": ward(heading="HIV-Status"), "site.toml": MAPPED})
     with restrict_columns((), ("hiv", "nmae")) as unknown:
         assert list(read_rows(tmp_path, "ward.csv").columns) == ["age", "sick"]

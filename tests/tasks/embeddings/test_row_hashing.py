@@ -13,7 +13,7 @@ ids = st.lists(st.integers(0, 2**63 - 1), unique=True, max_size=60).map(
 )
 
 
-def test_scrambles_as_published():
+def test_hash_matches_published_splitmix64_outputs():
     """The first outputs of SplitMix64 with seed 0: the counter is the id, the increment the seed's."""
     first = [0xE220A8397B1DCDAF, 0x6E789E6AA1B965F4, 0x06C45D188009454F]
     assert [int(hash_ids(torch.tensor([0]), seed)) for seed in range(3)] == [number >> 1 for number in first]

@@ -17,7 +17,7 @@ def model():
     return made
 
 
-def test_kept_keys_and_values_give_the_tokens_of_the_whole_text(model):
+def test_kv_cache_gives_the_same_tokens_as_a_full_forward_pass(model):
     written = model.tokens.encode("abc")
     for token in generate_tokens(model, written, Sampling(20, temperature=0)):
         x, positions, sees = unpack(torch.tensor([[-1 - written[0], *written[1:]]]))

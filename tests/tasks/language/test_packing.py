@@ -19,7 +19,7 @@ def test_short_documents_share_sequences():
     assert len(pack_documents([[Piece([1, 2, 3], True)]] * 9, 8, 0).x) == 3
 
 
-def test_a_document_is_as_surprising_beside_others_as_alone():
+def test_packing_does_not_change_the_loss_of_a_document():
     torch.manual_seed(0)
     model = Gpt(2, 16, 2, 12, 0.0)
     first, second = [1, 2, 3, 4, 5], [6, 7, 8, 9, 10, 11]
@@ -29,7 +29,7 @@ def test_a_document_is_as_surprising_beside_others_as_alone():
     assert torch.allclose(together[:5], model(alone.x)[0], atol=1e-6)
 
 
-def test_positions_begin_anew_with_each_document():
+def test_positions_restart_with_each_document():
     tokens, positions, sees = unpack(torch.tensor([[-2, 5, -4, 6, 7]]))
     assert tokens.tolist() == [[1, 5, 3, 6, 7]]
     assert positions.tolist() == [[0, 1, 0, 1, 2]]

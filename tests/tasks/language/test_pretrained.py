@@ -21,7 +21,7 @@ RECIPE = {
 
 
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
-def test_a_document_is_as_surprising_beside_others_as_alone(tmp_path, kind):
+def test_packing_does_not_change_the_loss_of_a_document(tmp_path, kind):
     model = PretrainedModel(str(tiny(tmp_path, kind)), 16, None).eval()
     documents = [model.tokens.encode(text) for text in ("hello there", "you")]
     found = pack_documents([[Piece(each, True)] for each in documents], 16, model.tokens.end)

@@ -12,7 +12,7 @@ def learnt(tokens, chat):
     return [tokens.decode(each.tokens) for each in tokens.chat(chat) if each.learnt]
 
 
-def test_answers_are_learnt_after_the_question_that_is_asked_later():
+def test_only_answers_are_learnt_and_the_prompt_is_a_training_prefix():
     tokens = Bytes()
     assert learnt(tokens, CHAT) == ["Hello", "See you"]
     whole = [token for piece in tokens.chat(CHAT) for token in piece.tokens]
@@ -30,7 +30,7 @@ def test_a_model_without_a_template_gets_a_plain_one(tmp_path):
     assert whole.count(tokens.end) == len(CHAT)
 
 
-def test_ends_are_those_of_tokenizer_template_and_configs(tmp_path):
+def test_end_tokens_come_from_tokenizer_template_and_configs(tmp_path):
     own = load_tokenizer(str(tiny(tmp_path)))
     own.add_special_tokens({"additional_special_tokens": ["<turn>", "</turn>"]})
     own.chat_template = "{% for m in messages %}<turn>{{ m.content }} </turn>{% endfor %}{{ eos_token }}"

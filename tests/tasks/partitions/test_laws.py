@@ -37,7 +37,7 @@ def assert_divides(parts, n, size):
     assert torch.equal(torch.cat(parts).sort().values, torch.arange(n))
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert {"iid", "shards", "dirichlet", "by_size", "natural"} <= set(NAMES)
 
 
@@ -72,7 +72,7 @@ def test_rich_data_is_divided_and_never_refused(name, size, seed):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_equal_seeds_give_equal_parts_and_global_chance_is_left_alone(name):
+def test_partition_is_seeded_and_leaves_the_global_rng_unchanged(name):
     data, before = labelled(100, 5, 40), torch.get_rng_state()
     first, second, other = (partition(name)(data, 7, Rand(seed)) for seed in (1, 1, 2))
     assert all(torch.equal(a, b) for a, b in zip(first, second, strict=True))

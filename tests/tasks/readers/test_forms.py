@@ -191,7 +191,7 @@ def check(reader, clean, folder, form):
 
 
 @pytest.mark.parametrize(("reader", "form"), CASES)
-def test_the_clean_file_s_result_or_a_message_with_the_cause(tmp_path, reader, form):
+def test_each_file_variant_reads_like_the_clean_file_or_names_the_cause(tmp_path, reader, form):
     check(reader, READERS[reader][1], tmp_path, form)
 
 

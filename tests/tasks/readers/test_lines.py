@@ -59,7 +59,7 @@ def test_a_decompression_bomb_is_refused(tmp_path, monkeypatch):
     assert str(error.value) == f"`{path}` decompresses to more than 1000 bytes\nhint: split the file"
 
 
-def test_a_large_file_is_not_begun(tmp_path, monkeypatch):
+def test_oversized_file_is_refused_before_the_first_line(tmp_path, monkeypatch):
     monkeypatch.setattr(lines, "LIMIT", 5)
     with pytest.raises(DataError, match="has more than 5 bytes"):
         next(read_lines(write(tmp_path / "a", b"123\n45\n")))

@@ -11,7 +11,7 @@ CELLS = st.tuples(st.integers(-1, 4), st.floats(0, 1, width=32))
 
 @settings(max_examples=30, deadline=None)
 @given(st.lists(CELLS, min_size=1, max_size=8), st.booleans())
-def test_a_cell_has_its_share_in_its_bin_and_a_number_fills_those_below(cells, filled):
+def test_binned_columns_expand_to_the_expected_dense_matrix(cells, filled):
     place, share = torch.tensor([each for each, _ in cells]), torch.tensor([each for _, each in cells])
     x = BinnedColumns.from_columns([(place, share, filled)], len(cells), 4)
     expected = [[part if at == own else float(filled and at < own) for at in range(4)] for own, part in cells]

@@ -72,6 +72,6 @@ def test_new_rows_are_encoded_as_the_training_data():
     assert encode(cities, "ULM", "Kiel", None) == [[0, 1], [0, 0], [0, 0]]
 
 
-def test_of_codes_each_character_counts():
+def test_text_codes_are_matched_exactly():
     codes = fit_encoding(Column("code", "text", pl.Series(["a1", "a1", "A1", "1.10", "1.1"])), 4)
     assert encode(codes, "a1", "A1", "1.1", "1.10") == torch.eye(4)[[0, 3, 1, 2]].tolist()

@@ -53,7 +53,7 @@ def test_tables_without_a_common_key_are_refused():
         _ = PartyTables(["a", "b"], given.__getitem__).joined
 
 
-def test_keys_that_few_have_in_common_are_questioned():
+def test_few_matching_keys_give_a_warning():
     keys = {"bank": ["Zoë Lee", "José", "ann", "bob"], "shop": ["ZOE  LEE", "jose", "ann", "eve"]}
     made = PartyTables(["bank", "shop"], lambda name: PartyTable(torch.ones(4, 1), torch.ones(4), keys[name]))
     with pytest.warns(QuorateWarning, match=r"1 of 4 keys of `bank` are .* written alike, it would be 3"):

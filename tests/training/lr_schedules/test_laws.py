@@ -21,7 +21,7 @@ def of_name(name):
 ALL = [pytest.param(each, id=f"{name}-{number}") for name in NAMES for number, each in enumerate(of_name(name))]
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert {"constant", "steps", "cosine", "warmup"} <= set(NAMES)
 
 

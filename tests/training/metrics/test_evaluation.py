@@ -134,7 +134,7 @@ def test_large_outputs_are_evaluated_in_small_batches(monkeypatch):
     assert len(y) == 20
 
 
-def test_batches_of_one_size_are_not_those_of_another():
+def test_cached_batches_are_not_reused_for_another_batch_size():
     test = Task(Classifier, own_loss, texts(), texts()).test
     assert len(next(iter(test.batches(2)))[1]) == 2
     assert [len(y) for _, y in test.batches(256)] == [12]

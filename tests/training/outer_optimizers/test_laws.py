@@ -19,12 +19,12 @@ def made(name, **settings):
     return registry.build("outer_optimizer", {"name": name} | settings)
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert {"sgd", "momentum", "adam", "yogi", "adagrad"} <= set(NAMES)
 
 
 @every_optimizer
-def test_has_a_default_for_every_setting_and_is_equal_to_its_like(name):
+def test_default_instances_are_equal_and_hashable(name):
     assert made(name) == made(name)
     assert hash(made(name)) == hash(made(name))
 
@@ -44,7 +44,7 @@ def test_steps_in_place_and_only_reads_the_gradient(name, dtype):
 
 
 @every_optimizer
-def test_steps_against_the_gradient_and_not_without_one(name):
+def test_step_opposes_the_gradient_and_is_zero_for_a_zero_gradient(name):
     (first,) = walk(made(name), draws(1))
     assert bool((first * draws(1)[0] < 0).all())
     (still,) = walk(made(name), [torch.zeros(7, dtype=torch.float64)])

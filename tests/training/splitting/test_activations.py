@@ -7,7 +7,7 @@ from quorate.training.splitting.activations import activation_bytes, activation_
 ONE, FLAGS = torch.ones(2, 3), torch.ones(4, dtype=torch.bool)
 
 
-def test_a_single_tensor_stays_one():
+def test_single_tensor_activation_is_not_wrapped():
     assert map_activations(torch.zeros_like, ONE).tolist() == [[0.0] * 3] * 2
     assert differentiable(ONE) is ONE
     assert (activation_tensors(ONE), activation_bytes(ONE)) == ((ONE,), 24)

@@ -95,7 +95,7 @@ def test_the_work_of_all_shares_is_that_of_the_model():
         assert work[0] > work[1] or not segment.is_divided
 
 
-def test_an_error_of_a_unit_of_ones_own_names_the_unit():
+def test_an_error_of_a_user_defined_unit_names_the_unit():
     class Wrong(nn.Linear):
         def keep_share(self, share):
             self.hiden  # noqa: B018

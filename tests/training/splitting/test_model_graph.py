@@ -142,7 +142,7 @@ class Own(nn.Module):
     ],
     ids=["values", "numbers", "mode", "constant"],
 )
-def test_what_can_not_be_cut_is_refused_with_what_to_write_instead(between, problem, hint):
+def test_what_can_not_be_cut_is_refused_with_a_hint(between, problem, hint):
     data = Data(randn(8, 3), torch.arange(8) % 2)
     with pytest.raises(QuorateError, match=problem) as error:
         staged(Task(lambda: Own(between), functional.cross_entropy, data, data), 2)

@@ -44,7 +44,7 @@ measured = st.builds(
 )
 
 
-def test_the_folder_is_found():
+def test_components_are_discovered():
     assert {"every", "post_local", "adaptive", "resource_adaptive"} <= set(NAMES)
 
 
@@ -92,7 +92,7 @@ def test_a_run_that_goes_on_from_any_step_ends_with_the_same_bits(period, step):
 
 
 @every_period
-def test_gives_the_same_bits_when_watched(period):
+def test_aliasing_checks_do_not_change_the_result(period):
     settings = {"optimizer": ADAM, "period": period}
     ends = simulate(bound("local_sgd", training(size=3, unequal=True), **settings), 3)
     watched = simulate(bound("local_sgd", training(size=3, unequal=True), **settings), 3, check_aliasing=True)

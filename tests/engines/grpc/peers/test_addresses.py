@@ -37,7 +37,7 @@ def test_the_address_of_a_stream_is_read(peer, address):
         ("127.0.0.1", "0.0.0.0", False),
     ],
 )
-def test_clients_are_not_sent_to_addresses_that_mean_something_else_to_them(own, other, allowed):
+def test_peer_address_must_be_in_a_permitted_network_scope(own, other, allowed):
     assert may_connect(ip_address(own), ip_address(other)) is allowed
 
 

@@ -8,7 +8,7 @@ from quorate.network.identity import x509
 from tests.engines.grpc.peers.network import AUTHORITY, client
 
 
-def test_a_port_is_of_the_client_that_has_signed_it():
+def test_port_credentials_identify_the_signing_client():
     credentials = port_identity(client(3)).credentials
     assert require_client(credentials, AUTHORITY.certificate) == "c3"
 

@@ -89,7 +89,7 @@ def test_clients_of_earlier_versions_take_part(tmp_path):
     run(main)
 
 
-def test_clients_learn_at_once_whom_not_to_serve(tmp_path):
+def test_revoked_certificates_are_pushed_to_connected_clients(tmp_path):
     identities = create_identities(tmp_path, 3)
 
     async def main() -> None:

@@ -78,7 +78,7 @@ def test_a_chunk_that_is_damaged_on_the_disk_is_not_sent(tmp_path):
     asyncio.run(main())
 
 
-def test_a_port_is_reachable_while_it_is_open_and_only_as_its_owners(tmp_path):
+def test_port_is_reachable_only_with_its_own_authority(tmp_path):
     async def main() -> None:
         async with serving(0, partial(tmp_path, REQUEST)) as (_, peer):
             assert await is_reachable(LOCAL, peer.port, peer.credentials.authority)

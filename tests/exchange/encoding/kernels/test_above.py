@@ -35,7 +35,7 @@ def test_the_result_is_that_of_the_definition(d, seed, dtype, offset, threshold)
 
 
 @pytest.mark.parametrize("crowd", [above._ROOM - 1, above._ROOM, above._ROOM + 1, above._TILE])
-def test_tiles_may_hold_few_or_many(crowd):
+def test_sparse_dense_and_empty_tiles_are_counted_correctly(crowd):
     """Few in the first tile, a crowd in the second, none in the third, one in the last, which is short."""
     x = torch.zeros(3 * above._TILE + 5)
     x[[0, 100, above._TILE - 1]] = -2.0

@@ -82,7 +82,7 @@ def test_kernels_support_some_shapes_and_dtypes_only():
 
 
 @pytest.mark.parametrize("codec", QUANTISERS, ids=str)
-def test_other_numbers_and_damaged_messages_are_refused_as_ever(monkeypatch, codec):
+def test_kernels_refuse_float16_and_damaged_messages(monkeypatch, codec):
     use_kernels(monkeypatch)
     with pytest.raises(RecipeError, match=r"float32 or float64, got torch\.float16"):
         codec.encode(UPDATES[0].half(), {}, at(0, 0))

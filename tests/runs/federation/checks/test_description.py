@@ -82,7 +82,7 @@ def test_who_can_read_names_the_measures_of_each_client():
     assert "how well" not in readers(recipe(privacy=f"{SECURE}\n[comparison]\nclients = 0"), 3)["server"]
 
 
-def test_a_federation_says_what_a_language_model_loses(tmp_path):
+def test_lora_averaging_and_sequence_level_privacy_get_warnings(tmp_path):
     """A mean of both factors of adapters is not exact, and DP-SGD protects sequences, not texts."""
     (tmp_path / "a.csv").write_text("text\n" + "abcdefgh\n" * 40)
 

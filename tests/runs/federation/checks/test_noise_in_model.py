@@ -29,7 +29,7 @@ def ratio(text):
     return float(re.search(r"its norm is ([\d.,]+) times", text)[1].replace(",", ""))
 
 
-def test_noise_is_as_long_as_is_said():
+def test_reported_noise_ratio_matches_sampled_noise():
     clients, rounds = 50, 10
     noise = sum(torch.randn(D, generator=torch.Generator().manual_seed(seed)) / clients for seed in range(rounds))
     text = effect(clients, {"clip_norm": 0.3, "noise_multiplier": 2.0})
@@ -37,14 +37,14 @@ def test_noise_is_as_long_as_is_said():
     assert text.startswith("noise blurs what clients learn")
 
 
-def test_three_clients_that_are_hidden_as_a_whole_are_told_to_protect_examples():
+def test_client_level_privacy_with_three_clients_suggests_dp_sgd():
     text = effect(3, {"clip_norm": 1.0, "noise_multiplier": 1.0}, hidden=1500)
     assert isinstance(text, Problem)
     assert "No setting changes that with 3 clients" in text
     assert "`example_clip_norm = 1.0`" in text
 
 
-def test_more_clients_or_less_noise_make_up_for_it_if_epsilon_allows():
+def test_suggested_noise_and_client_count_remove_the_warning():
     text = effect(60, {"clip_norm": 1.0, "noise_multiplier": 30.0})
     less, epsilon, clients = re.search(
         r"multiplier = ([\d.]+)`, with an epsilon of ([\d.]+), or about (\d+)", text

@@ -60,7 +60,7 @@ def same(real, simulated):
 
 @pytest.mark.parametrize("parallel", [False, True])
 @pytest.mark.parametrize("last", [0, 1])
-def test_split_learning_equals_the_simulation_to_the_bit_though_clients_reconnect(tmp_path, identities, parallel, last):
+def test_split_learning_equals_the_simulation_bitwise_though_clients_reconnect(tmp_path, identities, parallel, last):
     recipe = recipe_of(tmp_path, parallel=parallel, last=last)
     simulated = runs.simulate(recipe, 4, tmp_path / "simulated")
 
@@ -219,7 +219,7 @@ def test_a_recipe_for_more_clients_than_there_are_is_refused(tmp_path, identitie
     assert not (tmp_path / "run").exists()
 
 
-def test_a_client_that_vanishes_costs_its_batches_only(tmp_path, identities):
+def test_a_client_that_vanishes_loses_only_its_own_batches(tmp_path, identities):
     recipe = recipe_of(tmp_path, steps=40)
 
     async def main():

@@ -25,7 +25,7 @@ def test_a_parameter_takes_its_value_gradient_and_optimizer_state(optimizer, loc
     assert bytes_of_parameter(optimizer, local_steps) == bytes
 
 
-def test_of_several_copies_the_least_machine_counts(tmp_path):
+def test_stage_gets_the_slowest_speed_and_least_memory_of_its_replicas(tmp_path):
     cluster = UNEQUAL | {"memory": "1 GB", "node": [*UNEQUAL["node"], {"ranks": [3], "memory": "1 MB"}]}
     machines, micro_batches = recipe(tmp_path, workers=4, mesh={"data": 2}, cluster=cluster).machines(2)
     assert [machine.seconds for machine in machines] == [0.04, 0.02]
@@ -34,7 +34,7 @@ def test_of_several_copies_the_least_machine_counts(tmp_path):
     assert micro_batches == 8
 
 
-def test_speeds_that_are_not_known_count_as_the_others():
+def test_unknown_speeds_default_to_the_known_ones():
     cluster = Cluster(seconds_per_sample="measured", node=[{"ranks": [1], "seconds_per_sample": 0.5}])
     assert machine_speeds(cluster, 3, Rand(0)) == [0.5, 0.5, 0.5]
     assert machine_speeds(Cluster(seconds_per_sample="measured"), 2, Rand(0)) == [1.0, 1.0]

@@ -21,7 +21,7 @@ def write_lines(run, updates, first=1):
     (run / "histogram.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
 
 
-def test_what_is_read_is_what_was_measured(tmp_path):
+def test_stored_histogram_is_read_with_its_counts_and_edges(tmp_path):
     x = torch.tensor([1.0, -1.0, 1.5, 4.0, 0.0])
     write_lines(tmp_path, [x])
     (found,) = read(tmp_path)
@@ -46,13 +46,13 @@ def test_the_pictures_show_every_entry_and_its_bounds(tmp_path):
     assert "Every measured value is below it." in contraction.reading
 
 
-def test_an_update_without_a_bell_is_told(tmp_path):
+def test_caption_counts_values_above_the_bell_shape_bound(tmp_path):
     write_lines(tmp_path, [torch.ones(1000)])
     assert "2 of 2 measured values are above it" in draw_distributions(read(tmp_path))[-1].reading
 
 
 @pytest.mark.parametrize("update", [torch.zeros(9), torch.empty(0), torch.tensor([torch.nan])])
-def test_updates_of_which_nothing_can_be_drawn(tmp_path, update):
+def test_degenerate_updates_give_no_figure_and_no_error(tmp_path, update):
     write_lines(tmp_path, [update])
     (picture,) = draw_distributions(read(tmp_path))
     assert picture.figure is None
@@ -66,7 +66,7 @@ def test_very_many_steps_are_thinned_out(tmp_path):
     assert (len(heat.x), heat.x[0], heat.x[-1]) == (COLUMNS, 1, COLUMNS + 50)
 
 
-def test_a_report_shows_what_was_noted_and_nothing_else(tmp_path):
+def test_report_has_histogram_figures_only_if_recorded(tmp_path):
     run = write_run(tmp_path / "run", steps=5)
     assert "Energy lost by top-k" not in write_report([run], tmp_path / "without.html").read_text()
     write_lines(run, [randn(1, 50)[0]])
@@ -106,7 +106,7 @@ def test_a_damaged_file_is_refused_by_line(tmp_path, line):
         read(tmp_path)
 
 
-def test_a_last_line_that_was_cut_short_is_left_out(tmp_path):
+def test_a_last_line_that_was_truncated_is_left_out(tmp_path):
     assert read(tmp_path) == ()
     (tmp_path / "histogram.jsonl").write_text(f"{json.dumps(GOOD)}\n{json.dumps(GOOD)[:40]}")
     assert len(read(tmp_path)) == 1

@@ -8,7 +8,7 @@ from quorate.runs.report.study.performance_file import write_performance
 from tests.runs.report.study.studies import make_study, write_study_run
 
 
-def test_withheld_values_are_empty_and_names_are_no_formulas(tmp_path):
+def test_withheld_values_are_empty_and_names_cannot_inject_formulas(tmp_path):
     run = write_study_run(tmp_path / "run", make_study(sites=2, name="=x"))
     write_performance(run)
     rows = list(csv.DictReader((run / "performance.csv").read_text().splitlines()))
