@@ -11,7 +11,7 @@ import inspect
 import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
 import torch
@@ -32,7 +32,7 @@ from quorate.training import call_mode, frozen_state
 from quorate.training._trial_pass import Rollback, isolate
 from quorate.training.backward import Backward
 from quorate.training.call_mode import find_tensors
-from quorate.training.distance_correlation import DistanceCorrelationLoss
+from quorate.training.distance_correlation import MIN_SAMPLES, DistanceCorrelationLoss
 from quorate.training.frozen_state import FrozenSamples, UndoneWrites, frozen_parameters
 from quorate.training.losses import reductions
 from quorate.training.losses.loss_weights import LossWeights, Normalizers, Observer, Weighting, combine_counts
@@ -565,11 +565,22 @@ class Gradient:
         for parameter, (name, _, _) in zip(self._parameters, self.layout.places, strict=False):
             parameter.requires_grad = name not in frozen
 
+    @cached_property
+    def _smallest_batch(self) -> int:
+        """The smallest batch size with which the model can train; at most `MIN_SAMPLES`."""
+        return smallest_batch(self.objective, self.data, Rand(0))
+
     def divide(self, batch: Batch) -> list[tuple[Tensor, tuple[str | int, ...]]]:
-        """Split a batch into micro-batches for gradient accumulation; return each one's indices and random stream."""
-        parts = batch.indices.tensor_split(min(max(self.settings.accumulate, batch.parts), len(batch.indices)) or 1)
-        if len(parts) == 1:
+        """Split a batch into micro-batches for gradient accumulation; return each one's indices and random stream.
+
+        A short batch gets fewer parts if they would be too small for the model.
+        """
+        count = max(self.settings.accumulate, batch.parts)
+        if count > 1 and len(batch.indices) < count * MIN_SAMPLES:
+            count = min(count, len(batch.indices) // self._smallest_batch)
+        if count <= 1:
             return [(batch.indices, batch.stream)]
+        parts = batch.indices.tensor_split(count)
         return [(indices, (*batch.stream, "part", number)) for number, indices in enumerate(parts)]
 
     def expect(self, batch: Batch) -> None:
@@ -766,8 +777,11 @@ def changing_buffers(objective: Objective, data: Data, rand: Rand, *, has_tokens
 def smallest_batch(objective: Objective, data: Data, rand: Rand) -> int:
     """Return the smallest batch size with which the model can train; the module is unchanged.
 
-    It is 2 for batch normalisation of vectors: one sample has no variance, and torch refuses it.
+    It is 2 for batch normalisation of vectors: one sample has no variance, and torch refuses it. It is 4 for distance
+    correlation.
     """
+    if objective.no_peek is not None:
+        return MIN_SAMPLES
     if not any(isinstance(each, AnyBatchNorm) for each in objective.modules()) or len(data) < 2:
         return 1
     if _trial_pass(objective, data, rand, 1) is not None:
