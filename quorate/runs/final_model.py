@@ -138,7 +138,11 @@ def _load(
     training.gradient.adopt(parameters)
     module = training.gradient.objective.model
     held = _read_safetensors(run / "parameters.safetensors")
-    untrained = {name: held[name] for name in training.untrained_state(parameters) if name in held}
+    # The file also has the further names of tied parameters, with the global values, which are not a client's.
+    tensors = module.state_dict(keep_vars=True)
+    trained = {id(tensors.get(name.removeprefix("model."))) for name, _, _ in training.layout.places}
+    names = [name for name in training.untrained_state(parameters) if id(tensors[name]) not in trained]
+    untrained = {name: held[name] for name in names if name in held}
     module.load_state_dict(untrained, strict=False)
     return Final(module.eval(), training.task, run, client)
 
