@@ -99,6 +99,8 @@ class Exchange:
     privacy: PrivacyLink | None = None
     on_coding: Callable[[float], None] | None = field(default=None, repr=False, compare=False)
     is_scaled: Callable[[], bool] | None = field(default=None, repr=False, compare=False)
+    # Whether a tensor of another length than the layout's is no part of the model, and so has no buffers.
+    _sends_other_tensors: bool = field(default=False, repr=False)
 
     def __post_init__(self) -> None:
         """Check that the exchange's components are compatible with each other."""
@@ -121,6 +123,8 @@ class Exchange:
         if self.layout is None or not self.layout.buffers or isinstance(self.codec, Identity):
             return 0
         if len(update) != self.layout.numel:
+            if self._sends_other_tensors:
+                return 0
             raise RunError(
                 f"{self.codec} can't encode a part of a model with running statistics, such as BatchNorm's",
                 "leave out [[codec]], or use GroupNorm",

@@ -30,6 +30,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply, Request
+from quorate.federated._running_statistics import adapt_to_model
 from quorate.federated.algorithms import Algorithm, Donated, Outcome, Work
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.algorithms.fed_prox import FedProx
@@ -142,6 +143,11 @@ class Client:
     disclosure: Callable[[], Disclosure] = lambda: Disclosure(min_cell=1)
     on_contribution: OnContribution = lambda statistic, contribution: None
     own_models: dict[int, Tensor] = field(default_factory=dict, compare=False)
+
+    def __post_init__(self) -> None:
+        """Adapt the algorithm and the exchanges to the model, as the server does."""
+        algorithm, uplink, downlink = adapt_to_model(self.training, self.algorithm, self.uplink, self.downlink)
+        vars(self).update(algorithm=algorithm, uplink=uplink, downlink=downlink)
 
     @property
     def trains(self) -> bool:

@@ -52,6 +52,7 @@ class ClientManager:
         partial: whether a client that would miss the deadline does fewer steps.
         most: maximum number of replies per model update; None: `replies`.
         discounted: whether the weight of a reply depends on its staleness.
+        max_staleness: number of model updates by which a reply may be late.
     """
 
     def __init__(
@@ -64,13 +65,16 @@ class ClientManager:
         partial: bool = False,
         most: int | None = None,
         discounted: bool = False,
+        max_staleness: int = 0,
     ) -> None:
         """Build the server's model, and set up the recipe's privacy accounting and secure aggregation."""
         downlink = Exchange(settings.downlink)
         algorithm = settings.algorithm
         size = server.size
         clients = Client(training, algorithm, settings.local, exchange, downlink, size, held_out=settings.held_out)
-        self.model = ServerModel(training, exchange, downlink, algorithm, settings.outer_optimizer, size, replies)
+        self.model = ServerModel(
+            training, exchange, downlink, algorithm, settings.outer_optimizer, size, replies, max_staleness
+        )
         self.settings = settings
         self.excluded: set[int] = set()
         """Clients whose replies were found to be forged since the program was started."""
@@ -84,7 +88,7 @@ class ClientManager:
             self._accounts = Accounts(privacy, settings.selection, settings.rounds, settings.batch, settings.epochs)
             if protects_clients(privacy):
                 self._rand = server.secret()  # sampling protects a client only if nobody can tell who was drawn
-        protected = choose_protection(exchange, algorithm, training, size)
+        protected = choose_protection(clients.uplink, clients.algorithm, training, size)
         self._secure: SecureRounds | None = None
         self._proofs: ProvenRounds | None = None
         if protected is not None and protected.has_proofs:

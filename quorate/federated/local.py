@@ -373,10 +373,14 @@ def _take_steps(
     if step is not None:
         losses = [step(parameters, batch) for batch in work.batches]
         return Trained(parameters, sum(losses) / len(losses) if losses else 0.0, len(losses))
-    update, state = work.optimizer.update(layout), _NO_STATE
-    anchor, losses = work.start if work.anchor is None else work.anchor, []
-    frozen = () if work.trainable is None else _complement(work.trainable, layout.numel)
+    update = work.optimizer.update(layout)
+    state = _NO_STATE
+    anchor = work.start if work.anchor is None else work.anchor
+    losses = []
     end = layout.numel - layout.buffers  # of what is trained by gradients
+    frozen = []
+    if work.trainable is not None:  # as in PyTorch, a frozen layer still updates its running statistics
+        frozen = _complement([place for place in work.trainable if place.start < end], end)
     for batch, step_number in zip(work.batches, work.schedule, strict=False):
         loss, slope = gradient(parameters, batch)
         missing = find_marked(layout, slope) if work.proximal or work.shift is not None else ()

@@ -24,6 +24,7 @@ from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Reply, client_measures
+from quorate.federated._running_statistics import ServerBuffers, adapt_to_model
 from quorate.federated.algorithms import Algorithm, Averaging, Combined
 from quorate.federated.client import uplink_context
 from quorate.federated.client_selection import ClientStatistics
@@ -76,6 +77,7 @@ class ServerModel:
         optimizer: the outer optimizer, which steps with the pseudo-gradient.
         size: number of clients.
         expected: number of replies in an update, which differential privacy divides by.
+        max_staleness: number of model updates by which a reply may be late.
 
     Raises:
         RecipeError: if noise would damage the model's running statistics.
@@ -90,7 +92,10 @@ class ServerModel:
         optimizer: OuterOptimizer,
         size: int,
         expected: int = 1,
+        max_staleness: int = 0,
     ) -> None:
+        algorithm, uplink, downlink = adapt_to_model(training, algorithm, uplink, downlink)
+        self._buffers = ServerBuffers(training, max_staleness)
         self._training = training
         self._uplink = uplink
         self._downlink = downlink
@@ -136,6 +141,9 @@ class ServerModel:
         }
         if self._private is not None:
             state["privacy"] = self._private.state()
+        sent_buffers = self._buffers.state()
+        if sent_buffers:
+            state["sent_buffers"] = sent_buffers
         return state
 
     def load(self, state: Tree) -> None:
@@ -157,6 +165,7 @@ class ServerModel:
             self._known[name] = {client: value for client, value in enumerate(values) if not math.isnan(value)}
         if self._private is not None:
             self._private.load(branch(state, "privacy"))
+        self._buffers.load(branch(state, "sent_buffers"))
         self._forget_replies()
 
     def broadcast(self, round: int, ends_first: bool = False) -> dict[str, Message]:
@@ -168,6 +177,7 @@ class ServerModel:
             ends_first: Whether the caller drops them before `update`, so that large parameters need no copy.
         """
         self._round = round
+        self._buffers.record_broadcast(round, self.parameters)
         tensors = self._algorithm.broadcast(self.parameters, self._algorithm_state, self._training.layout)
         at = StepContext(round, 0, self._size, self._training.rand.fold("downlink"))
         messages = {}
@@ -340,12 +350,15 @@ class ServerModel:
             factor = share
         of_replies = self._measure_replies(replies)
         self._ensure_own_parameters()
+        buffers = self._buffers.copy(self.parameters)
         if revealed is None and self._steps_in_pieces(replies):
             of_step = {"step_norm": self._step_in_pieces(replies, weights, factor)}
         else:
             aggregates, of_privacy = self._aggregate_all(replies, weights, discounts, share, revealed)
             self._forget_replies()  # before the step needs memory
             of_step = {"step_norm": self._step(aggregates, replies, weights, factor), **of_privacy}
+        rounds = [reply.round for reply in replies]
+        self._buffers.correct(self.parameters, buffers, rounds, [factor * weight for weight in weights])
         self._forget_replies()
         for reply in replies:
             if revealed is None:

@@ -111,7 +111,9 @@ async def fed_buff(
         NoClientsLeft: if no client trains, and none is present, for `patience` seconds.
         RunError: if no client meets `require`.
     """
-    clients = ClientManager(server, training, exchange, settings, buffer, most=server.size, discounted=True)
+    clients = ClientManager(
+        server, training, exchange, settings, buffer, most=server.size, discounted=True, max_staleness=max_staleness
+    )
     clients.require_possible(1)
     model = clients.model
     start, state = server.restore({**model.state(), "under_way": _busy_to_tensor({}, server.size)})

@@ -149,7 +149,9 @@ async def federated(
     else:
         most_replies = cohort
         max_staleness = 0
-    clients = ClientManager(server, training, exchange, settings, cohort, partial, most_replies, accepts_late)
+    clients = ClientManager(
+        server, training, exchange, settings, cohort, partial, most_replies, accepts_late, max_staleness
+    )
     clients.require_possible(quorum)
     model = clients.model
     quorum = max(quorum, check_privacy(exchange, settings, server.size, cohort, accepts_late))

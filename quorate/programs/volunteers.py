@@ -149,7 +149,9 @@ async def volunteers(
     """
     clients = gradient_client(training, exchange, server.size, optimizer, batch, micro_batch, downlink)
     stepping = ServerOptimizer(optimizer.update(training.layout), learning_rate)
-    model = ServerModel(training, exchange, clients.downlink, clients.algorithm, stepping, server.size)
+    model = ServerModel(
+        training, exchange, clients.downlink, clients.algorithm, stepping, server.size, max_staleness=max_staleness
+    )
     shares = BatchShares(server.size, batch, micro_batch, training.smallest_batch)
     gradients = _GradientCollector(
         server, model, shares, GradientAudits(server, clients, model.decode, audits, tolerance), batch, max_staleness

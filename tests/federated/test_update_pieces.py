@@ -42,7 +42,13 @@ def small_pieces(monkeypatch):
         monkeypatch.setattr(module, "PIECE", 64)
 
 
-def make_training(make_model=lambda: nn.Sequential(nn.Linear(3, 45), nn.BatchNorm1d(45), nn.Linear(45, 1))):
+def build_normalized_model():
+    normalization = nn.BatchNorm1d(45)
+    normalization.running_var.fill_(100)  # so that no update of these tests makes it negative
+    return nn.Sequential(nn.Linear(3, 45), normalization, nn.Linear(45, 1))
+
+
+def make_training(make_model=build_normalized_model):
     data = Data(randn(4, 3, seed=1), randn(4, 1, seed=2))
     return Training(Task(make_model, nn.functional.mse_loss, data, data), iid, 1, Rand(0))
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.layout import Layout
@@ -15,6 +15,16 @@ from quorate.federated.algorithms import Averaging, Combined
 from quorate.federated.local import Local, LocalSettings
 
 Places = tuple[slice, ...]
+_NORMALIZATIONS = (
+    nn.BatchNorm1d,
+    nn.BatchNorm2d,
+    nn.BatchNorm3d,
+    nn.SyncBatchNorm,
+    nn.InstanceNorm1d,
+    nn.InstanceNorm2d,
+    nn.InstanceNorm3d,
+    nn.GroupNorm,
+)
 
 
 @dataclass(frozen=True)
@@ -23,7 +33,8 @@ class PersonalLayers(Averaging):
 
     Args:
         personal_layers: prefixes of the names of parameters that stay on the client, e.g. ["2"] for "2.weight" and
-            "2.bias"; None: the last layer.
+            "2.bias"; None: the last trained layer that the model declares, apart from batch, instance and group
+            normalisation. A tied parameter belongs to the first layer that has it.
 
     Raises:
         RecipeError: if `personal_layers` is empty.
@@ -43,6 +54,10 @@ class PersonalLayers(Averaging):
         if layout is not None:
             self.places(layout)
 
+    def _list_personal(self, layout: Layout) -> tuple[str, ...]:
+        """Return the prefixes of the personal parameters' names."""
+        return self.personal_layers or (_find_last_layer(layout),)
+
     def places(self, layout: Layout) -> tuple[Places, Places]:
         """Return the slices of the flat parameter vector (d,) that are shared, and the slices that are personal.
 
@@ -50,12 +65,13 @@ class PersonalLayers(Averaging):
             RecipeError: if no parameter has such a name, or none would be shared.
         """
         names = [name.removeprefix("model.") for name, _, _ in layout.places]
-        wanted = self.personal_layers or (names[-1].rpartition(".")[0] or names[-1],)
+        wanted = self._list_personal(layout)
         for prefix in wanted:
             if not any(_has_prefix(name, prefix) for name in names):
                 prefixes = {name.rsplit(".", cut)[0] for name in names for cut in range(name.count(".") + 1)}
                 raise RecipeError(f"`personal_layers`: the model has no `{prefix}`", suggestion(prefix, prefixes))
-        shared, personal = list[slice](), list[slice]()
+        shared = list[slice]()
+        personal = list[slice]()
         for name, (_, shape, offset) in zip(names, layout.places, strict=True):
             mine = personal if any(_has_prefix(name, prefix) for prefix in wanted) else shared
             if mine and mine[-1].stop == offset:
@@ -97,6 +113,37 @@ class PersonalLayers(Averaging):
         return self.personal(
             scatter_slices(local.initial.clone(), self.places(local.layout)[0], given["shared"]), memory, local.layout
         )
+
+
+def _find_last_layer(layout: Layout) -> str:
+    """Return the name of the default personal layer; models often declare normalisations after their classifier."""
+    names = [name for name, _, _ in layout.parameters.places]
+    names = [name for name in names if name.startswith("model.")] or names  # a loss may have parameters, too
+    for name in reversed(names):
+        if not _is_normalization(layout, name):
+            return _find_layer(name)
+    return _find_layer(names[-1])
+
+
+def _is_normalization(layout: Layout, name: str) -> bool:
+    """Return whether a parameter belongs to one of the `_NORMALIZATIONS`."""
+    if layout.module is None:
+        return False
+    return isinstance(layout.module.get_submodule(name.rpartition(".")[0]), _NORMALIZATIONS)
+
+
+def _find_layer(name: str) -> str:
+    """Return the name of a parameter's layer, or its own name if it belongs to the model itself."""
+    name = name.removeprefix("model.")
+    if ".parametrizations." in name:
+        return name.partition(".parametrizations.")[0]
+    return name.rpartition(".")[0] or name
+
+
+def find_last_entry(layout: Layout) -> str:
+    """Return the default personal layer before version 0.5: that of the layout's last entry, which may be a buffer."""
+    name = layout.places[-1][0].removeprefix("model.")
+    return name.rpartition(".")[0] or name
 
 
 def gather_slices(parameters: Tensor, places: Places) -> Tensor:

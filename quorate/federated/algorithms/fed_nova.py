@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-import torch
 from torch import Tensor
 
 from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
 from quorate.core.trees import Tree
 from quorate.federated.algorithms import Averaging, Combined, Outcome, Work, require_not_negative
+from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.local import Local, LocalSettings
 
 
@@ -54,11 +54,13 @@ class FedNova(Averaging):
         return ("counted_steps",)
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
-        """Train, and divide the update by ||a_i||_1."""
+        """Train, and divide the update by ||a_i||_1; running statistics are averaged as they are."""
         start = given["parameters"]
         trained = yield local.work(start, proximal=self.mu)
         counted = self.effective_steps(local, trained.steps)
-        update = (start - trained.parameters) / counted if counted else torch.zeros_like(start)
+        update = materialize_tensor(start - trained.parameters)
+        if counted:
+            update[: local.layout.parameters.numel] /= counted
         return Outcome(memory, {"update": update}, {"counted_steps": counted})
 
     def effective_steps(self, local: Local, steps: int) -> float:

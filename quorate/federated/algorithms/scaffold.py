@@ -52,11 +52,16 @@ class Scaffold(Averaging):
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
         """Train from x with corrected gradients; then c_i+ = c_i - c + (x - y_i) / (K lr)."""
-        x, c = given["parameters"], given["control"]
+        x = given["parameters"]
+        c = given["control"]
         own = leaf(memory, "control") if memory else torch.zeros_like(c)
         trained = yield local.work(x, shift=c - own)
-        update, distance = x - trained.parameters, trained.steps * local.lr
-        change = update / distance - c if distance else torch.zeros_like(c)
+        update = x - trained.parameters
+        distance = trained.steps * local.lr
+        change = torch.zeros_like(c)
+        if distance:
+            end = local.layout.parameters.numel  # running statistics have no gradient, and may have to stay here
+            change[:end] = update[:end] / distance - c[:end]
         return Outcome({"control": own + change}, {"update": update, "control": change}, {"first": float(not memory)})
 
     def weights(self, numbers: Sequence[Mapping[str, float]]) -> Sequence[float]:

@@ -33,6 +33,7 @@ from quorate.engines.grpc.protocol import (
     PROTECTED_BUFFERS,
     SETTING,
 )
+from quorate.federated._running_statistics import list_changed_messages
 from quorate.federated.client import Client
 from quorate.federated.round_settings import least_samples
 from quorate.privacy.fixed_point import MultiplePrecision
@@ -180,12 +181,13 @@ def make_data_comparison(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict
 
 
 def buffer_protection_facts(clients: Client) -> dict[str, float]:
-    """Return the handshake fact on how running statistics are protected.
-
-    The result is {} if there are no running statistics or they are unprotected.
-    """
-    protects = clients.protected is not None and clients.protected.has_buffers
-    return {PROTECTED_BUFFERS: float(MultiplePrecision.words)} if protects else {}
+    """Return the handshake facts on how running statistics are protected and sent; {} if all versions agree on that."""
+    # As settings, these are also compared by servers of earlier versions.
+    changed = list_changed_messages(clients.training, clients.algorithm, clients.uplink, clients.downlink)
+    facts = {f"{SETTING}{name} (changed in version 0.5)": 1.0 for name in changed}
+    if clients.protected is not None and clients.protected.has_buffers:
+        facts[PROTECTED_BUFFERS] = float(MultiplePrecision.words)
+    return facts
 
 
 def _read_task_code(folder: Path) -> list[tuple[str, str]]:

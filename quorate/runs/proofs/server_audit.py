@@ -22,6 +22,7 @@ from quorate.core.prng import Rand
 from quorate.core.trees import Tree, leaf, map_tree
 from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply
+from quorate.federated._running_statistics import adapt_to_model
 from quorate.federated.algorithms import Algorithm
 from quorate.federated.client import uplink_context
 from quorate.federated.server_model import ServerModel
@@ -292,11 +293,23 @@ class ServerReplay:
     def __init__(self, run: Path, recipe: Recipe, facts: Mapping[str, Any], data: Path | None) -> None:
         """Rebuild the server's model and codecs from a run's recipe, and limit torch to one thread."""
         torch.set_num_threads(1)
-        self._run, self._size, settings = run, int(facts["workers"]), recipe.program.keywords
-        self._training, self._uplink = _load_training(recipe, facts, data), recipe.attacked(recipe.exchange, self._size)
-        downlink, algorithm = Exchange(settings["downlink"]), settings["algorithm"]
+        self._run = run
+        self._size = int(facts["workers"])
+        settings = recipe.program.keywords
+        self._training = _load_training(recipe, facts, data)
+        self._uplink = recipe.attacked(recipe.exchange, self._size)
+        downlink = Exchange(settings["downlink"])
+        algorithm = settings["algorithm"]
+        algorithm, self._uplink, downlink = adapt_to_model(self._training, algorithm, self._uplink, downlink)
+        max_staleness = recipe.plan(self._size).max_staleness or 0
         self._model = ServerModel(
-            self._training, self._uplink, downlink, algorithm, settings["outer_optimizer"], self._size
+            self._training,
+            self._uplink,
+            downlink,
+            algorithm,
+            settings["outer_optimizer"],
+            self._size,
+            max_staleness=max_staleness,
         )
         self._updates = algorithm.says(self._training.initial(), self._training.layout)
         self._likes = {name: self._uplink.emits(like) for name, like in self._updates.items()}
@@ -314,9 +327,11 @@ class ServerReplay:
         Raises:
             RunError: if the archive of the round is missing or damaged.
         """
-        model, archived = self._model, read_round(self._run, committed, self._model.parameters, self._likes)
+        model = self._model
+        archived = read_round(self._run, committed, self._model.parameters, self._likes)
         if committed.round == 1 and tensor_digest(model.parameters).hex() != committed.before:
             yield None, "it does not start from the recipe's initial model"
+        model.broadcast(committed.round - 1)  # late replies refer to its running statistics
         usable = True
         for reply, entry in zip(archived.replies, committed.replies, strict=True):
             if (error := model.validate(reply)) is not None:

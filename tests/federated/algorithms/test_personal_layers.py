@@ -62,6 +62,18 @@ def test_unknown_layers_are_refused(named, says):
     assert says in str(raised.value)
 
 
+@pytest.mark.parametrize("normalization", [nn.BatchNorm1d(3), nn.GroupNorm(1, 3)])
+def test_default_skips_a_normalization_that_is_declared_after_the_classifier(normalization):
+    model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1), normalization)
+    layout = Layout.from_module(model, dict(model.named_buffers()))
+    assert FedPer().places(layout)[1] == (slice(9, 13),)
+
+
+def test_default_is_the_whole_layer_if_its_weight_is_parametrized():
+    model = nn.Sequential(nn.Linear(2, 3), nn.utils.parametrizations.weight_norm(nn.Linear(3, 1)))
+    assert FedPer().places(Layout.from_module(model))[1] == (slice(9, 14),)
+
+
 def test_an_empty_list_of_layers_is_refused():
     with pytest.raises(RecipeError, match=r'is empty.*\nhint: name = "fed_avg"'):
         FedPer(())
