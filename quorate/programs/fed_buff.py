@@ -26,7 +26,7 @@ from quorate.federated.differential_privacy_checks import check_differential_pri
 from quorate.federated.privacy_checks import check_privacy
 from quorate.federated.round_settings import RoundSettings, with_round_settings
 from quorate.privacy.differential.budget import BudgetSpent
-from quorate.programs import Plan, Traits, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
 from quorate.training.training import Training
 
 _POLL = 1.0  # seconds, at least, between two looks at the clients that are present
@@ -58,6 +58,9 @@ def _plan(
             f"`max_staleness` is in updates of the model, at least 0; got {max_staleness}", "max_staleness = 20"
         )
     power = settings.staleness_power
+    idle: dict[str, str] = {}
+    if not settings.audits:
+        idle["program.tolerance"] = "`audits` is 0"
     return Plan(
         trainers=size,
         collective=False,
@@ -75,6 +78,8 @@ def _plan(
         sends_gradients=False,
         max_staleness=max_staleness,
         damps_stale_replies=True,
+        exchange_use=ExchangeUse.ENCODE | ExchangeUse.COMBINE,
+        idle_settings=idle,
     )
 
 

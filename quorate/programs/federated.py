@@ -30,7 +30,7 @@ from quorate.federated.private_mean import selection_name
 from quorate.federated.round_settings import DAY, RoundSettings, with_round_settings
 from quorate.privacy.differential.budget import BudgetSpent
 from quorate.privacy.secure_aggregation import NotRecoverable
-from quorate.programs import Plan, Traits, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
 from quorate.training.training import Training
 
 _BEST = "best"  # in the state of a training that may end early
@@ -86,6 +86,11 @@ def _plan(
     late_replies = "dropped"
     if late != "drop":
         late_replies = f"added to the next round, up to {max_staleness} rounds late"
+    idle: dict[str, str] = {}
+    if not settings.audits:
+        idle["program.tolerance"] = "`audits` is 0"
+    if late == "drop":
+        idle |= dict.fromkeys(("program.max_staleness", "program.staleness_power"), "late replies are dropped")
     return Plan(
         trainers=size,
         collective=False,
@@ -100,6 +105,8 @@ def _plan(
         sends_gradients=False,
         synchronous_rounds=True,
         max_staleness=max_staleness if late == "buffer" else 0,
+        exchange_use=ExchangeUse.ENCODE | ExchangeUse.COMBINE,
+        idle_settings=idle,
     )
 
 

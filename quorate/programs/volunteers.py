@@ -32,7 +32,7 @@ from quorate.federated.participants import Participants, clients_of_same_partici
 from quorate.federated.sample_gradient import FIRST, SAMPLES
 from quorate.federated.server_model import ServerModel
 from quorate.federated.server_optimizer import ServerOptimizer
-from quorate.programs import Plan, Traits, with_plan, with_traits
+from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -102,6 +102,7 @@ def _plan(
             ("result", "depends on the order in which replies arrive: only a simulation can be repeated bit by bit"),
         ),
         sends_gradients=True,
+        exchange_use=ExchangeUse.ENCODE | ExchangeUse.COMBINE,
     )
 
 
