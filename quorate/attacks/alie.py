@@ -53,6 +53,7 @@ class Alie(Attack):
 
     z: Annotated[float, Field(allow_inf_nan=False)] | None = None
     alike: ClassVar[bool] = True
+    needs_other_updates: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         if self.z is not None and not isfinite(self.z):

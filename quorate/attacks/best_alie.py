@@ -7,6 +7,7 @@ Source: Baruch, Baruch and Goldberg, "A little is enough: circumventing defenses
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -30,6 +31,8 @@ class BestAlie(SearchingAttack):
     Raises:
         RecipeError: if `most` is not positive, or there are fewer than 2 evaluations.
     """
+
+    needs_other_updates: ClassVar[bool] = True
 
     def forge(self, view: AdversaryView) -> Tensor:
         """Return mean - z deviation of the known updates: (d,)."""

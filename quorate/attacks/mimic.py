@@ -38,6 +38,7 @@ class Mimic(Attack):
 
     rank: Annotated[int, Field(ge=0)] | None = None
     alike: ClassVar[bool] = True
+    needs_other_updates: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         if self.rank is not None and self.rank < 0:

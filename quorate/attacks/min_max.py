@@ -7,6 +7,7 @@ federated learning", NDSS 2021, equation 9.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -25,6 +26,8 @@ class MinMax(DistanceLimitedAttack):
         direction: "std", the standard deviation of each coordinate; "unit", the mean's own direction; or "sign", that
             of its signs. The source finds "std" most harmful with most data.
     """
+
+    needs_other_updates: ClassVar[bool] = True
 
     def forge(self, view: AdversaryView) -> Tensor:
         """Return the forged update (d,)."""

@@ -7,6 +7,7 @@ federated learning", NDSS 2021, equation 10.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -24,6 +25,8 @@ class MinSum(DistanceLimitedAttack):
         direction: "std", the standard deviation of each coordinate; "unit", the mean's own direction; or "sign", that
             of its signs. The source finds "std" most harmful with most data.
     """
+
+    needs_other_updates: ClassVar[bool] = True
 
     def forge(self, view: AdversaryView) -> Tensor:
         """Return the forged update (d,)."""

@@ -34,6 +34,7 @@ class SlowDrip(Attack):
 
     strength: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 0.3
     alike: ClassVar[bool] = True
+    needs_other_updates: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         if not 0 < self.strength < float("inf"):

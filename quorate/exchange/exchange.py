@@ -32,6 +32,7 @@ from quorate.core.trees import branch, leaf
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregation import combine
 from quorate.exchange.aggregators import Aggregator, aggregator_name, required_visibility, runtime_arguments
+from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs import Codec, CollectiveCodec, Side, State
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
@@ -515,7 +516,7 @@ class Exchange:
         updates.
         """
         layout = self.layout
-        if layout is not None and layout.buffers and self.aggregator is not mean and len(updates[0]) == layout.numel:
+        if layout is not None and layout.buffers and not is_mean(self.aggregator) and len(updates[0]) == layout.numel:
             end = layout.numel - layout.buffers
             of_buffers = replace(self, layout=None, on_scores=None)
             totals = []

@@ -10,6 +10,8 @@ from quorate.core.settings import PrivacySettings
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms import Algorithm
+from quorate.federated.algorithms._properties import guarantees
+from quorate.federated.client_selection._properties import selects_by
 from quorate.federated.private_mean import SAMPLINGS, selection_name
 from quorate.federated.private_updates import find_privacy, protects_clients
 from quorate.federated.protected_updates import ProtectedUpdates
@@ -21,8 +23,6 @@ _LEAST_NOISE, _MOST_NOISE = 1e-12, 1e6  # multipliers
 _MOST_DEVIATION = 1e15  # of noise, whose square must fit into float32
 _LEAST_DELTA = 1e-14
 _CLIP = "clip_norm = 1.0 in [privacy]"
-_ONE_UPDATE = ("fed_avg", "fed_prox", "fed_per", "fed_rep", "fed_sgd", "ditto")
-_ONE_TRAINING = ("fed_avg", "fed_prox")
 
 
 def check_differential_privacy(
@@ -153,13 +153,14 @@ def _check_delta(chosen: PrivacySettings, selection: str) -> None:
 
 def _check_example_privacy(settings: RoundSettings, chosen: PrivacySettings) -> None:
     """Reject algorithms, selections and audits that are incompatible with example-level privacy (DP-SGD)."""
-    if (algorithm := _algorithm_name(settings.algorithm)) not in _ONE_TRAINING:
+    if not guarantees(settings.algorithm, "trains_once"):
+        algorithm = _algorithm_name(settings.algorithm)
         raise RecipeError(
             f"`example_clip_norm` counts the steps of one local training a round, but `{algorithm}`"
             " may train differently",
             'name = "fed_avg" in [algorithm]',
         )
-    if selection_name(settings.selection) == "power_of_choice":
+    if selects_by(settings.selection) == "losses":
         raise RecipeError(
             "`power_of_choice` selects clients by their losses, which DP-SGD keeps secret because they have no noise",
             'name = "uniform" in [selection]',
@@ -178,7 +179,8 @@ def _check_clipping(exchange: Exchange, settings: RoundSettings, chosen: Privacy
             "`clip_norm` bounds a client's influence on a mean, but not on the result of other aggregators",
             'name = "mean" in [aggregator]',
         )
-    if (algorithm := _algorithm_name(settings.algorithm)) not in _ONE_UPDATE:
+    if not guarantees(settings.algorithm, "sends_one_update"):
+        algorithm = _algorithm_name(settings.algorithm)
         raise RecipeError(
             f"`{algorithm}` computes more from its clients than the mean of their updates, which `clip_norm` bounds",
             'name = "fed_avg" in [algorithm]',
@@ -195,7 +197,7 @@ def _check_client_privacy(
 ) -> None:
     """Reject settings that are incompatible with the chosen kind of client-level noise."""
     selection = selection_name(settings.selection)
-    if selection in ("power_of_choice", "weighted"):
+    if selects_by(settings.selection) is not None:
         raise RecipeError(
             f"`{selection}` selects clients by their data, which reveals something that no noise hides",
             'name = "poisson" in [selection]',

@@ -13,6 +13,7 @@ from quorate.core.registry import component_name
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms import Algorithm
+from quorate.federated.client_selection._properties import selects_by
 from quorate.federated.encrypted_proofs.checks import check_encrypted_proofs
 from quorate.federated.private_updates import equal_weights, find_privacy
 from quorate.federated.round_settings import RoundSettings
@@ -90,7 +91,7 @@ def check_privacy(
     FixedPoint(privacy.settings.bits, 1.0, size * MAX_WEIGHT if late else cohort)
     _check_weights(exchange, settings.algorithm)
     selection = getattr(settings.selection, "func", settings.selection)
-    if getattr(selection, "__name__", "") == "power_of_choice":
+    if selects_by(selection) == "losses":
         raise RecipeError(
             "`power_of_choice` selects clients by their losses, which secure aggregation hides",
             'name = "uniform" in [selection]',

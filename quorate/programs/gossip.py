@@ -23,7 +23,7 @@ from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.aggregators import aggregator_name
-from quorate.exchange.aggregators.mean import mean
+from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs import Codec
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Topology, out_neighbors
@@ -71,7 +71,7 @@ def _plan(
             f" not change, but topology `{aggregator_name(topology)}` has a period of {period} steps",
             'name = "ring" in [topology], or leave out [[codec]]',
         )
-    if exchange.aggregator is not mean:
+    if not is_mean(exchange.aggregator):
         raise RecipeError(
             f"with the codec {exchange.codec}, `gossip` keeps a sum over its neighbours' copies, which the aggregator"
             f" `{aggregator_name(exchange.aggregator)}` can't take apart",

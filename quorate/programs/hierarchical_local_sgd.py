@@ -25,7 +25,7 @@ from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.sites import ALONE, Sites
 from quorate.core.trees import Tree, branch, leaf
-from quorate.exchange.aggregators.mean import mean
+from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange, Weights
@@ -49,7 +49,7 @@ def _plan(size: int, *, exchange: Exchange, period: Period, site_period: Period,
         raise RecipeError(
             "`hierarchical_local_sgd` needs fixed periods, not adaptive ones", '[period]\nname = "every"\ntau = 32'
         )
-    if exchange.aggregator is not mean or exchange.adversary is not None:
+    if not is_mean(exchange.aggregator) or exchange.adversary is not None:
         what = "an attack" if exchange.adversary is not None else "a robust aggregator"
         raise RecipeError(
             f"`hierarchical_local_sgd` averages within sites first, which hides single updates from {what}",

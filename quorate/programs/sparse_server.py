@@ -27,7 +27,7 @@ from quorate.core.messages import Ragged
 from quorate.core.node import Node
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch
-from quorate.exchange.aggregators.mean import mean
+from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
@@ -64,7 +64,7 @@ def _plan(size: int, *, optimizer: Optimizer, exchange: Exchange | None = None, 
         )
     if exchange is not None and not isinstance(exchange.codec, Identity):
         raise RecipeError("`sparse_server` sends uncompressed rows and supports no codec", "leave out [[codec]]")
-    if exchange is not None and exchange.aggregator is not mean:
+    if exchange is not None and not is_mean(exchange.aggregator):
         raise RecipeError("`sparse_server` sums gradients row by row", 'name = "mean" in [aggregator]')
     return replace(
         plan,

@@ -34,6 +34,7 @@ from quorate.engines.trace import Trace
 from quorate.runs import run_folder
 from quorate.runs.early_stopping import make_best_model
 from quorate.runs.open_run import Log, OpenRun, build_run_exchange
+from quorate.runs.recipe._partitions import divides_at_random
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import RunRecorder, restore_rank_state
 from quorate.runs.returned_model import model_at_step
@@ -69,7 +70,7 @@ def build_fault_schedule(recipe: Recipe, size: int) -> FaultSchedule:
             'leave out the events of the kinds "crash", "join" and "cut"',
         )
     partition = recipe.tables["partition"]["name"]
-    if partition != "iid":
+    if not divides_at_random(recipe.tables, recipe.folder):
         raise RecipeError(
             f"when the workers change, the samples are redistributed, so the partition `{partition}` can't be kept",
             'name = "iid" in [partition]',

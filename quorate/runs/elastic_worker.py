@@ -35,6 +35,7 @@ from quorate.runs._elastic_task import load_elastic_training as load_elastic_tra
 from quorate.runs._elastic_task import with_all_data as with_all_data
 from quorate.runs._finishing import FINISHING
 from quorate.runs.open_run import OpenRun, Records, build_program, build_run_exchange
+from quorate.runs.recipe._partitions import divides_at_random
 from quorate.runs.recipe.recipe import Recipe, parse
 
 _MAX_STATE, _MAX_STATE_EXTRA = 64, 16 << 20  # the largest state of a member: a multiple of the parameters, plus bytes
@@ -48,7 +49,7 @@ def require_elastic(recipe: Recipe, size: int) -> None:
     Raises:
         RecipeError: with the setting to change.
     """
-    if recipe.tables["partition"]["name"] != "iid":
+    if not divides_at_random(recipe.tables, recipe.folder):
         raise RecipeError(
             "an elastic run redistributes the samples whenever the workers change, which the partition"
             f" `{recipe.tables['partition']['name']}` does not allow",

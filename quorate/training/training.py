@@ -20,7 +20,6 @@ from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, logits
 from quorate.tasks.partitions import Partition, keep_groups, without_seed
-from quorate.tasks.partitions.iid import iid
 from quorate.training.data_shards import DataShards
 from quorate.training.device_gradient import DeviceGradient, move_loss
 from quorate.training.gradient import (
@@ -96,7 +95,7 @@ class Training:
         self.original_shards: Sequence[Tensor] = tuple(self.shards)
         """The shards as partitioned, without samples that an attack has replaced."""
         self._original: DataShards | None = None
-        self._is_random = without_seed(partition) is iid and not task.train.absent
+        self._is_random = getattr(without_seed(partition), "divides", None) == "at_random" and not task.train.absent
         self.memory: dict[int, float] = {}
         """Memory in bytes that each machine has for training, by rank; unlimited if absent. See `divided_batch`."""
         self.weights = None if task.training.objective == "workers" else self._shares.weights

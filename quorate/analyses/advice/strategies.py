@@ -15,6 +15,7 @@ from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.mesh import Mesh
 from quorate.core.prng import Rand
 from quorate.programs._auto.ways import step_overhead
+from quorate.runs.recipe._partitions import divides_at_random
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.recipe.recipe_tables import Tables, cluster_table, minimal_tables, with_program
 from quorate.runs.recipe.slow_machines import cluster_without, fastest, slowest
@@ -111,7 +112,9 @@ def single_machine_strategy(recipe: Recipe) -> Strategy | None:
 
 def _data_may_move(recipe: Recipe) -> bool:
     """Return whether data may be redistributed: the partition is IID, with no attack and no cluster event."""
-    return recipe.tables["partition"]["name"] == "iid" and "attack" not in recipe.tables and not recipe.cluster.event
+    return (
+        divides_at_random(recipe.tables, recipe.folder) and "attack" not in recipe.tables and not recipe.cluster.event
+    )
 
 
 def _cluster_tables(cluster: Cluster, size: int) -> Tables:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -32,6 +33,9 @@ class Ditto(Averaging):
 
     pull: float = 0.1
     personal_epochs: int | None = None
+    sends_one_update: ClassVar[bool] = True  # differential privacy relies on it
+    controls_local_steps: ClassVar[bool] = True
+    has_personal_models: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         require_not_negative("pull", self.pull, 0.1)

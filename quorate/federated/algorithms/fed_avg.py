@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -33,6 +34,10 @@ from quorate.federated.local import Local
 @dataclass(frozen=True)
 class FedAvg(Averaging):
     """The client's half of federated averaging (steps 3 and 4 of a round); `Averaging` has the server's half."""
+
+    sends_one_update: ClassVar[bool] = True  # differential privacy relies on it
+    trains_once: ClassVar[bool] = True  # differential privacy relies on it
+    has_provable_steps: ClassVar[bool] = True
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
         """Train locally, starting from the server's parameters, and return the update."""

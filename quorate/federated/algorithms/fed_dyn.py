@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -33,6 +34,7 @@ class FedDyn(Averaging):
     """
 
     alpha: float = 0.1
+    controls_local_steps: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         if not 0 < self.alpha < inf:

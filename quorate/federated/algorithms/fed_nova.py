@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -34,6 +35,7 @@ class FedNova(Averaging):
     """
 
     mu: float = 0.0
+    controls_local_steps: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         require_not_negative("mu", self.mu, 0.0)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -20,6 +21,9 @@ from quorate.federated.local import Local
 @dataclass(frozen=True)
 class FedPer(PersonalLayers):
     """Train all layers, and send the update of the shared ones."""
+
+    sends_one_update: ClassVar[bool] = True  # differential privacy relies on it
+    has_personal_models: ClassVar[bool] = True
 
     def client(self, memory: Tree, given: Mapping[str, Tensor], local: Local) -> Work:
         """Train from the server's base layers and the client's personal ones."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -29,6 +30,10 @@ class FedProx(Averaging):
     """
 
     mu: float = 0.01
+    sends_one_update: ClassVar[bool] = True  # differential privacy relies on it
+    trains_once: ClassVar[bool] = True  # differential privacy relies on it
+    has_provable_steps: ClassVar[bool] = True
+    controls_local_steps: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         require_not_negative("mu", self.mu, 0.01)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -31,6 +32,9 @@ class FedRep(PersonalLayers):
     """
 
     head_epochs: int = 10
+    sends_one_update: ClassVar[bool] = True  # differential privacy relies on it
+    controls_local_steps: ClassVar[bool] = True
+    has_personal_models: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -21,6 +22,11 @@ from quorate.federated.local import Local, LocalSettings, plain_lr
 @dataclass(frozen=True)
 class FedSgd(Averaging):
     """The update is the learning rate times the gradient on all samples of the client; `batch` is ignored."""
+
+    sends_one_update: ClassVar[bool] = True  # differential privacy relies on it
+    has_provable_steps: ClassVar[bool] = True
+    controls_local_steps: ClassVar[bool] = True
+    averages_no_models: ClassVar[bool] = True
 
     def check(self, settings: LocalSettings, layout: Layout | None) -> None:
         """Reject more than one epoch per round, and any optimizer other than plain SGD."""

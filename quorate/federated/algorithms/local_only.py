@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -20,6 +21,9 @@ from quorate.federated.local import Local
 @dataclass(frozen=True)
 class LocalOnly(Averaging):
     """Train each client on its own data only; the broadcast and the updates are empty."""
+
+    has_personal_models: ClassVar[bool] = True
+    averages_no_models: ClassVar[bool] = True
 
     def broadcast(self, parameters: Tensor, state: Tree, layout: Layout) -> Mapping[str, Tensor]:
         """Return an empty broadcast, since clients receive no tensors."""

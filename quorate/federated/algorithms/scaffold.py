@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -28,6 +29,7 @@ class Scaffold(Averaging):
     """
 
     weighted: bool = False
+    controls_local_steps: ClassVar[bool] = True
 
     def check(self, settings: LocalSettings, layout: Layout | None) -> None:
         """Refuse optimizers from whose steps the mean gradient can't be computed."""

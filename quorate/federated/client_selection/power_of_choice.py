@@ -33,3 +33,6 @@ def power_of_choice(
         raise RecipeError(f"`d` is a number of clients, at least 1; got {d}", "d = 30")
     drawn = draw(candidates, estimate_sample_counts(candidates, known), max(d, count), rand)
     return sorted(sorted(drawn, key=lambda client: -known.losses.get(client, inf))[:count])
+
+
+power_of_choice.selects_by = "losses"  # type: ignore[attr-defined]

@@ -19,3 +19,6 @@ from quorate.federated.client_selection._draw import draw, estimate_sample_count
 def weighted(candidates: Sequence[int], count: int, rand: Rand, known: ClientStatistics) -> list[int]:
     """Select candidates with probability proportional to their sample counts; an unknown count is taken as the mean."""
     return sorted(draw(candidates, estimate_sample_counts(candidates, known), count, rand))
+
+
+weighted.selects_by = "samples"  # type: ignore[attr-defined]

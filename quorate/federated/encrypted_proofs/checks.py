@@ -7,9 +7,7 @@ from quorate.core.registry import component_name
 from quorate.core.settings import PrivacySettings
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.federated.algorithms.fed_avg import FedAvg
-from quorate.federated.algorithms.fed_prox import FedProx
-from quorate.federated.algorithms.fed_sgd import FedSgd
+from quorate.federated.algorithms._properties import guarantees
 from quorate.federated.private_updates import find_privacy
 from quorate.federated.round_settings import RoundSettings
 from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
@@ -45,7 +43,7 @@ def check_encrypted_proofs(
         )
     if settings.audits:
         raise RecipeError("encrypted proofs check the uploads themselves, without `audits`", "audits = 0")
-    if type(settings.algorithm) not in (FedAvg, FedProx, FedSgd):
+    if not guarantees(settings.algorithm, "has_provable_steps"):
         raise RecipeError(
             f"encrypted proofs can't check the clients of `{component_name(settings.algorithm)}`",
             'name = "fed_avg", "fed_prox" or "fed_sgd" in [algorithm]',

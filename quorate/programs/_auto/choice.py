@@ -13,7 +13,7 @@ from typing import Self
 import torch
 
 from quorate.core.trees import Tree, branch, leaf
-from quorate.exchange.aggregators.mean import mean
+from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.drift import Drift, Limits, longest_period, needed_boost
 from quorate.programs._auto.handover import HandoverNode
@@ -170,7 +170,7 @@ class Chooser:
     @property
     def _may_leave_out(self) -> bool:
         """Whether workers may be left out of training: all workers can read all data, and are trusted."""
-        return self.training.any_data and self.exchange.aggregator is mean and self.exchange.adversary is None
+        return self.training.any_data and is_mean(self.exchange.aggregator) and self.exchange.adversary is None
 
     def _longest_period(self, timings: Timings) -> int:
         """Return the longest synchronisation period that suits the run's length.

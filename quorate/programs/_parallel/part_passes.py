@@ -17,7 +17,7 @@ from torch import Tensor
 
 from quorate.core.node import Node
 from quorate.core.pipeline_pass import PipelinePass
-from quorate.exchange.aggregators.mean import mean
+from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs.schedules import Action, Kind
@@ -217,7 +217,7 @@ class GroupPasses(PartPasses):
 
     async def agree(self, update: Tensor, exchange: Exchange) -> Tensor:
         """Give all workers the first worker's update of replicated parameters, if the exchange may have changed it."""
-        plain = isinstance(exchange.codec, Identity) and exchange.aggregator is mean
+        plain = isinstance(exchange.codec, Identity) and is_mean(exchange.aggregator)
         return update if plain or not self._common else await self._sync_replicated(update.clone(), [])
 
     async def _sync_replicated(self, update: Tensor, summed: Sequence[slice]) -> Tensor:

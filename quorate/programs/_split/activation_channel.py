@@ -11,7 +11,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.node import Node
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.aggregators import aggregator_name
-from quorate.exchange.aggregators.mean import mean
+from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
@@ -43,7 +43,7 @@ def require_activations_only(program: str, optimizer: Optimizer, exchange: Excha
                 " belong to other samples",
                 "leave out `error_feedback`",
             )
-        if exchange.aggregator is not mean or exchange.adversary is not None:
+        if not is_mean(exchange.aggregator) or exchange.adversary is not None:
             what = (
                 "an attack on updates"
                 if exchange.adversary

@@ -16,7 +16,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.messages import Message, Ragged
 from quorate.core.node import Node, once_in_simulation
 from quorate.exchange.aggregators import aggregator_name
-from quorate.exchange.aggregators.mean import mean
+from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
@@ -45,7 +45,7 @@ def require_plain(exchange: Exchange, *, excludes: bool, without: str, instead: 
             f"redundant results are compared with each other, which {exchange.codec} would change",
             "leave out [[codec]]",
         )
-    if exchange.aggregator is not mean:
+    if not is_mean(exchange.aggregator):
         raise RecipeError(
             f"faulty gradients are found by comparison, and {aggregator_name(exchange.aggregator)} has nothing to"
             " aggregate",

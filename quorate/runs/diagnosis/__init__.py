@@ -26,7 +26,6 @@ SWITCH = "QUORATE_EXPERIMENTS"
 """The environment variable whose value 0 turns off the experiments at the end of all runs."""
 AUTOMATIC = 2e12
 """The compute budget, in multiplications, of experiments that run without confirmation: a few CPU core minutes."""
-_PERSONAL = ("ditto", "fed_per", "fed_rep", "local_only")  # algorithms whose result is not the server's model
 _COMPARED = ("a constant guess", INITIAL, *BASELINES.values())
 _UNKNOWN = "the cause is unknown"
 
@@ -104,8 +103,9 @@ def find_obstacle(evidence: Evidence) -> str | None:
         return "experiments change training settings, but this task trains with its own code"
     if evidence.tested is None:
         return "experiments need the training data, test data and the whole model on this machine"
-    plan, algorithm = evidence.recipe.plan(evidence.size), evidence.recipe.tables.get("algorithm", {}).get("name")
-    if plan.divided or plan.by_columns or algorithm in _PERSONAL:
+    plan = evidence.recipe.plan(evidence.size)
+    algorithm = evidence.recipe.program.keywords.get("algorithm")
+    if plan.divided or plan.by_columns or getattr(algorithm, "has_personal_models", False):
         return "experiments need one model that all workers share"
     if evidence.guess is None or len(evidence.tested.training.task.test) < 2:
         return "experiments need a constant baseline to compare with, and this task's loss has none"

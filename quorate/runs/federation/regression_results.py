@@ -11,6 +11,7 @@ from quorate.core._run_facts import is_simulated
 from quorate.core.files import write_atomically
 from quorate.runs import run_folder
 from quorate.runs.federation.site_names import name_local_sites
+from quorate.runs.recipe._partitions import divides_by_owner
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.report.cohort_files import write_cohort_files
 from quorate.runs.report.table_file import csv_text
@@ -90,7 +91,7 @@ def _list_unused(recipe: Recipe, schema: Schema) -> list[str]:
 def describe_random_sites(recipe: Recipe) -> list[str]:
     """Return a warning if the sites of a simulation are not the owners of the rows."""
     name = recipe.tables["partition"]["name"]
-    if name == "natural" or recipe.workers == 1:
+    if divides_by_owner(recipe.tables, recipe.folder) or recipe.workers == 1:
         return []
     return [
         f"The {recipe.workers} sites are not real: [partition] `{name}` has distributed the rows. Results by site,"

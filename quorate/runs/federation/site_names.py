@@ -9,6 +9,7 @@ from pathlib import Path
 
 from quorate.federated import NoClientsLeft
 from quorate.federated.statistics.rounds import StatisticsUnavailable
+from quorate.runs.recipe._partitions import divides_by_owner
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
 
@@ -34,7 +35,7 @@ def name_sites_in_errors(names: Mapping[int, str]) -> Iterator[None]:
 def name_local_sites(recipe: Recipe, task: Task) -> dict[int, str]:
     """Return names by site number, for the sites to which the recipe's partition assigns exactly one data owner."""
     records, keys = task.records, task.train.key
-    if records is None or keys is None or task.train.absent or recipe.tables["partition"]["name"] != "natural":
+    if records is None or keys is None or task.train.absent or not divides_by_owner(recipe.tables, recipe.folder):
         return {}
     names = name_owners(recipe, task)
     shards = recipe.partition(task.train, recipe.workers, recipe.rand.fold("partition"))

@@ -21,6 +21,7 @@ from quorate.federated.statistics.rounds import StatisticsRounds
 from quorate.federated.validation.comparison import sample_clients
 from quorate.runs import run_folder
 from quorate.runs.federation.site_names import name_local_sites
+from quorate.runs.recipe._partitions import divides_at_random, divides_by_owner
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.validation import add_task_warnings, trains_folds
 from quorate.statistics import Procedure
@@ -128,11 +129,11 @@ def _lacks_own_rows(recipe: Recipe, clients: Client, where: Path) -> bool:
 
     These are dealt out at random, so a verdict on them would favour the federated model.
     """
-    shards, partition = clients.training.shards, recipe.tables["partition"]["name"]
-    if clients.held_out or partition == "iid" or clients.size == 1:
+    shards = clients.training.shards
+    if clients.held_out or divides_at_random(recipe.tables, recipe.folder) or clients.size == 1:
         return False
     if len(shards) == 1:  # a real server, whose clients divide one data set if they are processes of this machine
-        return bool(run_folder.read(where).get("here")) and partition != "natural"
+        return bool(run_folder.read(where).get("here")) and not divides_by_owner(recipe.tables, recipe.folder)
     return any(clients.evaluator.find_test_data(client, shard).how != "keys" for client, shard in enumerate(shards))
 
 

@@ -27,6 +27,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.exchange.sparse_collectives import SparseCollective
 from quorate.exchange.sparse_collectives.gather import gather
 from quorate.programs import Plan
+from quorate.runs.recipe._partitions import divides_at_random
 from quorate.tasks import Task
 from quorate.tasks._properties import find_properties
 from quorate.tasks.data import SKIP
@@ -425,14 +426,16 @@ def build_component(kind: str, table: Any, folder: Path) -> Any:
     return registry.build(kind, table, folder=folder)
 
 
-def require_replicable(tables: Mapping[str, Any], adversary: Adversary | None, epochs: int | None) -> None:
+def require_replicable(
+    tables: Mapping[str, Any], adversary: Adversary | None, epochs: int | None, folder: Path | None = None
+) -> None:
     """Reject settings that need partitioned training data, for a program whose clients each have all the data.
 
     Raises:
         RecipeError: with what to write instead.
     """
     name, partition = tables["program"]["name"], tables["partition"]["name"]
-    if partition != "iid":
+    if not divides_at_random(tables, folder):
         raise RecipeError(
             f"program `{name}` can't use [partition] `{partition}`: each client has all training data",
             "leave out [partition]",

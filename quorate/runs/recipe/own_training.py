@@ -6,13 +6,15 @@ Such a recipe is federated, names a user's task, and has no [optimizer]. So it c
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
+from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.settings import TrainingSettings
+from quorate.federated.algorithms._properties import declares
 
 _OF_STEPS = ("epochs", "batch")
-_CHANGING_STEPS = ("ditto", "fed_dyn", "fed_nova", "fed_prox", "fed_rep", "fed_sgd", "scaffold")
 _IN_YOUR_CODE = "leave it out, and set it in your training code"
 _NO_REPLAY = "recompute a client's steps, which Quorate does not know"
 
@@ -23,7 +25,7 @@ def without_local_steps(tables: Mapping[str, Any]) -> dict[str, Any]:
     return {key: table for key, table in tables.items() if key != "learning_rate"} | {"program": program}
 
 
-def require_possible(whole: Mapping[str, Any], settings: Mapping[str, Any]) -> None:
+def require_possible(whole: Mapping[str, Any], settings: Mapping[str, Any], folder: Path | None = None) -> None:
     """Reject settings that the task's own training code would ignore, or whose guarantees it can't provide.
 
     Args:
@@ -33,14 +35,16 @@ def require_possible(whole: Mapping[str, Any], settings: Mapping[str, Any]) -> N
     Raises:
         RecipeError: With the reason, and what to do instead.
     """
-    for problem, hint in _find_obstacles(whole, settings):
+    for problem, hint in _find_obstacles(whole, settings, folder):
         raise RecipeError(
             f"without an [optimizer], clients train by the task's own code, and {problem}",
             f"{hint}; or let Quorate train a `Task` with a loss, and add an [optimizer]",
         )
 
 
-def _find_obstacles(whole: Mapping[str, Any], settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _find_obstacles(
+    whole: Mapping[str, Any], settings: Mapping[str, Any], folder: Path | None
+) -> Iterator[tuple[str, str]]:
     """Yield (problem, hint) for each setting that does not work with the task's own training code."""
     program, privacy = whole["program"], settings["privacy"]
     if privacy.example_clip_norm is not None or privacy.example_noise_multiplier:
@@ -55,7 +59,8 @@ def _find_obstacles(whole: Mapping[str, Any], settings: Mapping[str, Any]) -> It
         yield f"audits {_NO_REPLAY}", "leave out `audits`, `tolerance` and `auditors`, and use a robust [aggregator]"
     if settings["record"].commitments == "replies":
         yield f'`commitments = "replies"` is for audits that {_NO_REPLAY}', 'commitments = "digests" in [record]'
-    if (name := (whole.get("algorithm") or {}).get("name")) in _CHANGING_STEPS:
+    name = (whole.get("algorithm") or {}).get("name")
+    if name and declares(registry.find("algorithm", name, folder), "controls_local_steps"):
         yield f"`{name}` has to control the local steps", "use `fed_avg` with any [outer_optimizer], or `fed_per`"
     if program.get("partial"):
         yield "`partial` can't shorten that training", 'late = "buffer" in [program]'

@@ -52,6 +52,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, make_plan
 from quorate.runs.recipe import builders, regression_recipe, sizes
 from quorate.runs.recipe._epochs import count_steps
+from quorate.runs.recipe._partitions import divides_by_owner
 from quorate.runs.recipe._run_parts import Consequence, RunOutline
 from quorate.runs.recipe._used_settings import UnusedSetting, find_unused, list_changed
 from quorate.runs.recipe.schema import (
@@ -254,7 +255,7 @@ class Recipe:
         rules = self.rules
         seed = 0 if self.is_proven else self.seed
         held_out = self.tables["program"].get("held_out", 0.0)
-        is_natural = self.tables["partition"]["name"] == "natural"
+        is_natural = divides_by_owner(self.tables, self.folder)
         options = SplitOptions(seed, held_out, is_natural, rules.old_splits, rules.before_0_5)
         with ExitStack() as stack:
             stack.enter_context(use_split_options(options))
@@ -291,7 +292,7 @@ class Recipe:
             return task, stopping
         from quorate.tasks.data.validation import hold_out, use_validation_as_test
 
-        by_owner = self.tables["partition"]["name"] != "natural"
+        by_owner = not divides_by_owner(self.tables, self.folder)
         if tuning is not None:
             task = use_validation_as_test(hold_out(task, tuning, by_owner=by_owner), task)
         if stopping.validation is None or (self.plan(self.workers).federated and task.validation is None):
@@ -326,7 +327,7 @@ class Recipe:
             else registry.convert_value("[partition] `seed`", Seed, table.pop("seed"))
         )
         found: Partition = registry.build("partition", table, folder=self.folder)
-        if table["name"] == "natural" and self._fits_regression:
+        if divides_by_owner(self.tables, self.folder) and self._fits_regression:
             found = partial(regression_recipe.divide_into_sites, found, self.tables["task"]["owner"])
         return found if seed is None else with_seed(found, seed)
 
@@ -643,7 +644,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     if has_own_training:
         from quorate.runs.recipe import own_training
 
-        own_training.require_possible(whole, settings)
+        own_training.require_possible(whole, settings, folder)
         filled_in = own_training.without_local_steps(filled_in)
     is_default = "cohort" in filled_in["program"] and "cohort" not in tables["program"]
     if is_default and (is_regression or filled_in["program"]["cohort"] > workers):
@@ -698,7 +699,7 @@ def check(recipe: Recipe) -> None:
     _ = recipe.partition, recipe.exchange
     plan = recipe.plan(recipe.workers)
     if plan.replicated_data:
-        builders.require_replicable(recipe.tables, recipe._adversary, recipe.epochs)
+        builders.require_replicable(recipe.tables, recipe._adversary, recipe.epochs, recipe.folder)
     for setting in recipe._find_unused_settings(recipe.workers):
         if setting.consequence is Consequence.INVALID:
             raise setting.make_error(recipe.tables["program"]["name"])

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from quorate.federated.folds import Fold, FoldRows
+from quorate.runs.recipe._partitions import divides_by_owner
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task
 from quorate.tasks.data.samples import subset
@@ -47,6 +48,6 @@ def remove_fold(rows: FoldRows, sites: Sequence[Tensor], fold: Fold) -> Task:
 
 def count_workers(recipe: Recipe, size: int, data: Data) -> int:
     """Return the number of workers for a subset of the data: fewer, if a natural partition has too few owners left."""
-    if recipe.tables["partition"]["name"] != "natural":
+    if not divides_by_owner(recipe.tables, recipe.folder):
         return size
     return size - max(0, recipe.plan(size).trainers - count_owners(data))

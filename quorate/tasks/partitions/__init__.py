@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Literal, TypeVar
 
 import numpy as np
 import torch
@@ -23,7 +24,23 @@ from quorate.tasks import Data, Task
 from quorate.tasks.data.samples import subset
 
 Partition = Callable[[Data, int, Rand], list[Tensor]]
-_OF_ROWS = {f"{__name__}.{name}" for name in ("iid", "dirichlet", "shards", "by_size")}
+_Function = TypeVar("_Function", bound=Callable[..., list[Tensor]])
+
+
+def divides(how: Literal["at_random", "unevenly", "by_owner"]) -> Callable[[_Function], _Function]:
+    """Return a decorator that declares how a partition divides the data.
+
+    Args:
+        how: "at_random": into equal random shards, so a run may move samples between workers. "unevenly": by any
+            other rule for rows. With both, a table's groups stay together. "by_owner": each key goes to one worker.
+    """
+
+    def declare(partition: _Function) -> _Function:
+        """Store the declaration in the partition's `divides` attribute."""
+        partition.divides = how  # type: ignore[attr-defined]
+        return partition
+
+    return declare
 
 
 def with_seed(partition: Partition, seed: int) -> Partition:
@@ -47,12 +64,12 @@ def keep_groups(partition: Partition, task: Task) -> Partition:
     """Return a partition that divides a task's groups instead of its rows. A group has the label of its first row.
 
     A client measures the model on rows that it holds out. If other clients trained on further rows of the same people,
-    these measures would be too good. A natural partition, and the user's own, are unchanged.
+    these measures would be too good. A natural partition, and one that declares nothing, are unchanged.
     """
     records = task.records
     if records is None or not records.schema.has_groups or len(records.train) != len(task.train):
         return partition
-    if getattr(without_seed(partition), "__module__", None) not in _OF_ROWS:
+    if getattr(without_seed(partition), "divides", None) not in ("at_random", "unevenly"):
         return partition
     return partial(_divide_groups, partition, records.train.person)
 

@@ -10,9 +10,10 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions import group_by_worker, require_workers
+from quorate.tasks.partitions import divides, group_by_worker, require_workers
 
 
+@divides("unevenly")
 def by_size(
     data: Data, size: int, rand: Rand, *, sizes: tuple[float, ...] | None = None, exponent: float = 1.0
 ) -> list[Tensor]:

@@ -15,9 +15,10 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions import class_indices, group_by_worker, require_workers
+from quorate.tasks.partitions import class_indices, divides, group_by_worker, require_workers
 
 
+@divides("unevenly")
 def dirichlet(data: Data, size: int, rand: Rand, *, alpha: float = 0.5) -> list[Tensor]:
     """Divide each class by proportions drawn from Dirichlet(alpha, ..., alpha).
 

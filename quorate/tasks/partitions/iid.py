@@ -7,9 +7,10 @@ from torch import Tensor
 
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions import group_by_worker, require_workers
+from quorate.tasks.partitions import divides, group_by_worker, require_workers
 
 
+@divides("at_random")
 def iid(data: Data, size: int, rand: Rand) -> list[Tensor]:
     """Divide samples at random into shards whose sizes differ by at most one.
 

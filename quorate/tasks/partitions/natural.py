@@ -10,9 +10,10 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions import group_by_worker, require_workers
+from quorate.tasks.partitions import divides, group_by_worker, require_workers
 
 
+@divides("by_owner")
 def natural(data: Data, size: int, rand: Rand) -> list[Tensor]:
     """Assign each key to a worker: the largest keys first, each to the worker with the fewest samples so far.
 

@@ -12,9 +12,10 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data
-from quorate.tasks.partitions import class_indices, group_by_worker, require_workers
+from quorate.tasks.partitions import class_indices, divides, group_by_worker, require_workers
 
 
+@divides("unevenly")
 def shards(data: Data, size: int, rand: Rand, *, per_worker: int = 2) -> list[Tensor]:
     """Sort samples by label, cut them into equal shards, and assign some of these to each worker at random.
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from quorate.core.log import Problem
-from quorate.core.registry import component_name
 from quorate.exchange.codecs.identity import Identity
+from quorate.federated.algorithms._properties import declares
 from quorate.federated.encrypted_proofs.checks import find_proofs
-from quorate.federated.round_settings import FED_AVG, least_samples
+from quorate.federated.round_settings import least_samples
 from quorate.runs.federation.checks.deadlines import describe_late_clients
 from quorate.runs.federation.checks.encrypted_proofs import describe_proofs
 from quorate.runs.federation.checks.expected_privacy import describe_client_epsilon, describe_example_epsilon
@@ -18,11 +18,6 @@ from quorate.runs.recipe._labels import READERS
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
-
-_EXACT = ("fed_sgd", "local_only")
-"""Algorithms that do not average locally trained parameters."""
-_NEED_OTHERS = ("alie", "best_alie", "equivocate", "mimic", "min_max", "min_sum", "slow_drip")
-"""Attacks that build on the differences between updates, and so leave a single update unchanged."""
 
 
 def describe_federation(recipe: Recipe, about: str) -> list[tuple[str, str]]:
@@ -59,7 +54,7 @@ def describe_expected_effects(recipe: Recipe, training: Training) -> list[str]:
         The notes; those that call for a change by the user are of the type `Problem`.
     """
     found, cautions = effects_of_noise(recipe, training), training.task.cautions
-    if "mean" in cautions and component_name(recipe.program.keywords.get("algorithm", FED_AVG)) not in _EXACT:
+    if "mean" in cautions and not declares(recipe.program.keywords.get("algorithm"), "averages_no_models"):
         found.append(cautions["mean"])
     if "examples" in cautions and recipe.privacy.example_noise_multiplier:
         found.append(Problem(cautions["examples"]))
@@ -83,8 +78,9 @@ def _describe_idle_attack(recipe: Recipe) -> list[str]:
     exchange = recipe.exchange
     if exchange.adversary is None or exchange.injects_at_aggregation:
         return []
-    if (name := recipe.tables["attack"]["name"]) not in _NEED_OTHERS:
+    if not getattr(exchange.adversary.attack, "needs_other_updates", False):
         return []
+    name = recipe.tables["attack"]["name"]
     return [
         Problem(
             f'the attack `{name}` needs the updates of other clients, so with `knowledge = "own"` its clients send'
