@@ -13,7 +13,7 @@ from torch import Tensor
 from quorate.training.gradient import Batch, Gradient
 from quorate.training.training import Training
 
-_SAMPLES = 4  # of a gradient
+_SAMPLES = 4  # of each micro-batch of a gradient
 _DISTINCT, _KEPT = 8, 1 << 23  # workers whose gradients differ, at most; and entries of all of them
 
 
@@ -37,7 +37,7 @@ class RepeatedGradient(Gradient):
         """Return the cached loss and gradient of the batch's worker, ignoring the parameters."""
         worker = int(batch.stream[1]) % self._distinct
         if worker not in self._known:
-            few = batch.indices[:_SAMPLES]
+            few = batch.indices[: _SAMPLES * max(self.settings.accumulate, batch.parts)]
             small = batch._replace(indices=few, size=len(few), normalizers=None)
             with self._gradient.isolate(self._initial):
                 self._known[worker] = self._gradient(self._initial, small)
