@@ -28,6 +28,12 @@ class FedSgd(Averaging):
     controls_local_steps: ClassVar[bool] = True
     averages_no_models: ClassVar[bool] = True
 
+    def explain_idle_settings(self, settings: Mapping[str, object]) -> Mapping[str, str]:
+        """Return which of a program's settings have no effect, and why; see `quorate.programs.Plan.idle_settings`."""
+        if settings.get("batch") == "full":
+            return {}
+        return {"program.batch": "`fed_sgd` takes one step on all samples of a client"}
+
     def check(self, settings: LocalSettings, layout: Layout | None) -> None:
         """Reject more than one epoch per round, and any optimizer other than plain SGD."""
         plain_lr(settings.optimizer)

@@ -127,7 +127,7 @@ class Federated(Replicated):
         return []
 
     def _explain_idle_settings(self, recipe: Recipe, training: PreparedTask) -> dict[str, str]:
-        """Add the settings for messages that the algorithm does not send, and the algorithm's `idle_settings`."""
+        """Add the settings for messages that the algorithm does not send, and those that it declares idle."""
         idle = super()._explain_idle_settings(recipe, training)
         algorithm = recipe.program.keywords.get("algorithm")
         if algorithm is None:
@@ -139,7 +139,9 @@ class Federated(Replicated):
             if adversary is not None and not adversary.poisons:
                 of_updates.append("attack")
             idle |= dict.fromkeys(of_updates, "the clients of this [algorithm] share no updates")
-        return idle | dict(getattr(algorithm, "idle_settings", {}))
+        if hasattr(algorithm, "explain_idle_settings"):
+            idle |= algorithm.explain_idle_settings(recipe.program.keywords)
+        return idle
 
     def _simulate(self, recipe: Recipe, size: int, training: PreparedTask, recorder: Recorder) -> None:
         """Simulate the server and all clients, without noise."""
