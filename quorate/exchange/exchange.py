@@ -20,7 +20,7 @@ from typing import Any, Protocol, cast
 import torch
 from torch import Tensor
 
-from quorate.core.errors import NOT_FINITE, RecipeError, RunError
+from quorate.core.errors import RecipeError, RunError, _RunDiverged
 from quorate.core.group_node import GroupNode
 from quorate.core.layout import Layout
 from quorate.core.messages import Message, MessageProperties, Ragged, Visibility, require, require_shapes, size_in_bytes
@@ -718,8 +718,6 @@ def require_finite(update: Tensor, at: StepContext, what: str, layout: Layout | 
         for parameter, shape, offset in layout.places:
             if offset <= place < offset + shape.numel():
                 name = f" of `{parameter}`"
-    raise RunError(
-        f"step {at.step + 1}, rank {at.rank}: entry {place}{name} of the update is {float(update[place])},"
-        f" which {what}",
-        NOT_FINITE,
+    raise _RunDiverged(
+        f"step {at.step + 1}, rank {at.rank}: entry {place}{name} of the update is {float(update[place])}, which {what}"
     )
