@@ -92,6 +92,6 @@ def test_examples_are_short():
         assert len(path.read_text().splitlines()) <= 40, path.name
 
 
-def test_a_camera_answers_with_a_cloud_and_without(tmp_path):
+def test_camera_example_predicts_with_and_without_the_cloud(tmp_path):
     printed = run([str(EXAMPLES / "camera.py")], tmp_path)
     assert (printed.count("│ cloud "), printed.count("│ device ")) == (8, 8)

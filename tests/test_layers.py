@@ -192,7 +192,7 @@ def test_only_federations_across_machines_run_an_event_loop():
     assert [each for each in offenders("", ("asyncio",)) if not each[0].startswith(MAY_LOOP)] == []
 
 
-def test_torch_is_seeded_where_the_model_is_built_and_run_only():
+def test_global_torch_rng_is_seeded_only_in_allowed_modules():
     seeding = {"torch.manual_seed", "torch.random.manual_seed", "torch.seed", "torch.set_rng_state"}
     seeding |= {"torch.random.fork_rng", "torch.default_generator.manual_seed"}
     assert [file for file, tree in TREES.items() if names(tree) & seeding and file not in MAY_SEED] == []
@@ -238,7 +238,7 @@ def imports_between_folders() -> set[tuple[str, str, str]]:
     }
 
 
-def test_folders_import_only_those_before_them():
+def test_folders_import_only_from_lower_layers():
     assert [(file, to) for file, own, to in imports_between_folders() if ORDER.index(to) > ORDER.index(own)] == []
 
 
@@ -252,7 +252,7 @@ def test_the_package_imports_no_module_by_an_old_path():
     assert sorted(each for each in found if each[1].startswith("quorate.") and find_new_path(each[1])) == []
 
 
-def test_no_module_imports_itself_by_way_of_others():
+def test_there_are_no_import_cycles():
     """Imports for annotations only count, too; `from package import module` is one of the module."""
     modules = {".".join(("quorate", *Path(file).with_suffix("").parts)).removesuffix(".__init__") for file in TREES}
     needs = {}

@@ -196,7 +196,7 @@ def test_other_versions_and_numerical_settings_have_other_keys(tmp_path, monkeyp
         ("def rule(updates, weights=None): return updates.mean(0) * globals()['SCALE']", "`rule` calls `globals`"),
     ],
 )
-def test_what_cannot_be_identified_runs_in_a_folder_of_its_own_and_says_why(cell, reason):
+def test_unidentifiable_inputs_disable_caching_with_a_warning(cell, reason):
     recipe = run_cells(NOTEBOOK + cell)
     with pytest.warns(QuorateWarning, match=f"won't be cached: .*{reason}"):
         first, second = (run_trials([recipe])[0] for _ in range(2))

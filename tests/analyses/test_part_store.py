@@ -6,7 +6,7 @@ from quorate.analyses.part_store import PartStore
 from quorate.core.files import WriteError
 
 
-def test_the_last_line_of_each_part_of_the_same_study_is_found_again(tmp_path):
+def test_store_loads_the_latest_entry_of_each_part_for_its_key(tmp_path):
     path = tmp_path / "new" / "parts.jsonl"
     PartStore(path, "part", key="a").add({"part": "x", "found": 1})
     PartStore(path, "part", key="b").add({"part": "y", "found": 2})

@@ -41,7 +41,7 @@ def test_many_files_are_recorded_as_their_folder(tmp_path):
     assert not is_unchanged(files)
 
 
-def test_a_file_whose_content_is_kept_counts_for_later_computations_of_the_group(tmp_path):
+def test_file_stays_an_input_of_later_computations_in_its_group(tmp_path):
     (tmp_path / "table").write_text("1")
     with record_files(str(tmp_path)):
         (tmp_path / "table").read_text()

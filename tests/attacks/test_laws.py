@@ -79,7 +79,7 @@ def test_is_a_function_of_the_view(name, n_f, d, known, seed):
 
 
 @law
-def test_all_colluders_of_an_alike_attack_send_the_same(name, n_f, d, known, seed):
+def test_colluders_send_identical_updates_if_the_attack_declares_it(name, n_f, d, known, seed):
     for attack in examples(name):
         forged = [messages(attack, view) for view in views_of(n_f, d, known, seed)]
         if attack.alike:

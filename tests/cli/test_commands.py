@@ -122,7 +122,7 @@ def test_a_finished_run_gives_its_result_again(interrupted, monkeypatch, capsys)
     assert result(out) == result(first)
 
 
-def test_a_checkpoint_truncated_is_named(interrupted, refused, monkeypatch):
+def test_truncated_checkpoint_is_named_in_the_error(interrupted, refused, monkeypatch):
     path = interrupted / "checkpoints" / "step-00000012.0-of-1.safetensors"
     os.truncate(path, path.stat().st_size - 100)
     err = refused("resume", interrupted)
@@ -231,7 +231,7 @@ def test_the_version_is_printed(monkeypatch, capsys):
     assert capsys.readouterr().out == f"quorate {quorate.__version__}\n"
 
 
-def test_every_command_explains_itself(monkeypatch, capsys):
+def test_every_command_has_a_help_page(monkeypatch, capsys):
     for name in declared_commands():
         assert call(monkeypatch, name, "--help") == 0
         assert f"quorate {name} " in capsys.readouterr().out
@@ -255,7 +255,7 @@ def test_a_path_after_an_equals_sign_may_begin_with_the_home_folder(monkeypatch,
     assert (tmp_path / "run" / "run.json").exists()
 
 
-def test_a_terminal_that_knows_few_characters_gets_the_others_replaced(tmp_path):
+def test_ascii_terminal_causes_no_encoding_error(tmp_path):
     env = os.environ | {"PYTHONIOENCODING": "ascii"}
     command = [sys.executable, "-m", "quorate", "check", "first_run", "--details"]
     ended = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, timeout=60)

@@ -88,7 +88,7 @@ def test_check_refuses_a_script_that_cannot_be_trained_but_needs_no_data(
 
 @pytest.mark.usefixtures("without_reports")
 @pytest.mark.parametrize(("recipe", "says"), CASES, ids=[says for _, says in CASES])
-def test_what_stops_a_run_stops_the_check_with_the_same_message(recipe, says, monkeypatch, capsys, tmp_path):
+def test_check_and_run_fail_with_the_same_message(recipe, says, monkeypatch, capsys, tmp_path):
     (tmp_path / "tasks.py").write_text(TASKS)
     (tmp_path / "data").mkdir()
     path = tmp_path / "broken.toml"

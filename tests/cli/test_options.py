@@ -30,7 +30,7 @@ def test_printed_result_names_its_clock(engine, clock, capsys):
     assert out.endswith("run:    runs/one\nreport: runs/one/report.html\n")
 
 
-def test_the_user_is_told_the_time_since_the_command_began(monkeypatch, capsys):
+def test_printed_result_includes_the_wall_time_of_the_command(monkeypatch, capsys):
     now = iter([100.0, 107.5])
     monkeypatch.setattr(elapsed_time, "time", SimpleNamespace(perf_counter=lambda: next(now)))
     with elapsed_time.time_command():

@@ -88,7 +88,7 @@ def test_png_files_keep_their_16_bits_and_are_white_where_transparent(tmp_path, 
     assert np.abs(grey - (expected * [0.299, 0.587, 0.114]).sum(axis=-1)).max() < 1e-6
 
 
-def test_what_is_clipped_not_finite_or_not_read_is_counted(tmp_path):
+def test_clipped_non_finite_and_unreadable_pixels_are_counted(tmp_path):
     values = draw("float32", 0, 10)
     values[1, 0, :3, 0] = np.nan, np.inf, -np.inf
     for number, each in enumerate([*values, values[0] * np.nan, draw("float32", 0, 1, 3)[0]]):

@@ -148,7 +148,7 @@ def test_a_crash_while_writing_leaves_the_old_ones(where, monkeypatch, tmp_path)
     assert float(latest(tmp_path, 1).shared["a"]) == 2.0
 
 
-def test_other_files_are_no_checkpoints(tmp_path):
+def test_unrelated_files_are_not_listed_as_checkpoints(tmp_path):
     put(tmp_path, 1)
     for name in ("step-1.0-of-1.safetensors", "step-00000002.0-of-1.safetensors.part", "step-x", ".step-00000003.part"):
         (tmp_path / name).write_bytes(b"")

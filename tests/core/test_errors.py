@@ -13,7 +13,7 @@ def test_a_hint_stands_on_a_line_of_its_own():
 
 
 @pytest.mark.parametrize("kind", [RecipeError, DataError, RunError])
-def test_every_kind_keeps_its_problem_and_hint(kind):
+def test_every_error_type_keeps_its_problem_and_hint(kind):
     error = kind("a problem", "a hint")
     assert isinstance(error, QuorateError)
     assert (error.problem, error.hint) == ("a problem", "a hint")

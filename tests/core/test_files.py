@@ -87,7 +87,7 @@ def test_recipes_and_parts_of_runs_are_not_overwritten(name, tmp_path):
 
 
 @pytest.mark.parametrize("text", ["a = " + "[" * 10_000, ".".join("a" * 100_000) + " = 1", "a = " + "{a=" * 10_000])
-def test_a_text_that_is_nested_too_deeply_is_no_toml(text):
+def test_deeply_nested_toml_is_a_decode_error(text):
     with pytest.raises(tomllib.TOMLDecodeError):
         parse_toml(text)
 

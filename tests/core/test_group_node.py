@@ -37,7 +37,7 @@ def test_the_same_ranks_give_the_same_node_and_all_ranks_this_one():
         (3, r"`among\(3\)`, but it takes a list of integers\nhint: node.among\(\[0, 1\]\)"),
     ],
 )
-def test_other_ranks_are_refused(ranks, error):
+def test_invalid_group_ranks_are_refused(ranks, error):
     async def program(node):
         node.among(ranks)
 

@@ -19,6 +19,6 @@ def test_hours_may_pass_midnight():
 
 
 @pytest.mark.parametrize("text", ["", "8", "8-8", "0-24", "25-3", "8:60-9", "20.00-06.00", "8-9-10"])
-def test_other_text_is_refused(text):
+def test_malformed_hours_are_refused(text):
     with pytest.raises(ValueError, match="two times of day, such as 20:00-06:00; got"):
         Hours.read(text)

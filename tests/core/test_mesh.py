@@ -28,7 +28,7 @@ def test_speed_shares_follow_the_slowest_replica():
 
 
 @pytest.mark.parametrize("shares", ["sped", [0, 1], [1, float("nan")], [True, 1], 3])
-def test_other_shares_are_refused_in_one_sentence(shares):
+def test_invalid_shares_are_refused_with_an_example(shares):
     with pytest.raises(ValidationError, match=r'write numbers above 0, e.g. \[2, 1\], or "speed", not'):
         Mesh(within=2, shares=shares)
 

@@ -31,7 +31,7 @@ def test_the_table_is_sorted_and_has_each_old_name_once():
 
 
 @pytest.mark.parametrize("name", sorted({*MEMBERS, *ARGUMENTS}))
-def test_old_members_and_arguments_stand_for_those_of_today(name):
+def test_member_and_argument_aliases_point_to_existing_names(name):
     try:
         module = import_module(f"quorate.{name}")
     except ModuleNotFoundError as error:

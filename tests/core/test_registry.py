@@ -40,7 +40,7 @@ def test_a_name_must_be_a_string(name):
 
 
 @pytest.mark.parametrize("name", ["os", "mean.mean", "../mean", "_common", "__init__", "MEAN "])
-def test_only_names_of_parts_are_found(name):
+def test_names_that_are_not_components_are_refused(name):
     with pytest.raises(RecipeError, match="unknown partition"):
         find("partition", name)
 
@@ -174,7 +174,7 @@ def test_a_file_that_cannot_be_used_is_refused_each_time(text, expected, tmp_pat
         (".py:part", "task `.py:part`: there is no file "),
     ],
 )
-def test_strange_names_are_refused(name, expected):
+def test_malformed_component_names_are_refused(name, expected):
     with pytest.raises(RecipeError) as error:
         registry.find("task", name)
     assert error.value.problem.startswith(expected)

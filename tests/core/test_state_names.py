@@ -81,7 +81,7 @@ def test_the_state_of_codecs_is_copied_and_nothing_else():
     assert torch.equal(again["exchange"]["residual"], randn(4))
 
 
-def test_a_newcomer_does_not_send_another_s_residual_again():
+def test_new_worker_starts_with_zero_residual_and_momentum():
     own = {"exchange": {"0": {"residual": randn(4), "momentum": randn(4), "q": randn(2)}}, "local": randn(4)}
     after = new_worker_state(own)
     assert after["exchange"]["0"]["residual"].tolist() == after["exchange"]["0"]["momentum"].tolist() == [0] * 4

@@ -50,7 +50,7 @@ def test_energy_is_written_with_si_prefixes(value, text):
         *((9.994, "9.99 EUR"), (9.996, "10 EUR"), (12.3, "12 EUR"), (1234.5, "1,234 EUR"), (math.inf, "inf")),
     ],
 )
-def test_money_is_written_as_people_do(value, text):
+def test_money_is_formatted_with_an_optional_currency(value, text):
     assert units.money(value, "EUR") == text
     assert units.money(value) == text.removesuffix(" EUR")
 

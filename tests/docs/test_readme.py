@@ -19,7 +19,7 @@ def test_there_are_four_headlines():
 
 
 @pytest.mark.parametrize(("headline", "rows"), list(zip(HEADLINES, ROWS, strict=False)), ids=ROWS)
-def test_a_figure_stands_in_its_row_of_the_linked_page(headline, rows):
+def test_headline_figures_match_the_linked_benchmark_rows(headline, rows):
     (page,) = re.findall(r"\]\((docs/benchmarks/[\w-]+\.md)\)", headline)
     cells = " ".join(re.findall(rf"^\| (?:{rows}) (\|.*)", (ROOT / page).read_text(), re.MULTILINE))
     figures = re.findall(r"\*\*(.+?)\*\*", headline)

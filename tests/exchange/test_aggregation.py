@@ -64,7 +64,7 @@ def test_pre_aggregators_come_before_and_are_part_of_the_rule():
     assert torch.equal(PreAggregatedRule((doubled,), mean)(updates), mean(torch.cat([updates, updates])))
 
 
-def test_weights_are_those_of_the_workers_that_are_left():
+def test_weights_are_renormalized_over_the_remaining_workers():
     from quorate.attacks.crash import Crash
 
     updates = list(randn(4, 3))

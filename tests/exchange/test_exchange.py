@@ -84,7 +84,7 @@ def test_an_aggregator_that_must_see_each_update_sees_each():
         (Exchange(aggregator=largest), False),
     ],
 )
-def test_the_route_follows_from_the_parts(exchange, in_flight):
+def test_use_of_all_reduce_follows_from_the_components(exchange, in_flight):
     assert exchange.uses_all_reduce is in_flight
 
 

@@ -15,7 +15,7 @@ from tests.tiny import randn
 
 
 @given(n=st.integers(3, 9), d=st.integers(1, 20), seed=st.integers(0, 99), size=st.floats(1e-3, 1e3))
-def test_scores_do_not_depend_on_size_or_place_and_their_median_is_one(n, d, seed, size):
+def test_scores_are_scale_and_shift_invariant_with_median_one(n, d, seed, size):
     updates = randn(n, d, seed=seed, dtype=torch.float64)
     combined = updates.mean(0)
     found = scores(updates, combined)
@@ -24,7 +24,7 @@ def test_scores_do_not_depend_on_size_or_place_and_their_median_is_one(n, d, see
     assert all(math.isclose(a, b, rel_tol=1e-6, abs_tol=1e-9) for a, b in zip(found, moved, strict=True))
 
 
-def test_nan_has_an_infinite_score_and_equal_updates_have_none():
+def test_nan_scores_infinity_and_equal_updates_score_zero():
     updates = torch.zeros(4, 3)
     assert scores(updates, torch.zeros(3)) == (0, 0, 0, 0)
     updates[2, 1] = torch.nan

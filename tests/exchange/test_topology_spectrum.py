@@ -127,7 +127,7 @@ def test_the_gap_of_a_thousand_workers_is_found(name):
         (one_way, (False, False, False)),
     ],
 )
-def test_connected_symmetric_and_doubly_stochastic(topology, facts):
+def test_connectivity_symmetry_and_double_stochasticity_are_detected(topology, facts):
     assert (is_connected(topology, 8), symmetric(topology, 8), doubly_stochastic(topology, 8)) == facts
 
 

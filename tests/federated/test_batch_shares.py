@@ -51,7 +51,7 @@ def test_the_first_request_of_a_client_is_a_micro_batch():
     assert shares.divide([0, 2], 0, 0.0) == {0: 16, 2: 16}
 
 
-def test_the_requests_of_a_newcomer_grow_by_degrees():
+def test_request_size_of_a_new_client_grows_gradually():
     shares = BatchShares(1, BATCH, 16)
     now, counts = 0.0, []
     for _ in range(4):
@@ -67,7 +67,7 @@ def test_the_requests_of_a_newcomer_grow_by_degrees():
 
 @settings(max_examples=15, deadline=None)
 @given(st.lists(st.floats(0.005, 0.04), min_size=1, max_size=12), st.sampled_from([0.0, 0.1]))
-def test_a_step_takes_about_as_long_as_if_nobody_ever_waited(seconds, overhead):
+def test_step_time_is_near_the_ideal_without_idle_time(seconds, overhead):
     steps = Steps(seconds, overhead)
     for _ in range(8):
         steps.step()

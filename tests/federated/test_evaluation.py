@@ -186,7 +186,7 @@ def test_the_spread_equals_one_computed_by_hand():
 
 
 @given(st.lists(st.floats(0, 1), min_size=1, max_size=50))
-def test_worst_is_at_most_the_mean_is_at_most_the_best(values):
+def test_mean_lies_between_the_worst_and_best_decile(values):
     found = spread(values)
     assert found["worst_decile"] <= found["mean"] + 1e-12
     assert found["mean"] <= found["best_decile"] + 1e-12

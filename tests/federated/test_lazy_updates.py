@@ -33,7 +33,7 @@ def rows(n: int = 3, d: int = 5) -> Rows:
     return Rows(randn(d, seed=1), randn(n, d, seed=2))
 
 
-def test_shape_and_size_cost_nothing():
+def test_shape_and_size_do_not_materialize_the_update():
     made = rows()
     tensor = LazyUpdate.from_batch(made, 1)
     assert (tensor.shape, tensor.dtype, tensor.dim(), tensor.numel()) == (made.start.shape, torch.float32, 1, 5)
@@ -59,7 +59,7 @@ def test_shape_and_size_cost_nothing():
     ],
 )
 @pytest.mark.parametrize("is_update", [False, True])
-def test_any_function_reads_the_values(function, is_update):
+def test_torch_functions_see_the_materialized_values(function, is_update):
     made = rows()
     plain = -made.changes[2] if is_update else made.parameters(2)
     torch.testing.assert_close(function(LazyUpdate.from_batch(made, 2, is_update=is_update)), function(plain))

@@ -113,7 +113,7 @@ def test_a_loss_that_is_not_finite_is_an_error():
     ("name", "settings"),
     [("adam", {"lr": 0.1}), ("sgd", {"lr": 0.1, "momentum": 0.9}), ("sgd", {"lr": 0.1, "maximize": True})],
 )
-def test_a_correction_for_plain_steps_refuses_others(name, settings):
+def test_plain_lr_refuses_optimizers_other_than_plain_sgd(name, settings):
     with pytest.raises(RecipeError) as error:
         plain_lr(Optimizer(name, settings))
     assert 'name = "sgd"' in (error.value.hint or "")

@@ -51,7 +51,7 @@ def test_measures_of_classes_are_those_of_the_pooled_rows(classes, shift, spread
         assert measures.classification_metrics(names)[name](output, y) == pytest.approx(found[name])
 
 
-def test_measures_of_numbers_are_those_of_the_pooled_rows():
+def test_regression_metrics_equal_those_of_the_pooled_rows():
     y = 1e4 + 50 * torch.randn(300, generator=GENERATOR.manual_seed(0), dtype=torch.float64)
     errors = 20 * torch.randn(300, generator=GENERATOR)
     expected = {

@@ -78,7 +78,7 @@ def test_attempts_that_send_nothing_are_charged_once(tmp_path):
         assert ledger.spent_releases("0") == {Release(1.0): 2}
 
 
-def test_a_selection_sees_no_number_that_lacks_noise(tmp_path):
+def test_client_selection_sees_neither_exact_losses_nor_sample_counts(tmp_path):
     known = ClientStatistics(samples={0: 5.0}, losses={0: 2.0}, times={0: 1.0})
     with real_accounts(tmp_path, noise="tree") as (accounts, _):
         assert accounts.hide_statistics(known) == ClientStatistics(times={0: 1.0})

@@ -50,7 +50,7 @@ def test_a_sketch_has_the_norm_of_its_vector_on_average():
     assert 0.14 < float(ratios.std()) < 0.22
 
 
-def test_long_and_distant_vectors_are_no_inliers():
+def test_scaled_and_reversed_vectors_are_outliers():
     common = words(1, 5000)[0] // 16
     rows = [common + each // 64 for each in words(6, 5000)]
     rows[1] = rows[1] * 4

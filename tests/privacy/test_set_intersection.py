@@ -20,7 +20,7 @@ def test_encryptions_commute():
     assert len(set(both.values())) == 3
 
 
-def test_a_list_shows_neither_keys_nor_their_order():
+def test_encrypted_list_hides_keys_and_their_order():
     keys = [str(number) for number in range(40)]
     (one, order), (other, _) = KeyEncryption().encrypt(keys), KeyEncryption().encrypt(keys)
     assert rows(one) == sorted(rows(one))

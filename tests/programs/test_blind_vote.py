@@ -212,7 +212,7 @@ def test_screening_changes_no_bit_without_outliers():
     assert_same(plain, screened)
 
 
-def test_updates_that_are_all_unlike_stop_the_run():
+def test_run_stops_if_too_few_groups_pass_the_screening():
     with pytest.raises(RunError, match=r"step 1: the updates of only \d of 5 groups pass the screening"):
         run(made=training(wide(), WORKERS), batch=1, screen=1.0001)
 

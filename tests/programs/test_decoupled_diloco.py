@@ -51,7 +51,7 @@ def simulated(slow, recorder=None, size=4, exchange=None, event=(), **settings):
     return simulator.run(made), simulator.clock
 
 
-def test_nobody_waits_for_a_slow_worker_whose_steps_count_all_the_same():
+def test_slow_worker_contributes_without_delaying_the_others():
     memory = Memory()
     ends, clock = simulated(3, memory, quorum=3)
     assert_same(ends, [ends[0]] * 4)

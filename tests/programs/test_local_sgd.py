@@ -67,7 +67,7 @@ def test_synchronises_at_the_end_of_each_period_and_of_the_run(tau, steps):
 
 @pytest.mark.parametrize("step", range(1, 8))
 @pytest.mark.parametrize("codec", ["identity", "top_k"])
-def test_an_average_on_its_way_is_in_the_checkpoint(step, codec):
+def test_checkpoint_includes_an_average_in_flight(step, codec):
     exchange = Exchange(codec=registry.build("codec", {"name": codec}))
     more = {"optimizer": MOMENTUM, "period": partial(every, tau=3), "overlap": 2, "exchange": exchange}
     whole = Memory()

@@ -89,7 +89,7 @@ def test_each_worker_keeps_its_share_of_the_state_only(shards):
         assert sum(tensor.numel() for tensor in shared.values()) == (total if shards == "states" else 0)
 
 
-def test_dividing_the_parameters_sends_half_as_many_bytes_more():
+def test_sharding_parameters_adds_about_half_to_the_traffic():
     sent = []
     for shards in SHARDS:
         few, many = Trace(2), Trace(2)

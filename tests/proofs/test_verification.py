@@ -287,7 +287,7 @@ def test_a_tolerance_does_not_admit_other_initial_weights(monkeypatch):
 
 
 @pytest.mark.integration
-def test_checkpoints_that_another_machine_lacks_are_not_held_against_the_worker(tmp_path, monkeypatch):
+def test_missing_checkpoints_on_another_platform_give_doubt_not_rejection(tmp_path, monkeypatch):
     train(tmp_path / "proof", body=step_in_float64)
     proof = Proof(tmp_path / "proof", loop())
     elsewhere(monkeypatch)

@@ -124,7 +124,7 @@ def test_forecast_scales_with_the_measured_factor(tmp_path):
     assert slow.seconds > 10 * fast.seconds > 0
 
 
-def test_a_forecast_leaves_no_trace(tmp_path, monkeypatch):
+def test_forecast_has_no_side_effects(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     recipe = load(RECIPES / "first_run.toml")
     training = recipe.training(4, None)

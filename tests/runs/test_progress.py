@@ -42,7 +42,7 @@ def test_progress_bar_shows_steps_and_the_last_evaluation(monkeypatch):
     ]
 
 
-def test_progress_that_nobody_sees_writes_nothing(capfd):
+def test_hidden_progress_bar_prints_nothing(capfd):
     with progress_bar(10, show=False) as update:
         update(1, {})
     assert capfd.readouterr() == ("", "")

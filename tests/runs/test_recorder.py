@@ -68,7 +68,7 @@ def commit(record, training, first, last, ranks=(0, 1)):
             record.commit(rank, step, 0.5 * step + rank, loss=float(step + rank), shared=tree, own={"said": tree})
 
 
-def test_writes_what_is_due(recorder, training, tmp_path):
+def test_metrics_evaluations_and_checkpoints_follow_their_intervals(recorder, training, tmp_path):
     told = []
     record = recorder(progress=lambda step, measures: told.append((step, sorted(measures))))
     commit(record, training, 1, 5)

@@ -39,7 +39,7 @@ def test_run_json_records_versions_seed_and_status(recipe, tmp_path):
     assert run_folder.read(where) == facts | {"status": "failed"}
 
 
-def test_runs_without_a_folder_get_one_of_their_own(recipe, monkeypatch, tmp_path):
+def test_default_run_folders_are_unique(recipe, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     made = {make(None, recipe) for _ in range(3)}
     assert len(made) == 3
@@ -70,7 +70,7 @@ def test_invalid_run_json_is_refused(text, tmp_path):
     assert error.value.problem.startswith(f"`{tmp_path / 'run.json'}` ")
 
 
-def test_a_recipe_that_was_changed_into_nonsense_is_refused(recipe, tmp_path):
+def test_corrupt_stored_recipe_is_refused(recipe, tmp_path):
     where = make(tmp_path / "run", recipe)
     (where / "recipe.toml").write_text("steps = ")
     with pytest.raises(QuorateError, match="recipe `first_run` is not valid TOML"):

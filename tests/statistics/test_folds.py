@@ -18,7 +18,7 @@ def assign(target, person=None, schema=CLASSES, folds=5, seed=0):
     return assign_folds(Records(np.empty((len(rows), 0)), target, target, person, rows), schema, folds, Rand(seed))
 
 
-def test_each_class_is_spread_evenly_and_the_seed_decides_how():
+def test_folds_are_stratified_and_seeded():
     target = np.random.default_rng(0).random(103) < 0.2
     folds = assign(target)
     for chosen in (folds, folds[target], folds[~target]):
@@ -27,7 +27,7 @@ def test_each_class_is_spread_evenly_and_the_seed_decides_how():
     assert not np.array_equal(folds, assign(target, seed=1))
 
 
-def test_a_person_has_one_fold_whichever_number_stands_for_them():
+def test_folds_group_by_person_regardless_of_id_values():
     generator = np.random.default_rng(1)
     person, target = generator.integers(0, 30, 100), generator.integers(0, 2, 100)
     folds = assign(target, person)
@@ -35,7 +35,7 @@ def test_a_person_has_one_fold_whichever_number_stands_for_them():
     assert np.array_equal(folds, assign(target, 1000 - 7 * person))
 
 
-def test_each_fold_gets_one_of_any_block_of_a_numeric_target_and_none_always_the_lowest():
+def test_numeric_target_is_stratified_in_shuffled_blocks():
     target = np.random.default_rng(2).permutation(100)
     blocks = assign(target, schema=NUMBERS)[np.argsort(target)].reshape(20, 5)
     assert (np.sort(blocks, axis=1) == np.arange(5)).all()

@@ -39,7 +39,7 @@ def test_pairs_of_features_multiply_as_defined():
     assert torch.allclose(model(x), torch.stack(slow), atol=1e-6)
 
 
-def test_the_last_fifth_is_the_test(folder):
+def test_last_fifth_of_the_rows_is_the_test_set(folder):
     task, whole = clicks(data=folder, **SMALL), read_rows(folder, "a.txt", 6)
     assert (len(task.train), len(task.test)) == (80, 20)
     assert torch.equal(torch.cat([task.train.x, task.test.x]), whole.x)
@@ -54,7 +54,7 @@ def test_a_file_of_test_rows_is_taken_whole(folder):
 @pytest.mark.parametrize(
     ("model", "parameters"), [("logistic_regression", 64 + 1), ("factorisation_machine", 64 * (1 + 3) + 1)]
 )
-def test_models_begin_near_the_share_of_clicks(model, parameters, folder):
+def test_initial_predictions_equal_the_click_rate(model, parameters, folder):
     task = clicks(data=folder, model=model, **SMALL)
     module = task.model()
     assert sum(p.numel() for p in module.parameters()) == parameters
@@ -137,7 +137,7 @@ def test_a_large_table_costs_no_memory(folder):
 
 
 @pytest.mark.data(CRITEO)
-def test_criteo_beats_the_share_of_clicks(data_folder):
+def test_criteo_beats_the_constant_click_rate_baseline(data_folder):
     task = clicks(data=data_folder, bits=12)
     assert int(task.train.y.sum() + task.test.y.sum()) == 418
     assert (task.train.x.shape, task.test.x.shape) == ((1599, 39), (400, 39))

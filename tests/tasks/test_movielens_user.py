@@ -39,7 +39,7 @@ def test_predictions_are_the_formula():
         assert torch.allclose(model(torch.tensor([m])), slow)
 
 
-def test_a_user_of_whom_nothing_is_known_gets_the_mean(folder):
+def test_untrained_user_model_predicts_the_mean_rating(folder):
     task = movielens_user(data=folder)
     assert torch.allclose(task.model()(task.test.x), task.train.y.mean())
 

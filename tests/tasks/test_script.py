@@ -102,7 +102,7 @@ two_classes = x, torch.tensor([[0.0], [1.0], [1.0], [0.0]])
         ("counts", "cross_entropy", accuracy),
     ],
 )
-def test_accuracy_is_measured_of_classes_only(test, loss, measured, task):
+def test_accuracy_is_measured_for_classification_only(test, loss, measured, task):
     made = training(task(TARGETS, test=test, train=test, loss=loss, metrics=["accuracy", "own"]), size=1).task
     assert made.metrics.get("accuracy") == measured
     assert "own" in made.metrics

@@ -47,7 +47,7 @@ def test_a_bias_has_no_factors_and_keeps_none(folder):
     assert rows.grad[-1, 0] != 0
 
 
-def test_has_the_samples_of_the_dense_task_and_begins_alike(folder):
+def test_sparse_task_has_the_samples_and_initialization_of_the_dense_one(folder):
     sparse, dense = sparse_clicks(data=folder, **SMALL), clicks(data=folder, **SMALL)
     for one, other in ((sparse.train, dense.train), (sparse.test, dense.test)):
         assert torch.equal(one.x[:, :-1], other.x)

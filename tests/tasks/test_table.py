@@ -100,7 +100,7 @@ def test_rows_of_a_new_file_are_predicted_without_the_training_data(folder, monk
     assert written["key"].as_text().to_list() == ["=1+1", "k2", "k3"]
 
 
-def test_new_rows_are_read_as_what_the_model_takes(folder):
+def test_new_rows_use_the_column_kinds_of_the_training(folder):
     """A series of ages is no key, keys keep their digits, and columns that the model doesn't take are never refused."""
     task = table(file="site0.csv", target="sick", data=folder, recipe_folder=folder)
     rows = [f"{n};{10**17 + n};0{n % 9 + 1}/0{n % 8 + 1}/2024;B;tbd" for n in range(1, 31)]
@@ -145,7 +145,7 @@ def test_predictions_do_not_depend_on_later_changes_to_the_training_table(folder
         assert torch.equal(running.service.predict(x).output, expected)
 
 
-def test_a_name_of_a_column_is_no_pattern(tmp_path):
+def test_column_names_are_not_treated_as_patterns(tmp_path):
     rows = "".join(f"{row / 4},{'xy'[row % 2]},{row % 3}\n" for row in range(30))
     (tmp_path / "t.csv").write_text(f"^a.*$,*,k\n{rows}")
     task = table(file="t.csv", target="k", data=tmp_path, recipe_folder=tmp_path)

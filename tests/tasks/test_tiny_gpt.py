@@ -38,7 +38,7 @@ def test_has_the_sequences_of_the_recurrent_network(folder):
     assert task.model()(task.test.x).shape == other.model()(other.test.x).shape == (5, 13, 10)
 
 
-def test_a_character_changes_no_prediction_before_it(folder):
+def test_predictions_are_causal(folder):
     task = tiny_gpt(data=folder, **SMALL)
     model, x = task.model(), task.test.x[:1]
     changed = x.clone()

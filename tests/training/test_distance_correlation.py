@@ -57,7 +57,7 @@ def test_estimate_is_unbiased_for_independent_high_dimensional_samples():
     assert float(values.std()) == pytest.approx((2 / (64 * 61)) ** 0.5, rel=0.3)
 
 
-def test_is_one_for_a_turned_scaled_and_shifted_copy():
+def test_is_invariant_to_rotation_scale_and_shift():
     x, turn = randn(32, 6), torch.linalg.qr(randn(6, 6, seed=1)).Q
     assert float(distance_correlation(x, 1e-5 * x @ turn + 3)) == pytest.approx(1, abs=1e-4)
 
@@ -77,7 +77,7 @@ def test_has_a_finite_derivative_where_samples_coincide():
     assert value == 0
 
 
-def test_its_derivative_is_the_limit_of_differences():
+def test_gradient_passes_gradcheck():
     x, z = randn(7, 3, dtype=torch.float64), randn(7, 2, seed=1, dtype=torch.float64).requires_grad_()
     assert torch.autograd.gradcheck(lambda z: distance_correlation(x, z), z)
 

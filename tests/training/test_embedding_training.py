@@ -64,7 +64,7 @@ def test_samples_must_be_ids(x, says):
         replace(table_task(), test=Data(x, torch.zeros(len(x))))
 
 
-def test_a_layout_names_what_is_stored():
+def test_table_layout_exposes_ids_and_rows():
     rows = Rows(torch.tensor([3]), torch.zeros(1, 2))
     layout = TableLayout(1 << 30, 2)
     assert layout.numel == 1 << 31

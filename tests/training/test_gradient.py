@@ -24,7 +24,7 @@ def taken(task, *, batch=8, step=0, rank=0, seed=0, made=None):
 @pytest.mark.parametrize(("build", "shape"), [(mlp, (6,)), (cnn, (1, 6, 6))])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("l2", [0.0, 0.1])
-def test_is_what_backward_computes(build, shape, dtype, l2):
+def test_gradient_equals_that_of_plain_backward(build, shape, dtype, l2):
     task = classes(lambda: build(dtype), shape=shape, dtype=dtype, l2=l2)
     made = training(task)
     batch = made.batch(1, 0, 8)

@@ -122,7 +122,7 @@ def test_a_factor_multiplies_the_learning_rate(name):
     assert torch.equal(whole, same)
 
 
-def test_the_learning_rate_is_known():
+def test_lr_property_returns_the_given_or_default_rate():
     assert Optimizer("sgd", {"lr": 0.25}).lr == 0.25
     assert Optimizer("adam").lr == 1e-3
     assert {"sgd", "lars", "lamb"} <= set(known_optimizers())

@@ -30,7 +30,7 @@ def body_only(model):
 @pytest.mark.parametrize(("make", "settings"), [(grouped, {}), (grouped, {"lr": 0.01}), (plain, {}), (body_only, {})])
 @pytest.mark.parametrize("interval", [1, 3])
 @pytest.mark.parametrize("clip", [None, 0.1])
-def test_steps_have_the_bits_of_the_function_s_own(make, settings, interval, clip):
+def test_steps_equal_those_of_the_user_optimizer_bitwise(make, settings, interval, clip):
     model = mlp()
     layout = Layout.from_module(model)
     update = OwnOptimizer("own.py:make", settings, clip, make, interval).update(layout)

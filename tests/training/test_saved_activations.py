@@ -22,7 +22,7 @@ ROW = 4 * N * D  # bytes of an activation
     ],
 )
 @pytest.mark.parametrize("device", ["cpu", "meta"])
-def test_what_layers_keep_is_counted_once_and_without_parameters(module, kept, device):
+def test_saved_activations_are_counted_once_and_exclude_parameters(module, kept, device):
     x = torch.zeros(N, D, device=device, requires_grad=True)
     output, found = saved_bytes(module.to(device), x)
     assert output.shape == (N, D)

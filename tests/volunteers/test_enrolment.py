@@ -81,7 +81,7 @@ def test_a_newcomer_gets_the_places_of_volunteers_who_are_away(folder, places):
     assert not enroller.look_up_certificate(x509.fingerprint(old.certificates[1].certificate.encode())).valid
 
 
-def test_credits_stay_under_the_name_of_who_has_left_and_grow_again_when_it_returns(folder, places):
+def test_credits_persist_when_a_volunteer_leaves_and_returns(folder, places):
     """Forty volunteers share two places; each contributes, and leaves."""
     keys, certificates = {}, {}
     for visit, name in enumerate([*(f"v{each}" for each in range(40)), "v3", "v5", "v3"]):

@@ -18,7 +18,7 @@ def test_rate_limit_holds_per_address_in_a_sliding_window(most, steps):
             allowed.append((now, key))
 
 
-def test_a_household_is_one_address_and_ipv4_is_the_same_on_all_sockets():
+def test_rate_limit_key_groups_ipv6_prefixes_and_mapped_ipv4():
     assert (
         rate_limit_key("2001:db8:1:2::1")
         == rate_limit_key("2001:db8:1:2:ffff::9%eth0")

@@ -11,7 +11,7 @@ from tests.commands import write_recipe
 CURVE = Curve((Point(5, {"time": 0.5, "money": None}, {"accuracy": 0.25}),), complete=False)
 
 
-def test_curves_are_found_again_until_recipe_or_data_change(tmp_path):
+def test_stored_curves_are_reused_until_the_recipe_changes(tmp_path):
     recipe = load(write_recipe(tmp_path))
     store = CurveStore.for_recipe(recipe, recipe.training(8, None), tmp_path)
     assert store.get(recipe) is None

@@ -40,7 +40,7 @@ def test_lower_is_better_for_losses_and_costs(name, rises):
         ("bytes", 400, "bytes until accuracy 0.35", "400 B"),
     ],
 )
-def test_a_target_is_compared_by_what_it_takes_to_reach_it(metric, value, title, text, tmp_path):
+def test_target_metric_is_the_cost_of_first_reaching_it(metric, value, title, text, tmp_path):
     lines = [{"step": step, "clock_seconds": step / 2, "bytes": 100 * step, "accuracy": step / 10} for step in (2, 4)]
     (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
     run, until = outcome(0.6, str(tmp_path)), parse_metric_options("accuracy=0.35", metric)

@@ -13,7 +13,7 @@ from quorate.analyses.experiments.statistics import LEVEL, SEED_COUNTS, differen
 
 @pytest.mark.parametrize("seeds", [3, 5])
 @pytest.mark.parametrize(("draw", "mean"), [("normal", 0.0), ("exponential", 1.0)])
-def test_intervals_of_few_seeds_hold_the_mean_also_of_skewed_results(draw, mean, seeds):
+def test_intervals_from_few_seeds_cover_the_mean_of_skewed_results(draw, mean, seeds):
     values = getattr(np.random.default_rng(0), draw)(size=(2000, seeds))
     found = [interval(row.tolist()) for row in values]
     assert 0.9 <= np.mean([each.low <= mean <= each.high for each in found]) <= 0.98
@@ -40,7 +40,7 @@ def drawn(rand, effects, seeds):
     ("deviations", "seeds"),
     [([1, 1], 3), ([1] * 8, 3), ([1] * 7 + [10], 3), ([1, 1, 10, 10], 3), ([1, 3, 9, 27], 5)],
 )
-def test_intervals_of_all_differences_hold_together_as_often_as_their_level_says(deviations, seeds):
+def test_pairwise_intervals_have_nominal_simultaneous_coverage(deviations, seeds):
     """Where methods are equal, an interval that misses is a false difference. Each seed moves all methods alike."""
     rand, times, missed = np.random.default_rng(0), 500, 0
     for _ in range(times):

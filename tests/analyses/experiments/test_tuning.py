@@ -12,7 +12,7 @@ from tests.analyses.experiments.few import small
 from tests.analyses.experiments.made import outcome
 
 
-def test_each_method_gets_its_best_value_by_as_many_runs_on_validation_data(monkeypatch):
+def test_each_method_is_tuned_with_an_equal_budget_on_validation_data(monkeypatch):
     seen = []
 
     def outcomes_of(variants, options):

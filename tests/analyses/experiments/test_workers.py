@@ -28,7 +28,7 @@ def interrupted(path):
         path.touch()
 
 
-def test_each_item_has_its_result():
+def test_map_unordered_pairs_each_item_with_its_result():
     assert dict(map_unordered(square, range(5), 2)) == {number: number**2 for number in range(5)}
 
 
@@ -37,7 +37,7 @@ def test_a_process_that_was_killed_is_an_error():
         list(map_unordered(killed, [0], 1))
 
 
-def test_processes_are_interrupted_if_nobody_waits_for_them(tmp_path, monkeypatch):
+def test_interrupting_the_parent_interrupts_the_workers(tmp_path, monkeypatch):
     paths = [tmp_path / "one", tmp_path / "two"]
 
     def stop(connections):

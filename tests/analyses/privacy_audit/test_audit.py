@@ -74,7 +74,7 @@ def test_an_interrupted_audit_does_only_the_missing_parts(recipe, tmp_path, monk
 
 
 @pytest.mark.integration
-def test_stored_attacks_are_reused_and_that_is_said(recipe, tmp_path, monkeypatch):
+def test_reused_attacks_are_reported_in_a_note(recipe, tmp_path, monkeypatch):
     subject, out = comparison.load_subject(recipe, None, None), tmp_path / "out"
     before = comparison.run(subject, out, False, lambda share: None)
     file = out / auditing.FILE

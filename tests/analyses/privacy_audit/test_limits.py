@@ -18,7 +18,7 @@ def recipe(folder, **privacy):
     return load_recipe(write_federated(folder, {"program": {"rounds": 2}, "privacy": privacy}))
 
 
-def test_noise_of_the_server_protects_from_other_clients_only(tmp_path):
+def test_central_noise_protects_against_other_clients_but_not_the_server(tmp_path):
     found = noise_guarantee(recipe(tmp_path, **NOISE), {"epsilon": 0.4}, "another client")
     assert found.epsilon == 0.8
     assert found.limit(FOUND) == area_of_privacy(found.epsilon, found.delta)

@@ -58,7 +58,7 @@ def test_user_text_is_html_escaped(tmp_path):
 
 
 @pytest.mark.parametrize("leaks", [True, False])
-def test_red_means_better_than_guessing_in_every_table(tmp_path, leaks):
+def test_cells_are_marked_as_leaks_only_if_better_than_chance(tmp_path, leaks):
     row = {"age": "51", "country": "Peru", "sex": "f"}
     samples = {"rows": [[row, row | {"sex": "m"}]], "frequent": {"age": "37", "country": "Peru", "sex": "m"}}
     found = FOUND | {"samples": samples, "leaks": leaks}

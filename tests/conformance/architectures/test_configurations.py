@@ -129,7 +129,7 @@ def test_a_second_end_token_stops_a_text_and_unused_settings_are_named(tmp_path)
     assert model.generation_notes == ["ignored settings of the model's generation_config: top_k = 20"]
 
 
-def test_a_prompt_that_fits_is_seen_whole(tmp_path):
+def test_prompt_within_the_context_length_is_not_truncated(tmp_path):
     model, reference = load_both(save_tiny(tmp_path, "llama", max_position_embeddings=24))
     assert write(model, OneMachine(model), [PROMPT * 2], 30)[0][:8] == generate(reference, PROMPT * 2, 8)
 

@@ -224,7 +224,7 @@ def test_after_a_failure_the_background_writer_writes_nothing_and_every_call_rai
     assert done == []
 
 
-def test_rounds_that_run_ahead_of_the_commits_are_not_remembered_for_ever(tmp_path):
+def test_old_request_records_are_pruned_when_commits_lag(tmp_path):
     store = ServerStore(tmp_path)
     for round in range(2, 9):
         store.add_requests([0, 1], round, "train", f"{round:032x}")

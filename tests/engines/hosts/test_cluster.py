@@ -222,7 +222,7 @@ def test_remote_probe_imports_neither_torch_nor_numpy():
     assert found.stdout == "False\n"
 
 
-def test_only_the_machine_itself_answers_for_its_address():
+def test_address_probe_verifies_the_token_of_the_host():
     with socket.create_server(("127.0.0.1", 0)) as listening:
         threading.Thread(target=remote._serve_token, args=(listening, b"mine"), daemon=True).start()
         port = listening.getsockname()[1]

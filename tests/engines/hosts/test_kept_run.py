@@ -32,7 +32,7 @@ def test_a_run_is_kept_while_it_runs_or_has_a_checkpoint(kept):
     assert not kept.folder.exists()
 
 
-def test_a_part_of_the_model_that_is_nowhere_else_is_not_removed(kept):
+def test_only_copy_of_a_model_shard_is_not_removed(kept):
     own = kept.run / "parameters-00001.safetensors"
     own.touch()
     assert kept.remove(["parameters.safetensors"]) == [str(own)]

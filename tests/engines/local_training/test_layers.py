@@ -22,5 +22,5 @@ tied = nn.Linear(5, 5)
         (nn.Sequential(nn.ReLU()), torch.zeros(5)),
     ],
 )
-def test_other_models_are_no_mlp(model, sample):
+def test_is_mlp_rejects_other_architectures(model, sample):
     assert not is_mlp(Objective(model, nn.functional.cross_entropy, 0.0), sample)

@@ -229,5 +229,5 @@ def test_labels_out_of_range_are_an_error_of_the_task():
         assert isinstance(result, TaskError)
 
 
-def test_no_client_gives_no_result():
+def test_empty_cohort_gives_an_empty_result():
     assert CohortTrainer(training("mlp").gradient)([]) == []

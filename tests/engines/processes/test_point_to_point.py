@@ -194,7 +194,7 @@ def test_messages_are_received_in_any_order_of_their_tags(monkeypatch, room):
         check()
 
 
-def test_a_send_that_nobody_expects_ends_at_once_if_there_is_room(monkeypatch):
+def test_unexpected_send_completes_at_once_if_it_can_be_buffered(monkeypatch):
     many = tuple(torch.full((10_000,), float(i)) for i in range(60))
     with two_workers(monkeypatch) as both:
         for tag, sent in enumerate([LIKE, many, (torch.zeros(5_000_000),), Ragged((torch.ones(1000),))], 1):

@@ -322,7 +322,7 @@ def test_a_departure_that_a_program_does_not_handle_stops_it_with_rank_and_reaso
     assert error.value.problem == "rank 0, step 1: rank 1 has left: it crashed at 1.5 s"
 
 
-def test_joins_need_epochs():
+def test_joining_workers_require_membership_epochs():
     with pytest.raises(RunError) as error:
         simulate(receives, 2, machines(event("join", 1.5, 1)))
     assert error.value.problem == "a simulation without epochs can't admit workers that join"

@@ -184,7 +184,7 @@ def test_a_transfer_that_ends_leaves_its_share_to_the_others():
     assert ends_of([(0.0, 4, (0, 2)), (0.0, 12, (1, 2))], [4.0] * 3, [4.0] * 3) == [2.0, 4.0]
 
 
-def test_a_collective_goes_at_the_pace_of_the_narrowest_port():
+def test_collective_is_limited_by_the_slowest_port():
     assert ends_of([(0.0, 12, None)], [9.0, 6.0], [9.0, 4.0]) == [3.0]
     assert ends_of([(0.0, 12, None), (0.0, 12, None)], [4.0] * 2, [4.0] * 2) == [6.0, 6.0]
     assert ends_of([(0.0, 12, None), (0.0, 12, (0, 1))], [4.0] * 2, [4.0] * 2) == [6.0, 6.0]
@@ -375,7 +375,7 @@ def test_ring_time_grows_with_the_number_of_site_crossings(order, crossings):
     assert taken(summed, sites) == pytest.approx(crossings * 60 / 10)
 
 
-def test_messages_of_all_to_all_cross_for_each_pair():
+def test_all_to_all_crosses_the_site_link_once_per_pair():
     assert taken(gathered, TWO_SITES) == pytest.approx(4 * 40 / 10 + 0.5)
 
 

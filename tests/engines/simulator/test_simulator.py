@@ -168,7 +168,7 @@ def test_an_all_reduce_costs_a_ring(size, floats):
 
 
 @pytest.mark.parametrize("size", [2, 3, 7])
-def test_an_all_gather_passes_everything_on_round_a_ring(size):
+def test_all_gather_time_matches_the_ring_formula(size):
     async def program(node):
         await node.all_gather((BYTES, BYTES))
         return node.now()

@@ -188,7 +188,7 @@ async def awaits_a_future(node):
     await Foreign()  # foreign
 
 
-def test_awaiting_something_foreign_is_named():
+def test_awaiting_a_non_node_object_is_an_error_with_its_location():
     assert stops(awaits_a_future) == (
         f"rank 0 awaits 'a future' at {line_of(awaits_a_future, '# foreign')}, which is not a call to its node\nhint: a"
         " program may await nothing else; no asyncio"

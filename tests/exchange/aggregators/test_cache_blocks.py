@@ -55,7 +55,7 @@ def test_norm_of_entries_of_any_magnitude(scale, d, dtype):
     assert norm(x) == pytest.approx(math.hypot(*x.tolist()), rel=1e-6)
 
 
-def test_norm_of_non_finite_entries_and_of_zeros():
+def test_norm_handles_non_finite_entries_and_zeros():
     assert norm(torch.tensor([1.0, -math.inf])) == math.inf
     assert math.isnan(norm(torch.tensor([1.0, math.nan])))
     assert norm(torch.zeros(3)) == 0

@@ -107,7 +107,7 @@ def test_rows_that_are_not_finite_are_left_out_wherever_they_are():
     agree(found.squares, expected, 1e-5)
 
 
-def test_inner_products_around_any_row():
+def test_gram_matrix_can_be_recentered_on_any_row():
     updates = randn(6, 20, dtype=torch.float64)
     for row in range(6):
         relative = updates - updates[row]
@@ -166,7 +166,7 @@ def test_weighted_sums_agree_with_the_definition(n, d, seed, dtype):
         assert found.dtype == dtype
 
 
-def test_weights_too_small_for_float32():
+def test_weighted_sum_keeps_precision_with_tiny_weights():
     updates = torch.tensor([[1.0, 2.0], [3e38, -3e38]])
     assert weighted_sum(updates, [0, 1], [1.0, 1.23456789e-38]).tolist() == pytest.approx(
         [1 + 3.70370367, 2 - 3.70370367]

@@ -58,7 +58,7 @@ def test_is_a_minimum_for_any_arrangement_of_updates(n, d, seed, tight, apart):
 
 @given(values=st.lists(st.integers(-50, 50), min_size=1, max_size=9))
 @settings(deadline=None)
-def test_on_a_line_is_the_median_or_the_middle_between_two(values):
+def test_collinear_updates_give_the_ordinary_median(values):
     found = median(torch.tensor(values, dtype=torch.float64)[:, None] * torch.tensor([3.0, 4.0]).double(), f=0)
     low, high = statistics.median_low(values), statistics.median_high(values)
     repeats = [value for value in values if value in (low, high)]

@@ -19,7 +19,7 @@ def test_agrees_with_the_definition(n, d, seed, decimals):
 
 
 @given(n=st.integers(130, 140), seed=st.integers(0, 99))
-def test_more_updates_than_lanes_of_the_network(n, seed):
+def test_agrees_with_the_definition_beyond_the_sorting_network_size(n, seed):
     updates = randn(n, 3, seed=seed)
     expected = [statistics.median(column) for column in updates.double().T.tolist()]
     assert median(updates, f=4).tolist() == pytest.approx(expected, abs=1e-7)

@@ -36,6 +36,6 @@ def test_refuses_a_trusted_update_that_is_missing_or_not_finite():
             monna(updates, f=2, own=own)
 
 
-def test_distances_of_any_magnitude():
+def test_distances_are_accurate_at_extreme_magnitudes():
     updates = torch.tensor([[0.0, 0.0], [3e-30, 4e-30], [3.0, 4.0], [3e30, 4e30]])
     assert distances_to(updates, 0) == pytest.approx([0.0, 5e-30, 5.0, 5e30])

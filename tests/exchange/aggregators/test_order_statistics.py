@@ -96,7 +96,7 @@ def test_average_does_not_overflow():
     torch.testing.assert_close(out, torch.tensor([3e38]))
 
 
-def test_rows_that_are_not_contiguous():
+def test_non_contiguous_rows_are_supported():
     updates = randn(40, 6).T[:, ::2]
     found = combine_order_statistics(
         updates, range(6), frozenset((0,)), frozenset(), lambda values, out: out.copy_(values[0])

@@ -25,7 +25,7 @@ def test_agrees_with_the_definition(f_n, d, seed, decimals):
 
 
 @given(n=st.integers(130, 140), f=st.integers(0, 60), seed=st.integers(0, 99))
-def test_more_updates_than_lanes_of_the_network(n, f, seed):
+def test_agrees_with_the_definition_beyond_the_sorting_network_size(n, f, seed):
     updates = randn(n, 3, seed=seed, dtype=torch.float64)
     assert trimmed_mean(updates, f=f).tolist() == pytest.approx(slow_trimmed_mean(updates, f), abs=1e-13)
 

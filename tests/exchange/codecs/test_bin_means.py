@@ -28,7 +28,7 @@ def test_each_value_is_the_mean_of_the_entries_that_it_stands_for(d, bits, seed)
 
 
 @pytest.mark.parametrize(("bits", "lost"), [(2, 0.1175), (3, 0.03454), (4, 0.009497)])
-def test_normal_entries_lose_what_the_source_s_table_says(bits, lost):
+def test_error_on_normal_entries_matches_the_published_table(bits, lost):
     assert contraction(BinMeans(bits), randn(1 << 18)).measured == pytest.approx(lost, rel=0.02)
 
 

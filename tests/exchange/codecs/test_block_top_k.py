@@ -28,13 +28,13 @@ def test_a_constant_update_reaches_the_bound():
     assert left(BlockTopK(8), torch.ones(80)) == pytest.approx(BlockTopK(8).bound(80))
 
 
-def test_an_index_takes_the_bits_that_count_up_to_the_block():
+def test_index_takes_log2_of_the_block_size_in_bits():
     for block, bits in ((2, 1), (256, 8), (257, 9), (1024, 10)):
         assert size_in_bytes(BlockTopK(block).emits(torch.empty(block * 800))) == 800 * 4 + 100 * bits
 
 
 @given(bytes_=st.binary(min_size=8, max_size=8), d=st.integers(91, 100))
-def test_hostile_bytes_name_places_inside_or_are_refused(bytes_, d):
+def test_random_bytes_decode_to_valid_indices_or_are_refused(bytes_, d):
     codec, like = BlockTopK(10), torch.zeros(d)
     coded = torch.frombuffer(bytearray(bytes_[:5]), dtype=torch.uint8)
     try:

@@ -117,7 +117,7 @@ def test_the_residual_of_a_sparsifier_and_the_error_of_the_next_codec_are_orthog
     assert chain.bound(d) <= outer + inner + 1e-12
 
 
-def test_the_bound_of_a_chain():
+def test_chain_error_bound_combines_those_of_its_codecs():
     wide = Terngrad(block=1024)
     assert wide.bound(1024) == 15.5
     assert Chain((TopK(1.0), wide)).bound(1024) == 15.5

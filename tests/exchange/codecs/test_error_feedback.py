@@ -80,7 +80,7 @@ def test_warm_up_density_decays_geometrically_from_a_quarter():
     assert counts == [256, 64, 16, 4, 4]
 
 
-def test_take_leaves_nothing_in_the_update():
+def test_take_zeroes_the_update():
     x, feedback = randn(9), ErrorFeedback(Sign())
     feedback.take(x, feedback.init(x), at(0, 0))
     assert not x.any()

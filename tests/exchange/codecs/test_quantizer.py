@@ -45,7 +45,7 @@ every = pytest.mark.parametrize("codec", QUANTISERS, ids=str)
 
 
 @given(d=st.integers(0, 10**6), block=st.integers(1, 10**6))
-def test_pieces_are_all_entries_once_in_whole_blocks(d, block):
+def test_pieces_partition_the_entries_into_whole_blocks(d, block):
     place, number = 0, 0
     for entries, blocks, width in pieces(d, block, torch.device("cpu")):
         assert (entries.start, blocks.start) == (place, number)
@@ -66,7 +66,7 @@ def test_takes_the_bytes_of_its_codes_and_a_number_or_two_per_block(codec):
 
 @every
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_a_block_is_encoded_alike_wherever_it_stands(codec, dtype):
+def test_block_encoding_does_not_depend_on_its_position(codec, dtype):
     """Long updates are encoded piece by piece; a block's codes depend on its entries and random bits alone."""
     d = 2 * _ON_CPU + 3 * codec.block + 5
     x = randn(d, dtype=dtype)
@@ -131,7 +131,7 @@ def test_damaged_messages_are_refused(codec):
 
 
 @every
-def test_comes_last_and_is_never_summed(codec):
+def test_quantizer_must_be_last_and_is_not_summable(codec):
     facts = codec.wire(MessageProperties(l2_bound=1.0))
     assert (facts.summable, facts.aligned, facts.number, facts.l2_bound) == (False, True, "integer", math.inf)
     with pytest.raises(Incompatible, match="rounds real numbers, but is given something else\nhint: put it last"):

@@ -37,7 +37,7 @@ def test_a_few_more_than_k_are_chosen_on_average_so_that_energy_is_kept():
     assert sum(energy(codec, x, StepContext(0, rank, 10, Rand(0))) for rank in range(10)) / 10 > 1.0
 
 
-def test_where_the_sample_tells_too_little_the_choice_is_exact():
+def test_small_sample_falls_back_to_exact_top_k():
     x = randn(100_000)
     assert torch.equal(SampledK(0.001).select(x, AT), top_k.largest(x, 100).indices)
 

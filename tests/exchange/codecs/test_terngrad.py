@@ -10,7 +10,7 @@ from tests.tiny import randn
 
 
 @given(d=st.integers(1, 70), seed=st.integers(0, 999))
-def test_entries_become_minus_zero_or_plus_the_block_s_largest_with_their_sign(d, seed):
+def test_entries_are_ternary_multiples_of_the_block_maximum(d, seed):
     x = randn(d, seed=seed, dtype=torch.float64)
     decoded = decoded_of(Terngrad(block=16), x, at(0, seed))
     for start in range(0, d, 16):

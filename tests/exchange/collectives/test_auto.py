@@ -53,7 +53,7 @@ def test_nothing_is_predicted_to_be_more_than_a_fifth_faster_than_the_choice(n, 
 
 
 @pytest.mark.parametrize("choice", OTHERS)
-def test_it_sends_the_same_as_its_choice(choice, monkeypatch):
+def test_auto_behaves_like_the_algorithm_it_chooses(choice, monkeypatch):
     monkeypatch.setattr("quorate.exchange.collectives.auto.choose_algorithm", lambda *_: choice)
 
     async def program(node, collective):

@@ -27,7 +27,7 @@ def test_several_sums_may_run_at_once_and_be_awaited_in_any_order(n, sums, backw
     torch.testing.assert_close(ends[0], 0.5 * tensors.sum(dim=0))
 
 
-def test_starts_at_once():
+def test_sum_overlaps_with_computation_before_its_await():
     """What stands between a sum's beginning and its await takes no further time."""
 
     async def program(node):

@@ -29,7 +29,7 @@ def test_naive_sends_every_tensor_to_every_worker(n):
 
 
 @pytest.mark.parametrize("n", [2, 3, 4, 7, 8])
-def test_a_ring_sends_the_fewest_bytes_that_can_be(n):
+def test_ring_is_bandwidth_optimal(n):
     assert sent("ring", n, 840) == ([2 * (n - 1)] * n, [2 * (n - 1) * 3360 // n] * n)
 
 

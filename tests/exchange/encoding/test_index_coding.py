@@ -39,12 +39,12 @@ def test_empty_index_list_takes_zero_bytes():
 
 
 @given(count=st.integers(0, 10**6), d=st.integers(0, index_coding.LARGEST))
-def test_the_size_grows_by_no_more_than_int32(count, d):
+def test_encoded_size_is_at_most_four_bytes_per_index(count, d):
     count = min(count, d)
     assert index_coding.size(count, d) <= 4 * count
 
 
-def test_one_of_a_thousand_takes_twelve_bits():
+def test_density_of_one_per_thousand_takes_twelve_bits_per_index():
     assert index_coding.size(10_000, 10_000_000) * 8 == pytest.approx(12 * 10_000, rel=0.01)
 
 

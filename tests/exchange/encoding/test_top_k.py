@@ -78,7 +78,7 @@ def test_nan_and_infinity_never_make_more_or_fewer_than_asked_for(d, seed, wrong
         top_k.mean_and_largest_magnitude(each)
 
 
-def test_a_sample_that_misleads_costs_time_only():
+def test_result_is_exact_despite_a_misleading_sample():
     """The largest entries stand where the sample does not look, or only there."""
     d, k = 100_000, 100
     seen = torch.zeros(d, dtype=torch.bool)

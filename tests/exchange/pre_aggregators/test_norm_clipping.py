@@ -23,7 +23,7 @@ def test_an_update_of_any_norm_is_scaled_to_the_radius(size):
     assert found[1].tolist() == pytest.approx([1e-3, 0, 0])
 
 
-def test_a_norm_that_overflows_float64():
+def test_clipping_handles_a_norm_that_overflows_float64():
     found = norm_clipping(torch.full((2, 4), 1.7e308, dtype=torch.float64), radius=1.0)
     assert found.isfinite().all()
     assert float(found.norm(dim=1).max()) <= 1

@@ -79,7 +79,7 @@ def test_the_density_of_a_sum_is_that_of_independent_choices():
         Chain((SampledK(0.02), Int8())),
     ],
 )
-def test_the_load_is_the_size_of_a_message(codec):
+def test_predicted_message_size_matches_the_encoded_one(codec):
     x = randn(100_000)
     head, side, _ = codec.encode(x.clone(), codec.init(x), StepContext(0, 0, 4, Rand(0)))
     load = Exchange(codec).load(x)
@@ -89,7 +89,7 @@ def test_the_load_is_the_size_of_a_message(codec):
 
 @pytest.mark.parametrize("feedback", [True, False])
 @pytest.mark.parametrize("choice", WAYS)
-def test_it_sends_the_same_as_its_choice(choice, feedback, monkeypatch):
+def test_auto_behaves_like_the_algorithm_it_chooses(choice, feedback, monkeypatch):
     asked = []
     monkeypatch.setattr(
         "quorate.exchange.sparse_collectives.auto.choose_algorithm",

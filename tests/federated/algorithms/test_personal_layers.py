@@ -31,7 +31,7 @@ def test_layers_are_named_by_prefixes(named, shared, personal):
     assert [[(place.start, place.stop) for place in places] for places in found] == [shared, personal]
 
 
-def test_a_prefix_ends_where_a_name_does():
+def test_layer_prefix_matches_whole_name_segments_only():
     layout = Layout.from_module(nn.Sequential(*(nn.Linear(1, 1) for _ in range(12))))
     assert FedPer(("1",)).places(layout)[1] == (slice(2, 4),)
 

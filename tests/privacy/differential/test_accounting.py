@@ -115,7 +115,7 @@ def test_the_largest_epsilon_is_found_among_any_number_of_clients():
 
 
 @pytest.mark.integration
-def test_a_part_of_a_release_counts_as_a_whole_one():
+def test_fractional_release_count_is_rounded_up():
     release = Release(4.0, "poisson", 10, 100)
     assert epsilon({release: 2.5}, DELTA) == epsilon({release: 3}, DELTA)
 

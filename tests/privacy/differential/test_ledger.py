@@ -177,7 +177,7 @@ def test_a_run_that_is_extended_keeps_its_tree(tmp_path):
 
 
 @pytest.mark.parametrize("number", ['"times": -3', '"drawn": -1', '"noise_multiplier": NaN', '"times": "2"'])
-def test_a_line_that_would_lower_epsilon_is_damage(tmp_path, number):
+def test_ledger_line_that_would_lower_epsilon_is_refused(tmp_path, number):
     path = tmp_path / "ledger"
     charge_rounds(path, "run", 1)
     path.write_text(f"{path.read_text()[:-2]}, {number}}}\n")

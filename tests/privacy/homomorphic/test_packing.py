@@ -33,5 +33,5 @@ def test_sums_of_the_extreme_words_fit(dtype):
     assert torch.equal(unpack(packed * most, words, most)[0], (words[0].long() * most).to(dtype))
 
 
-def test_short_words_share_an_integer():
+def test_short_words_are_packed_into_one_integer():
     assert [per_integer(dtype, 80) for dtype in DTYPES] == [3, 2, 1]

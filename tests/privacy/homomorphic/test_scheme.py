@@ -26,7 +26,7 @@ def test_all_secret_keys_together_decrypt_a_weighted_sum(scheme):
     assert torch.equal(scheme.combine(sums, parts)[: len(INTEGERS)], 6 * INTEGERS)
 
 
-def test_second_polynomials_have_the_sum_of_ciphertexts(scheme):
+def test_sum_of_second_polynomials_matches_the_ciphertext_sum(scheme):
     _, _, rows = encrypted(scheme, 1)
     whole, seconds = scheme.total(2), scheme.total(2, PART)
     for weight in (1, 3):

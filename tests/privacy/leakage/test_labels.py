@@ -37,6 +37,6 @@ def test_only_a_last_bias_under_the_cross_entropy_shows_labels():
         assert last_bias(model, prior.x, prior.y) is None
 
 
-def test_shares_are_rounded_to_the_count():
+def test_apportioned_shares_add_up_to_the_count():
     assert apportion(torch.tensor([0.5, 0.3, 0.2]), 4).tolist() == [2, 1, 1]
     assert apportion(torch.zeros(3), 3).tolist() == [1, 1, 1]

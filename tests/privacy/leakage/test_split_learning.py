@@ -62,7 +62,7 @@ def test_two_labels_are_told_apart_by_norm_and_direction():
     assert areas == {"norm of derivatives": 1, "direction of derivatives": 1}
 
 
-def test_numbers_as_targets_are_not_guessed():
+def test_regression_targets_are_not_inferred_from_derivatives():
     y = randn(5)
     (sent,) = run_label_attacks(CutView(randn(5, 2), labels=y), y, "first batch", 0)
     assert (sent.value, sent.chance) == (100, 20)

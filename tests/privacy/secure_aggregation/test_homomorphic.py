@@ -188,7 +188,7 @@ def test_any_t_holders_have_all_keys_and_fewer_lack_one(holders, threshold):
         (Homomorphic(), (10, 20, 5), "too large"),
     ],
 )
-def test_numbers_that_protect_nothing_are_refused(protocol, numbers, problem):
+def test_insecure_protocol_parameters_are_refused(protocol, numbers, problem):
     with pytest.raises(RecipeError, match=problem):
         protocol.check(*numbers)
     Homomorphic().check(10, 10, 5)

@@ -273,7 +273,7 @@ def test_a_client_refuses_other_holders_than_before(three):
         (KeyHolders(holders=11), "a count of up to 10 clients"),
     ],
 )
-def test_numbers_that_protect_nothing_are_refused(protocol, says):
+def test_insecure_protocol_parameters_are_refused(protocol, says):
     with pytest.raises(RecipeError, match=says):
         protocol.check(10, 10, 3)
 

@@ -40,7 +40,7 @@ def test_a_new_key_is_accepted_if_the_clients_certificate_signs_it(clients):
     require_member(clients[0], 2, clients[2].signer.public)  # of what it has uploaded before
 
 
-def test_nobody_can_sign_a_key_for_two_others(clients, certificates):
+def test_one_certificate_cannot_pose_as_two_clients(clients, certificates):
     accept_card(make_card(clients[1]), clients[0])
     posing = replace(clients[2], certificate=certificates[1], signer=Signer(os.urandom(32)))
     with pytest.raises(Refused, match="presents `c1` as client 2, which contradicts the names and numbers"):

@@ -167,7 +167,7 @@ def test_by_default_a_tenth_of_all_clients_may_collude_or_be_lost(n):
     assert n * max(colluding, lost) < 2**-40
 
 
-def test_each_client_is_its_neighbours_neighbour():
+def test_neighbour_graph_is_symmetric_and_regular():
     protocol, stages = Pairwise(neighbors=6), bytes([1] * 15 + [0] + [1] * 15)
     around = {client: protocol._holders(client, stages, 3) for client in range(31) if client != 15}
     assert {len(set(each)) for each in around.values()} == {7}

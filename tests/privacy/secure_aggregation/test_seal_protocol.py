@@ -107,7 +107,7 @@ def test_clients_refuse_a_public_key_of_the_server():
         federation.upload(5, 1, federation.announcement | {"key": (keys,)})
 
 
-def test_a_holder_whose_share_is_out_of_range_is_done_without():
+def test_holder_with_an_out_of_range_share_is_skipped():
     federation = Federation("seal", holders=5, threshold=3).prepare()
     given, expected = federation.uploads([8, 8, 8], LIKE)
     answer = federation.answer

@@ -15,7 +15,7 @@ def filled(value, bias=0.0):
     return layer
 
 
-def test_inputs_are_narrow_if_the_usual_ones_and_the_weights_are_small():
+def test_input_bit_width_grows_with_input_range_and_weights():
     assert plan_model(filled(1.0), (4,), 16.0).input_bits == 24
     assert plan_model(filled(1.0), (4,), 17.0).input_bits == 28
     assert plan_model(filled(64.0), (4,), 1.0).input_bits == 28

@@ -57,7 +57,7 @@ def test_faster_machines_get_more_units():
     assert balanced([UnitCosts("layer", 1.0, 1, 0.0)] * 42, range(3), machines=lambda _: pipeline) == [6, 12, 24]
 
 
-def test_if_links_decide_the_work_is_still_divided_evenly():
+def test_link_bound_pipeline_is_still_divided_evenly():
     pipeline = Pipeline((Machine(), Machine(rate=0.1), Machine()), 8)
     assert balanced([UnitCosts("layer", 1.0, 1, 1.0)] * 12, range(3), machines=lambda _: pipeline) == [4, 4, 4]
 

@@ -59,7 +59,7 @@ def test_is_a_dictionary_of_rows_and_their_state(turns):
         assert leaf(table.at(places)[1], "step") == turn
 
 
-def test_holds_what_was_touched_and_little_more():
+def test_memory_is_proportional_to_the_touched_rows():
     table = EmbeddingTable(first_rows, BLANK)
     for first in range(0, 100_000, 1000):
         table.touch(torch.arange(first, first + 1000) * 1_000_003)

@@ -24,7 +24,7 @@ def test_further_steps_are_never_idle(p, m):
 
 
 @pytest.mark.parametrize(("p", "m"), [(1, 1), (3, 1), (4, 5), (6, 4)])
-def test_with_few_micro_batches_a_step_takes_as_long_as_their_way_through_the_ranks(p, m):
+def test_step_time_with_few_micro_batches_equals_the_pipeline_latency(p, m):
     actions = lists(zbv, p, m)
     assert max(in_memory(actions)) <= min(p, m)
     assert play(actions) == pytest.approx(2 * m + 2 * p - 1, abs=1e-9)

@@ -52,7 +52,7 @@ def test_joules_money_and_co2_are_those_of_the_formula(own, seconds, pue):
     assert found["grams"] == pytest.approx(grams, rel=1e-9)
 
 
-def test_a_machine_takes_nothing_while_it_is_absent():
+def test_absent_machine_uses_no_energy_or_money():
     watts = {"idle": 10, "busy": 20}
     found = energy(Cluster(watts=watts, price={"hour": 36}), trace(100, (5, 0, 40)))
     assert (found["joules"], found["money"]) == pytest.approx((60 * 10 + 5 * 10, 0.6))

@@ -40,7 +40,7 @@ def test_a_resumed_run_adds_what_it_used_before(tmp_path):
     assert (known.joules(), unknown.joules()) == (13.0, None)
 
 
-def test_without_counters_nothing_is_known(tmp_path):
+def test_missing_or_invalid_counters_give_none(tmp_path):
     missing = EnergyCounters(tmp_path / "missing")
     missing.update()
     write_zone(tmp_path, "intel-rapl:0", "package-0", "no number")

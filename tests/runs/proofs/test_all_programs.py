@@ -172,7 +172,7 @@ def test_a_verdict_without_a_delivered_model_says_so(monkeypatch, capsys):
     assert "no delivered model was compared" in capsys.readouterr().err
 
 
-def test_a_forgotten_nonce_is_not_held_against_the_worker(monkeypatch, capsys):
+def test_missing_nonce_is_reported_as_a_doubt(monkeypatch, capsys):
     write("synchronous_sgd")
     assert call(monkeypatch, *RECORD, "--nonce", "c0ffee") == 0
     capsys.readouterr()
@@ -190,9 +190,7 @@ def test_a_forgotten_nonce_is_not_held_against_the_worker(monkeypatch, capsys):
         ("digits", "", None),
     ],
 )
-def test_other_results_are_held_against_a_worker_unless_its_version_explains_them(
-    task, version, doubt, monkeypatch, capsys
-):
+def test_mismatch_is_rejected_unless_the_version_explains_it(task, version, doubt, monkeypatch, capsys):
     write("synchronous_sgd", {"task": {"name": task}})
     procedure = RecipeProcedure(load(Path("recipe.toml")), 2, None)
     job = make_job(procedure, "", 5)

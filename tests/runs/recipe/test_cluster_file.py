@@ -34,7 +34,7 @@ def test_reads_what_a_recipe_s_table_would_hold(tmp_path):
     assert (cluster.machine_value(2, "downlink"), cluster.machine_value(0, "latency")) == (6.25e6, 1e-3)
 
 
-def test_the_keys_may_stand_below_cluster_as_in_a_recipe(tmp_path):
+def test_cluster_table_header_is_optional(tmp_path):
     for name, text in (("own", WHOLE), ("as_in_a_recipe", "[cluster]" + WHOLE.replace("[[node]]", "[[cluster.node]]"))):
         (tmp_path / f"{name}.toml").write_text(text)
     assert load_cluster(tmp_path / "own.toml", 3) == load_cluster(tmp_path / "as_in_a_recipe.toml", 3)

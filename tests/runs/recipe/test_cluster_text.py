@@ -18,7 +18,7 @@ def described(tmp_path, machines):
     return load_cluster(path, len(machines))
 
 
-def test_equal_machines_take_one_line_each_and_others_a_table():
+def test_common_values_are_written_once_and_exceptions_as_node_tables():
     slow = FAST.model_copy(update={"uplink": 1.27e6, "seconds_per_sample": 4.5e-4})
     near = FAST.model_copy(update={"uplink": 12.6e6})
     assert cluster_text([FAST, slow, near, slow, FAST], "first line\n\nthird line") == (
@@ -63,7 +63,7 @@ def test_every_machine_is_read_as_it_was_measured(tmp_path_factory, machines):
 
 
 @given(st.floats(1e-7, 1e6))
-def test_quantities_have_three_digits_and_a_unit_that_people_write(value):
+def test_formatted_quantities_round_trip_to_three_digits(value):
     assert seconds(format_quantity(value, _SECONDS)) == pytest.approx(value, rel=0.006)
     assert bytes_per_second(format_quantity(value * 1e5, _RATES)) == pytest.approx(value * 1e5, rel=0.006)
 

@@ -234,7 +234,7 @@ name = "lamb"
         ('[attack]\nname = "label_flip"', "poisons the data of single workers"),
     ],
 )
-def test_a_program_whose_clients_share_the_data_refuses_what_divides_them(more, says):
+def test_replicated_data_program_refuses_partition_settings(more, says):
     with pytest.raises(RecipeError, match=says):
         parse(f"{VOLUNTEERS}{more}", "volunteers", Path())
 

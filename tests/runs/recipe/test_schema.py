@@ -47,7 +47,7 @@ def refused(monkeypatch, capsys):
         ),
     ],
 )
-def test_combinations_that_make_no_sense_are_refused(changes, says, refused, tmp_path):
+def test_contradictory_settings_are_refused(changes, says, refused, tmp_path):
     path = write_recipe(tmp_path, {"optimizer": SGD, "workers": 8} | changes)
     assert refused("check", path) == says
 

@@ -18,7 +18,7 @@ def record(folder, joules, source="modelled"):
     return load(folder)
 
 
-def test_the_run_that_takes_least_is_marked(tmp_path):
+def test_run_with_the_lowest_energy_is_marked(tmp_path):
     rows = cells([record(tmp_path / "much", 2500.0), record(tmp_path / "little", 100.0)])
     much, little = (dict(zip(TITLES, row, strict=True)) for row in rows)
     assert [(row["energy"].text, row["energy"].best) for row in (much, little)] == [("2.50 kJ", False), ("100 J", True)]

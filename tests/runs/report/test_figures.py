@@ -41,7 +41,7 @@ def test_runs_keep_their_colour(record):
     assert sum(bool(line.showlegend) for line in figure.data) == 2
 
 
-def test_runs_of_one_name_are_a_band(record):
+def test_runs_with_the_same_name_are_drawn_as_mean_and_range(record):
     worse = replace(
         record, metrics=tuple({**point, "accuracy": 0.0} for point in record.metrics if "accuracy" in point)
     )
@@ -136,7 +136,7 @@ def test_bars_stack_the_seconds_of_each_worker(record):
 
 
 @pytest.mark.parametrize("n", [1, 64, 65, 10_000])
-def test_workers_shown_are_few_and_spread(n):
+def test_at_most_64_evenly_spaced_workers_are_shown(n):
     chosen = figures.evenly_spaced_indices(n)
     assert len(set(chosen)) == min(n, 64)
     assert (chosen[0], chosen[-1]) == (0, n - 1)

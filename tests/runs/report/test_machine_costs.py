@@ -18,7 +18,7 @@ def record(folder, **costs):
     return load(folder)
 
 
-def test_a_client_that_has_less_to_do_is_marked(tmp_path):
+def test_lowest_client_cost_is_marked(tmp_path):
     whole = record(tmp_path / "whole", worker=WORKER | {"parameter_bytes": 4000}, server=None)
     part = record(tmp_path / "part", worker=WORKER | {"samples": 20.0, "parameter_bytes": 40}, server={"samples": 5000})
     rows = [dict(zip(TITLES, row, strict=True)) for row in cells([whole, part])]

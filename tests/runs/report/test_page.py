@@ -26,7 +26,7 @@ def test_single_run_report_has_facts_and_figures(tmp_path):
         assert json.loads(block)["data"]
 
 
-def test_several_runs_are_compared_and_folded(tmp_path):
+def test_comparison_report_has_a_collapsible_section_per_run(tmp_path):
     folders = [write_run(tmp_path / name, speed=speed) for name, speed in (("slow", 1), ("fast", 2))]
     text = body(write_report(folders, tmp_path / "report.html"))
     assert "<title>2 runs compared</title>" in text

@@ -56,7 +56,7 @@ def test_damage_is_named(tmp_path, change):
 
 
 @pytest.mark.parametrize("line", ["[]", "3", "[[[" * 10_000, "{"])
-def test_lines_that_are_no_rounds_are_named(tmp_path, line):
+def test_invalid_round_line_is_refused_with_its_number(tmp_path, line):
     (tmp_path / "rounds.jsonl").write_text(f"{line}\n{json.dumps(LINE)}\n")
     with pytest.raises(DataError, match="line 1"):
         read_run_rounds(tmp_path)

@@ -30,7 +30,7 @@ def test_a_folder_without_run_json_is_no_run_folder(tmp_path):
 
 
 @pytest.mark.parametrize("cut", [1, 20, 40])
-def test_a_last_line_truncated_is_ignored(tmp_path, cut):
+def test_truncated_last_line_is_ignored(tmp_path, cut):
     folder = write_run(tmp_path / "a", steps=20, result=None, status="running")
     file = folder / "metrics.jsonl"
     file.write_bytes(file.read_bytes() + b'{"step": 21, "clock_seconds": 0.1, "bytes": 5}'[:cut])

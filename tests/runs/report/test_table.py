@@ -37,7 +37,7 @@ def test_differences_that_may_be_due_to_the_seed_are_not_ranked(tmp_path):
     assert "runs that differ only in their seed are not ranked" in shown(folders)
 
 
-def test_unfinished_runs_and_unlike_clocks_do_not_compete(tmp_path):
+def test_unfinished_runs_and_different_clocks_are_not_ranked(tmp_path):
     a = load(write_run(tmp_path / "a", steps=30))
     b = load(write_run(tmp_path / "b", steps=40, engine="processes"))
     killed = load(write_run(tmp_path / "c", steps=2, status="running", result=None))

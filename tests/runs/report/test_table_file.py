@@ -57,7 +57,7 @@ def test_the_name_of_a_run_cannot_inject_a_formula(name, tmp_path):
     assert list(csv.reader(text.splitlines()))[1][0] == f"'{name}"
 
 
-def test_a_negative_number_cannot_inject_a_formula():
+def test_negative_number_is_not_escaped_as_a_formula():
     cells, expected = ["-0.85", "-1e-07", "-1+2", "-1\n=2", "=1"], ["-0.85", "-1e-07", "'-1+2", "'-1\n=2", "'=1"]
     assert [as_text(each) for each in cells] == expected
     assert as_text_column(polars.Series([*cells, None])).to_list() == [*expected, None]

@@ -23,7 +23,7 @@ def record(tmp_path, name, accuracies, seconds=1.0):
     return load(folder)
 
 
-def test_the_cost_is_that_of_the_first_measurement_at_the_level(tmp_path):
+def test_cost_is_taken_at_the_first_evaluation_that_meets_the_target(tmp_path):
     run = record(tmp_path, "a", [0.5, 0.8, 0.7, 0.9])
     assert Target("accuracy", 0.8).cost(run, "clock_seconds") == 2
     assert Target("accuracy", 0.85).cost(run, "bytes") == 400

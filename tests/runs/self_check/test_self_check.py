@@ -230,7 +230,7 @@ def test_batches_that_are_augmented_and_padded_are_compared(is_time_first):
     assert (len(findings.equal), findings.warnings, findings.notes) == (3, [], [])
 
 
-def test_a_model_that_fails_is_left_to_the_first_step():
+def test_failing_model_gives_a_note_instead_of_an_error():
     findings = check(make_task(lambda: nn.Linear(5, 3))).findings
     assert findings.notes[0].startswith("nothing was compared with plain PyTorch: RuntimeError")
 

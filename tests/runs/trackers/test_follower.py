@@ -45,7 +45,7 @@ def test_a_result_that_replaces_a_sent_value_is_sent_too(tmp_path, monkeypatch):
     assert tracker.values == [("a", 2, 2), ("b", 2, 1), ("wall_seconds", 2, 1), ("a", 2, 3)]
 
 
-def test_values_of_rank_0_alone_do_not_pass_for_those_of_all_ranks(tmp_path):
+def test_metrics_of_rank_0_alone_get_a_prefix(tmp_path):
     tracker = Memory()
     write(tmp_path, {"step": 1, "train_loss": 1}, {"step": 2}, engine="processes")
     with use_trackers(tracker), track_run(tmp_path):

@@ -116,7 +116,7 @@ def test_a_full_queue_is_answered_at_once(run, monkeypatch):
         assert running.statistics.busy == 1
 
 
-def test_a_placement_says_where_device_edge_and_cloud_stop(run, tmp_path):
+def test_three_tier_placement_falls_back_to_edge_and_device(run, tmp_path):
     tiers = tuple(
         TierUnits(name=name, units=(unit,)) for name, unit in zip(("device", "edge", "cloud"), "012", strict=True)
     )

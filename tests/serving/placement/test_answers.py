@@ -16,7 +16,7 @@ def random_answers(seed, samples=200):
     return Answers((torch.rand(samples, generator=draw) < 0.95).double(), sure, right_at)
 
 
-def test_a_sample_leaves_at_the_first_exit_that_is_sure():
+def test_sample_leaves_at_the_first_confident_exit():
     sure = {"a": torch.tensor([0.9, 0.1, 0.1]), "b": torch.tensor([0.9, 0.8, 0.3])}
     right_at = {"a": torch.tensor([0.0, 1, 1]).double(), "b": torch.tensor([1.0, 1, 1]).double()}
     right, shares = Answers(torch.zeros(3).double(), sure, right_at).apply_exits("ab", 0.7)

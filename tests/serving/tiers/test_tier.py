@@ -131,7 +131,7 @@ def test_what_the_device_computes_for_the_cloud_is_logged_once(pair):
     assert "device: 4097 samples are computed here: 4097 samples with 0 MiB of activations are too many" in log[0]
 
 
-def test_the_limit_follows_from_the_model(pair):
+def test_message_size_limit_grows_with_the_activations(pair):
     assert activation_limit(pair.units) == 1 << 28
     data = Data(pair.x, torch.zeros(4, dtype=torch.long))
     make = partial(build, 1 << 21)

@@ -52,7 +52,7 @@ def test_unfilled_statements_are_marked_missing(tmp_path):
     assert text.count("missing: please fill in") == len(Statements.model_fields) - 1
 
 
-def test_a_recipe_without_protection_is_called_that(tmp_path):
+def test_report_states_missing_protections(tmp_path):
     site = site_in(tmp_path)
     add(site, recipe="", epsilon=None)
     text, _ = report(site, tmp_path, training="readmission")

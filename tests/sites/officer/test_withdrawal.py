@@ -57,7 +57,7 @@ def test_training_without_sent_messages_needs_no_retraining(tmp_path):
     assert "federation repeat" not in text
 
 
-def test_runs_without_a_record_are_not_forgotten(tmp_path):
+def test_withdrawal_page_lists_run_folders_without_a_record(tmp_path):
     site = site_in(tmp_path)
     (site.home / ("b" * 32)).mkdir()
     assert str(site.home / ("b" * 32)) in written(site, tmp_path)

@@ -38,7 +38,7 @@ def test_running_entry_comes_first_then_higher_priorities(queue, tmp_path):
     assert [each.name for each in queue.entries()] == ["a", "c", "b"]
 
 
-def test_a_changed_recipe_is_another_training_and_a_deleted_one_is_none(queue):
+def test_edited_recipe_gets_a_new_digest_and_a_deleted_one_is_cancelled(queue):
     path = recipe(queue.folder)
     before = queue.refresh()[0].digest
     path.write_text("seed = 2\n")

@@ -41,7 +41,7 @@ def test_a_persons_refusal_survives_a_restart_and_changed_rules(restarted):
     ("before", "after"),
     [("asked", "cancelled"), ("accepted", "cancelled"), ("training", "training"), ("ended", "ended")],
 )
-def test_what_the_server_has_cancelled_waits_for_nobody(restarted, before, after):
+def test_withdrawn_offer_updates_the_state_of_the_training(restarted, before, after):
     attendant = restarted(state=before)
     attendant._handle_notice(Notice(revision=2))
     assert [each.state for each in attendant.site.trainings()] == [after]  # `_train` ends what runs here

@@ -119,7 +119,7 @@ def test_a_person_with_several_rows_costs_at_least_the_exact_group_privacy(ward)
     assert exact <= ward.site.spent_epsilon().total < 3 * exact
 
 
-def test_the_early_answer_says_how_many_rounds_the_account_has_room_for(ward):
+def test_decision_states_how_many_rounds_the_budget_allows(ward):
     room = max(count for count in range(1, 30) if gaussian(4.0, count) <= 2.0)
     training = ward.decide(ward.offer(f"{CENTRAL}\ndelta = 0.005", rounds=20), epsilon_total=2.0)
     assert training.state == "refused"

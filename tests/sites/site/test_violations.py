@@ -106,7 +106,7 @@ def test_own_code_runs_only_if_all_files_beside_it_are_listed(tmp_path):
     assert "no copy" in sentence
 
 
-def test_few_people_are_protected(tmp_path):
+def test_data_below_min_people_violate_the_rules(tmp_path):
     rules = Rules(**RULES | {"min_people": 50})
     assert list(violations.find_data_violations(60, None, rules)) == []
     assert list(violations.find_data_violations(60, 40, rules)) == [
@@ -121,12 +121,12 @@ def test_a_forbidden_column_is_recognised_however_the_rule_spells_it(tmp_path, w
 
 
 @pytest.mark.parametrize("text", ["Study 7: readmission", "study:readmission", "A: mild", "/ward 7", "~5 years"])
-def test_a_purpose_or_a_column_is_text_whatever_it_looks_like(tmp_path, text):
+def test_purpose_and_column_names_are_not_mistaken_for_code_or_paths(tmp_path, text):
     recipe = RECIPE.replace('"readmission"', f'"{text}"').replace('"readmitted"', f'"{text}"')
     assert broken(tmp_path, recipe, purposes=(text,)) == []
 
 
-def test_a_script_is_code(tmp_path):
+def test_script_task_needs_the_code_rule(tmp_path):
     (sentence,) = broken(tmp_path, '[task]\nname = "script"\nfile = "train.py"\n', tasks=("script",))
     assert sentence.startswith("`code` allows none")
 

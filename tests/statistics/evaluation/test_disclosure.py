@@ -74,7 +74,7 @@ def test_a_site_with_few_events_sends_its_rows_only_and_the_smallest_other_site_
     assert found.pooled.events == 51
 
 
-def test_people_count_and_not_their_rows():
+def test_disclosure_limits_count_people_not_rows():
     sample = make_sample(12, 12, 12, 12)._replace(person=np.arange(48) // 4)
     (site,) = evaluate_samples([sample], limits=LIMITS).by_site.values()
     assert "auc" in site.measures

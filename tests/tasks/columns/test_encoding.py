@@ -37,7 +37,7 @@ def test_constant_and_key_columns_are_left_out():
     assert fit_input_feature(column("x", "key", ["a", "b"])) is None
 
 
-def test_whole_numbers_and_texts_are_classes_and_others_numbers():
+def test_integer_target_is_categorical_and_fractional_target_numeric():
     whole = column("y", "number", [0.0, 1.0, 10.0, 2.0, None])
     feature = fit_target_feature(whole)
     assert feature.categories == ("0", "1", "2", "10")

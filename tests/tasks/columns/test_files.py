@@ -205,7 +205,7 @@ def test_line_breaks_in_cells_count_as_no_rows(tmp_path, monkeypatch, reader):
 
 
 @pytest.mark.parametrize("dtype", [pl.String, pl.Categorical])
-def test_a_text_counts_in_each_cell_that_shares_it(tmp_path, monkeypatch, dtype):
+def test_shared_string_counts_against_the_memory_limit_for_each_cell(tmp_path, monkeypatch, dtype):
     monkeypatch.setattr(limits, "FREE_TABLE", 10**6)
     pl.DataFrame({"a": pl.Series(["x" * 10**4] * 1000, dtype=dtype)}).write_parquet(
         tmp_path / "a.parquet", statistics=False

@@ -146,7 +146,7 @@ def test_codes_with_labels_are_categories(tmp_path, cells):
 
 
 @pytest.mark.parametrize("cells", [("5 tablets", "2 tablets"), ("5 mg",), ("5e0", "2e1")])
-def test_numbers_with_one_unit_are_no_codes(tmp_path, cells):
+def test_numbers_with_a_common_unit_are_read_as_numbers(tmp_path, cells):
     assert columns(tmp_path, {"a": repeated(*cells), "b": repeated("x", "y")})["a"].values[0] == 5
 
 

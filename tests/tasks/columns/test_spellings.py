@@ -89,7 +89,7 @@ ODD = ["te\u0301rm", "t\u00e9rm.", "T\u00c9RM", "t\u00e9rm\u200b", "t\u00e9rm\u0
 
 
 @pytest.mark.parametrize("odd", ODD)
-def test_another_spelling_makes_no_class(tmp_path, odd):
+def test_spelling_variant_does_not_create_a_new_class(tmp_path, odd):
     labels = [*repeated("t\u00e9rm", "early"), odd]
     write(tmp_path / "t.csv", x=[row / 8 for row in range(61)], y=labels)
     write(tmp_path / "u.csv", x=[0.5, 1.5], y=[odd, "early"])

@@ -27,7 +27,7 @@ from quorate.tasks.columns.written import looks_like_number, read_dates, read_nu
         ([None, "1,5"], [None, 1.5], [""]),
     ],
 )
-def test_a_column_decides_what_its_numbers_mean(cells, numbers, units):
+def test_number_format_is_inferred_from_the_whole_column(cells, numbers, units):
     found = read_numbers(pl.Series(cells))
     assert found.values.to_list() == numbers
     assert found.units == units
@@ -109,6 +109,6 @@ def test_dates_that_can_begin_with_day_or_month_are_not_guessed():
     assert read_dates(pl.Series(["5/5/2024", "1/2/2024"]), "month first").values[1] == 19724
 
 
-def test_names_of_columns_are_no_numbers():
+def test_column_names_are_not_mistaken_for_numbers():
     assert all(map(looks_like_number, ["5", "-1.2e3", "€ 5,00", "12 %", "05.10.2024", "(3)", "12:30"]))
     assert not any(map(looks_like_number, ["s1", "age", "Q1 2024", "x5", ""]))

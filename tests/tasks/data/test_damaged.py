@@ -116,7 +116,7 @@ def test_damaged_samples_are_listed_before_the_start(tmp_path):
     assert not (tmp_path / "run").exists()
 
 
-def test_damaged_test_samples_cost_the_measures_only():
+def test_damaged_test_samples_give_only_a_warning():
     task = Task(lambda: None, torch.nn.functional.cross_entropy, Data(X, Y), Files({3: CUT}))
     with readable(), pytest.warns(QuorateWarning, match="1 of 60 test samples can't be read: 3"):
         apply_skip_setting(task, False)

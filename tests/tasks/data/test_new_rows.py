@@ -35,7 +35,7 @@ def test_columns_are_found_by_their_names_and_rows_keep_their_keys(tmp_path):
     assert (rows.key, list(rows.keys)) == ("patient", ["P-7", "P-3"])
 
 
-def test_flags_and_whole_numbers_are_taken(tmp_path):
+def test_boolean_and_integer_columns_are_accepted(tmp_path):
     rows = read(tmp_path, "male,count\nTrue,3\nfalse,4\n", Data(frame([[1, 2]], "male", "count"), [0]))
     assert torch.equal(rows.x, torch.tensor([[1, 3], [0, 4]]))
     assert not rows.keys
@@ -49,7 +49,7 @@ def test_flags_and_whole_numbers_are_taken(tmp_path):
         ("age,bmi\n", "but no rows"),
     ],
 )
-def test_other_tables_are_refused(tmp_path, text, says):
+def test_mismatching_tables_are_refused(tmp_path, text, says):
     with pytest.raises(DataError, match=says):
         read(tmp_path, text)
 

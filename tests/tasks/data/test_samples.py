@@ -269,7 +269,7 @@ def test_unpicklable_loader_falls_back_to_the_main_process():
 
 
 @pytest.mark.parametrize("wrapped", [TensorDataset(X, Y), Subset(TensorDataset(X, Y), range(40))])
-def test_a_loader_of_some_samples_gives_these_only(wrapped):
+def test_subset_sampler_restricts_the_samples(wrapped):
     chosen = convert_to_data(DataLoader(wrapped, sampler=SubsetRandomSampler([5, 3, 8])), "test")
     assert len(chosen) == 3
     assert torch.equal(next(iter(chosen.batches(3)))[0], X[[5, 3, 8]])

@@ -68,7 +68,7 @@ def test_an_allowed_file_is_recorded_by_its_real_path(data, files, name, read):
     assert gate.files == {str((data / read).resolve()): hashlib.sha256(ward().encode()).hexdigest()}
 
 
-def test_an_allowed_file_that_is_missing_is_no_refusal(data):
+def test_allowed_but_missing_file_raises_missing_file(data):
     with pytest.raises(MissingFile):
         load_guarded(data, table("public/missing.csv"), files=("public",))
 

@@ -105,7 +105,7 @@ def test_splitting_a_file_by_a_separator_still_counts_one_person(tmp_path):
     assert (gate.count_people(task.train), gate.count_most_samples(task.train)) == (1, len(task.train))
 
 
-def test_samples_of_unknown_origin_are_rows_and_no_people(tmp_path):
+def test_samples_of_unknown_origin_count_as_rows_unless_a_person_rule_is_set(tmp_path):
     own = Data(torch.zeros(5, 1), torch.zeros(5))
     with guard_data(DataRules(tmp_path)) as gate:
         assert (gate.count_people(own, torch.tensor([0, 0, 4])), gate.count_most_samples(own)) == (2, 1)

@@ -87,7 +87,7 @@ def _vertical(**settings):
         ),
     ],
 )
-def test_no_setting_gets_at_a_forbidden_column(tmp_path, task, problem):
+def test_no_task_setting_can_read_a_forbidden_column(tmp_path, task, problem):
     write(tmp_path, {"ward.csv": ward(heading="HIV-Status"), "site.toml": MAPPED})
     with pytest.raises(DataRefused) as error:
         len(load_guarded(tmp_path, task, **NEVER)[0].train)

@@ -25,7 +25,7 @@ def test_kv_cache_gives_the_same_tokens_as_a_full_forward_pass(model):
         written.append(token)
 
 
-def test_texts_may_be_longer_than_the_model_sees(model):
+def test_generation_may_exceed_the_context_length(model):
     prompt = model.tokens.encode("abcdefgh" * 20)
     found = list(generate_tokens(model, prompt, Sampling(70, seed=1)))
     assert len(found) == 70 or found[-1] == model.tokens.end
@@ -43,12 +43,12 @@ def test_one_seed_gives_one_text(model):
     assert texts[0] == texts[1] != texts[2]
 
 
-def test_a_character_of_several_bytes_comes_whole():
+def test_multibyte_character_is_streamed_whole():
     pieces = [each.text for each in generate_text(Says("aé€b"), [97], Sampling(20, temperature=0))]
     assert pieces == ["a", "", "é", "", "", "€", "b", ""]
 
 
-def test_a_text_ends_before_a_stop_text_of_which_no_part_is_given_out():
+def test_stop_string_ends_generation_and_is_never_streamed():
     found = list(generate_text(Says("one END two"), [97], Sampling(20, temperature=0, stop=["END"])))
     assert "".join(each.text for each in found) == "one "
     assert found[-1].finish == "stop"
@@ -65,7 +65,7 @@ def test_only_likely_tokens_are_chosen(model):
     assert list(generate_tokens(model, [97], narrow)) == list(generate_tokens(model, [97], Sampling(12, temperature=0)))
 
 
-def test_a_pretrained_model_writes_what_transformers_writes(tmp_path):
+def test_pretrained_generation_equals_transformers(tmp_path):
     folder = tiny(tmp_path, "llama")
     from quorate.tasks.language.pretrained import PretrainedModel
 

@@ -42,7 +42,7 @@ def test_positions_restart_with_each_document():
     ]
 
 
-def test_of_each_document_the_beginning_has_a_sequence_of_its_own():
+def test_truncation_gives_one_sequence_per_document():
     found = truncate_documents([[Piece(list(range(10, 40)), True)], [Piece([1, 2, 3], True)]], 8, 99)
     assert found.x.tolist() == [[-11, *range(11, 19)], [-2, 2, 3, *[-100] * 6]]
     assert (found.y > 0).sum(dim=1).tolist() == [8, 2]

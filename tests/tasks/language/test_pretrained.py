@@ -91,7 +91,7 @@ def test_sequences_longer_than_the_model_sees_are_refused(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_folder_of_adapters_is_not_trained_but_still_writes(tmp_path):
+def test_adapter_folder_supports_generation_but_not_training(tmp_path):
     PretrainedModel(str(tiny(tmp_path / "base")), 16, Lora(r=2)).save_pretrained(tmp_path / "adapters")
     name, refusal = str(tmp_path / "adapters"), "holds adapters for `.*base`"
     with pytest.raises(RecipeError, match=refusal):

@@ -16,7 +16,7 @@ def test_every_column_is_a_number_or_a_category():
 
 
 @pytest.mark.parametrize("dress", ["{a}\n{b}\n", "{a}\n{b}\n\n", "|1x3 Cross validator\n{a}.\n{b}.\n\n"])
-def test_reads_what_the_repository_writes(dress, tmp_path):
+def test_reads_the_published_census_file_format(dress, tmp_path):
     (tmp_path / "a").write_text(dress.format(a=ROW, b=UNKNOWN))
     read = read_census(tmp_path / "a")
     assert read.label.tolist() == [0, 1]

@@ -49,7 +49,7 @@ def test_missing_files_are_named(tmp_path):
     )
 
 
-def test_a_folder_is_no_file(tmp_path):
+def test_opening_a_folder_is_a_data_error(tmp_path):
     with pytest.raises(DataError) as error, open_file(tmp_path):
         pass
     assert error.value.problem == f"`{tmp_path}` does not exist, or is not a file"

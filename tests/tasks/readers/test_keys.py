@@ -15,14 +15,14 @@ def keys(*cells):
 @pytest.mark.parametrize(
     ("one", "other"), [(" 12 ", "12"), ("12.0", "12"), ("1.2E+01", "12"), ("Ren\u00e9", "Rene\u0301"), ("12,0", "12")]
 )
-def test_one_key_has_one_form(one, other):
+def test_equivalent_key_spellings_are_normalized(one, other):
     assert keys(one) == keys(other)
 
 
 @pytest.mark.parametrize(
     ("one", "other"), [("0012", "12"), ("AB1", "ab1"), ("v1.0", "v1"), ("1.1.0", "1.1"), ("1 2", "12")]
 )
-def test_other_texts_are_other_keys(one, other):
+def test_distinct_keys_stay_distinct(one, other):
     assert len(keys(one, other)) == 2
 
 

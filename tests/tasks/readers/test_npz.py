@@ -117,7 +117,7 @@ def test_refuses_a_damaged_archive(spoil, says, tmp_path):
     assert error.value.problem == f"`{path}` is not a valid .npz file: {says}"
 
 
-def test_takes_no_memory_for_more_than_the_file_can_hold(tmp_path):
+def test_overstated_array_shape_is_refused_before_allocation(tmp_path):
     path = tmp_path / "a.npz"
     header = GOOD[:-6].replace(b"(3, 2), } " + b" " * 9, b"(1000000000, 2), } ")
     archive(path, x=header, y=npy(ARRAYS["y"]))

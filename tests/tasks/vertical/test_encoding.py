@@ -30,7 +30,7 @@ def test_larger_numbers_have_larger_entries(values, bins):
     assert bool((found[order].diff(dim=0) >= 0).all())
 
 
-def test_a_number_fills_the_bins_below_it():
+def test_numbers_get_a_piecewise_linear_encoding():
     assert columns(["0", "10", "20", "30", "40", "25"])[5].tolist() == [1, 1, 0.5, 0]
 
 

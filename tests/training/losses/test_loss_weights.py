@@ -54,7 +54,7 @@ def test_a_loss_that_branches_is_weighted_if_the_first_samples_tried_have_no_lab
     require_equal_in_parts(training(replace(losses.task("branching"), train=Data(x, y))))
 
 
-def test_a_penalty_on_parameters_is_no_sum_over_samples():
+def test_parameter_penalty_is_not_weighted_as_a_sum_over_samples():
     model = losses.layers()
     task = replace(losses.task("tokens"), model=lambda: model)
     made = training(replace(task, loss=lambda output, y: losses.flat(output, y) + model[0].weight.abs().sum()))

@@ -14,7 +14,7 @@ from tests.programs.catalog import bound
 from tests.tiny import simulate, training
 
 
-def test_is_one():
+def test_constant_factor_is_always_one():
     assert constant(0, 1) == constant(10**6, 10**4) == 1
 
 

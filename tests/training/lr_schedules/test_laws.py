@@ -27,7 +27,7 @@ def test_components_are_discovered():
 
 @pytest.mark.parametrize("rate", ALL)
 @pytest.mark.parametrize("size", [1, 2, 1000])
-def test_is_a_finite_factor_that_depends_on_nothing_else(rate, size):
+def test_schedule_is_a_pure_function_with_finite_factors(rate, size):
     factors = [rate(step, size) for step in range(60)]
     assert all(isinstance(each, float) and 0 <= each < math.inf for each in factors)
     assert [rate(step, size) for step in reversed(range(60))] == factors[::-1]

@@ -9,7 +9,7 @@ from quorate.training.sync_periods.every import every
 
 
 @given(tau=st.integers(1, 50), start=st.integers(1, 10**6))
-def test_once_in_any_tau_steps_in_a_row(tau, start):
+def test_synchronises_exactly_once_in_any_window_of_tau_steps(tau, start):
     assert sum(every(step, tau=tau) for step in range(start, start + tau)) == 1
 
 

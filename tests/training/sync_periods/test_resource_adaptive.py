@@ -76,7 +76,7 @@ def test_expensive_synchronisations_lengthen_periods_and_non_iid_data_shortens_t
     assert periods(chosen, divergence=0.0)[0][-1] == chosen.longest
 
 
-def test_the_search_goes_ten_times_as_far_as_the_last_period():
+def test_period_grows_at_most_tenfold():
     assert periods(ResourceAdaptive(seconds=1e4, longest=70), divergence=0.0)[0][:3] == [10, 70, 70]
 
 

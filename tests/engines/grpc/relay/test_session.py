@@ -55,7 +55,7 @@ def test_all_messages_arrive_once_and_in_order_whenever_the_stream_fails(acts):
     there.count_received(0, last=True)
 
 
-def test_what_is_acknowledged_is_forgotten():
+def test_acknowledged_messages_are_not_resent():
     written, session = [], Session()
     session.send(b"one")
     session.connect(written.append, 0)

@@ -89,7 +89,7 @@ def test_the_forecast_leaves_out_samples_that_are_held_out():
     assert halved == describe_example_epsilon(recipe_of(EXAMPLES), training_of((X[:100], Y[:100])))
 
 
-def test_what_a_step_of_dp_sgd_would_refuse_is_refused_before():
+def test_model_unsuitable_for_dp_sgd_is_refused_before_training():
     class Decaying(torch.nn.Linear):
         def forward(self, x):
             self.weight.data.mul_(0.5 if x.sum().item() else 1.0)

@@ -17,7 +17,7 @@ def test_a_percentage_is_0_or_100_only_if_the_share_is():
     assert list(map(format_percent, (0, 1e-5, 0.5532, 0.99999, 1))) == ["0.0%", "<0.1%", "55.3%", ">99.9%", "100.0%"]
 
 
-def test_zero_has_no_sign():
+def test_value_rounded_to_zero_has_no_minus_sign():
     assert format_number(-0.0001, 2) == "0.00"
 
 
@@ -29,5 +29,5 @@ def test_zero_has_no_sign():
         ((12.345, 1.234, 123.45), ("12.3", "1.23 to 123")),
     ],
 )
-def test_a_ratio_has_the_digits_that_tell_it_from_the_ends_of_its_interval(numbers, expected):
+def test_ratio_has_enough_digits_to_differ_from_its_interval_ends(numbers, expected):
     assert format_ratio(Estimate(value=numbers[0], lower=numbers[1], upper=numbers[2])) == expected
