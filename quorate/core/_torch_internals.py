@@ -3,7 +3,8 @@
 `tests/core/test_torch_internals.py` tests the behaviour that is needed of each. Three modules subclass `Tensor`, and
 use its private hooks in place: `quorate.tasks.models.frozen_weights`, `quorate.federated.lazy_updates` and
 `quorate.engines.own_loop.local_gradients`. `quorate.engines.local_training.matmul` checks a private kernel before it
-uses it.
+uses it. Private attributes of modules and tensors, such as their dictionaries of hooks, are read in place, too; the
+test file lists them.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from torch.utils import _python_dispatch, _pytree
 
 if TYPE_CHECKING:
     from torch._subclasses.fake_tensor import FakeTensorMode
-    from torch.distributed import ProcessGroup, Store
+    from torch.distributed import Store
 
 # Other libraries derive their layers from these bases, so that a list of the public classes would miss some.
 AnyBatchNorm = _BatchNorm
@@ -30,10 +31,8 @@ AnyDropout = _DropoutNd
 
 TorchDispatchMode = _python_dispatch.TorchDispatchMode
 
-tree_flatten = _pytree.tree_flatten
 tree_leaves = _pytree.tree_leaves
 tree_map_only = _pytree.tree_map_only
-tree_unflatten = _pytree.tree_unflatten
 
 
 def get_storage_id(tensor: Tensor) -> int:
@@ -75,8 +74,8 @@ def get_default_store() -> Store:
     return _get_default_store()
 
 
-def abort_process_group(group: ProcessGroup | None = None) -> None:
-    """Destroy a process group without waiting for its operations; None for all groups."""
+def abort_process_groups() -> None:
+    """Destroy all process groups without waiting for their operations."""
     from torch.distributed.distributed_c10d import _abort_process_group
 
-    _abort_process_group(group)
+    _abort_process_group()

@@ -18,9 +18,9 @@ from typing import Any, Literal, cast
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 from torch.optim.lr_scheduler import OneCycleLR
 
+from quorate.core._torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.tasks import Task
@@ -247,7 +247,7 @@ def _named_weights(module: nn.Module) -> dict[str, Tensor]:
     """Return a module's parameters and running statistics by name."""
     weights: dict[str, Tensor] = dict(module.named_parameters())
     for prefix, part in module.named_modules():
-        if isinstance(part, _NormBase):
+        if isinstance(part, AnyBatchOrInstanceNorm):
             weights.update(part.named_buffers(prefix, recurse=False))
     return weights
 

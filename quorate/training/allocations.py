@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any
 
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from quorate.core._torch_internals import TorchDispatchMode
 from quorate.core.memory import LARGEST_IN_HEAP
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from quorate.core._torch_internals import get_storage_id
 from quorate.training.call_mode import CallMode, find_tensors
 
 _COMPARED = 64  # entries of a tensor
@@ -43,7 +44,7 @@ class UndoneWrites(CallMode):
         self._tensors = {name: (each, each.data) for name, each in tensors.items() if _is_plain(each)}
         self._by_storage = dict[int, list[str]]()
         for name, (_, data) in self._tensors.items():
-            self._by_storage.setdefault(data.untyped_storage()._cdata, []).append(name)
+            self._by_storage.setdefault(get_storage_id(data), []).append(name)
         self._before = dict[str, Tensor]()
         self.written = set[str]()
         """The names of the tensors that were written to; complete after the context exits."""
@@ -62,7 +63,7 @@ class UndoneWrites(CallMode):
     def _overlapping(self, tensor: Tensor) -> list[str]:
         """Return the names of the watched tensors within which a view starts; several may share one storage."""
         try:
-            names = self._by_storage.get(tensor.untyped_storage()._cdata, [])
+            names = self._by_storage.get(get_storage_id(tensor), [])
         except (NotImplementedError, RuntimeError):  # it has no storage, as within `torch.vmap`
             return []
         held = {name: self._tensors[name][1] for name in names}
@@ -75,7 +76,7 @@ class UndoneWrites(CallMode):
         super().__exit__(*details)
         self.written = set(self._before)
         for name, (tensor, data) in self._tensors.items():
-            if tensor.untyped_storage()._cdata != data.untyped_storage()._cdata:
+            if get_storage_id(tensor) != get_storage_id(data):
                 self.written.add(name)
                 tensor.data = data
             if name in self._before:

@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
-from torch.nn.modules.dropout import _DropoutNd
 
+from quorate.core._torch_internals import AnyBatchNorm, AnyDropout
 from quorate.tasks import Task
 
 
@@ -35,4 +34,4 @@ def _is_trained_in_evaluation_mode(module: nn.Module) -> bool:
     if module.training or not any(each.requires_grad for each in module.parameters()):
         return False
     parts = [each for each in module.modules() if each is not module and not each.training]
-    return any(isinstance(each, _BatchNorm) or (isinstance(each, _DropoutNd) and each.p > 0) for each in parts)
+    return any(isinstance(each, AnyBatchNorm) or (isinstance(each, AnyDropout) and each.p > 0) for each in parts)

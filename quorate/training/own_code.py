@@ -17,8 +17,8 @@ from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 
+from quorate.core._torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, suggestion
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.layout import Layout
@@ -75,7 +75,9 @@ def list_averaged(model: nn.Module, task: Task) -> set[str]:
         RecipeError: If a pattern matches nothing.
     """
     assert isinstance(task, OwnTrainingTask)
-    statistics = {id(each) for part in model.modules() if isinstance(part, _NormBase) for each in part.buffers(False)}
+    statistics = {
+        id(each) for part in model.modules() if isinstance(part, AnyBatchOrInstanceNorm) for each in part.buffers(False)
+    }
     tensors = _name_tensors(model)
     names = {name for name, each in tensors.items() if id(each) in statistics}
     for pattern in task.code.averaged:

@@ -16,9 +16,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
-from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
+from torch.distributed.distributed_c10d import PrefixStore
 
 from quorate.core import registry
+from quorate.core._torch_internals import get_default_store
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
 from quorate.engines.own_loop.overlap import bucket_layout, join_state, overlapping_exchange, split_state
@@ -170,7 +171,7 @@ class DdpHook:
     def _get_or_create_node(self, device: torch.device) -> ProcessNode:
         """Return the hook's communication node, creating it on the default distributed store at first use."""
         if self._node is None:
-            store = PrefixStore(f"quorate-hook-{next(_HOOKS)}", _get_default_store())
+            store = PrefixStore(f"quorate-hook-{next(_HOOKS)}", get_default_store())
             self._node = ProcessNode(store=store, device=device)
             atexit.register(self.close)
         return self._node

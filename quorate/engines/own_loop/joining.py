@@ -9,8 +9,9 @@ from contextlib import contextmanager, suppress
 
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
+from torch.distributed.distributed_c10d import PrefixStore
 
+from quorate.core._torch_internals import get_default_store
 from quorate.core.errors import QuorateError
 from quorate.core.torchrun import VARIABLES, under_torchrun
 from quorate.engines.own_loop.random_streams import separate_streams
@@ -76,7 +77,7 @@ def _report_errors(node: ProcessNode) -> Iterator[None]:
 @contextmanager
 def _use_existing_group(device: torch.device, timeout: float) -> Iterator[ProcessNode]:
     """Yield a node over the script's default process group, and close only the node afterwards."""
-    store = PrefixStore(f"quorate-loop-{next(_VISITS)}", _get_default_store())
+    store = PrefixStore(f"quorate-loop-{next(_VISITS)}", get_default_store())
     needs_memory = one_machine.in_use() is None
     if needs_memory:
         one_machine.begin(dist.get_rank(), dist.get_world_size(), store, timeout)

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from quorate.core._program_traits import get_traits
+from quorate.core._torch_internals import call_after_backward, copy_each, get_backward_pass_id
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import find_marked, set_marks
@@ -186,7 +187,7 @@ class OptimizerLoop:
     def copy_from_model(self, statistics: bool = False) -> None:
         """Copy the model's parameters into the program's flat vector, and its running statistics if requested."""
         tensors = [*self._parameters, *(self.find_statistics().values() if statistics else ())]
-        torch._foreach_copy_(self._views[: len(tensors)], [get_local(each) for each in tensors])
+        copy_each(self._views[: len(tensors)], [get_local(each) for each in tensors])
 
     def _copy_to_model(self, parameters: bool = True) -> None:
         """Copy the program's running statistics and, if requested, its non-frozen parameters into the model."""
@@ -215,11 +216,11 @@ class OptimizerLoop:
         self._marks.mark(parameter.grad)
         self._placeholders.pop(id(parameter), None)
         self._exchanged = False
-        backward_pass = torch._C._current_graph_task_id()
+        backward_pass = get_backward_pass_id()
         if backward_pass not in (self._backward_pass, -1):
             self._backward_pass = backward_pass
             if not self.traits.steps_locally and not is_sharded(parameter):
-                torch.autograd.Variable._execution_engine.queue_callback(self._add_placeholders)
+                call_after_backward(self._add_placeholders)
 
     def _add_placeholders(self) -> None:
         """Give zero gradients to the parameters that this worker has not used, since other workers may have used them.

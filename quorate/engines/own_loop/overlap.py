@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from quorate.core import missing_gradients
+from quorate.core._torch_internals import call_after_backward
 from quorate.core.device_time import Mark, mark, seconds_between
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
@@ -169,7 +170,7 @@ class Overlap:
             if not self._queued:
                 self._queued, self._began = True, mark(view.device)
                 self._statistics.start()
-                torch.autograd.Variable._execution_engine.queue_callback(self._finish)
+                call_after_backward(self._finish)
             gradient = parameter.grad
             assert gradient is not None
             # One pass over memory: the gradient is weighted while it is copied into the bucket.

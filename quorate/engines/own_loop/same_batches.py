@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._pytree import tree_leaves
 
+from quorate.core._torch_internals import tree_leaves
 from quorate.engines.own_loop.loop_state import warn
 from quorate.engines.own_loop.replicas import Replicas, compute_checksum
 from quorate.engines.own_loop.sharding import get_local

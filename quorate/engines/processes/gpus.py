@@ -19,8 +19,9 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import Store, _abort_process_group
+from torch.distributed.distributed_c10d import Store
 
+from quorate.core._torch_internals import abort_process_groups
 from quorate.core.devices import count_gpus
 from quorate.core.errors import RunError
 from quorate.core.messages import Message
@@ -147,6 +148,6 @@ def destroy_process_group(*, failed: bool = False) -> None:
     if not dist.is_initialized():
         return
     if failed and "nccl" in dist.get_backend_config():
-        _abort_process_group()
+        abort_process_groups()
     else:
         dist.destroy_process_group()

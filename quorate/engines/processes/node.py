@@ -19,8 +19,9 @@ from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import PrefixStore, Store, _get_default_store
+from torch.distributed.distributed_c10d import PrefixStore, Store
 
+from quorate.core._torch_internals import get_default_store
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import members, tag_offset
 from quorate.core.node import Departed, Node
@@ -127,7 +128,7 @@ class ProcessNode(RealRank, Communication):
     @property
     def store(self) -> Store:
         """Return the key-value store given to the constructor, or else torch.distributed's default store."""
-        return self._store if self._store is not None else _get_default_store()
+        return self._store if self._store is not None else get_default_store()
 
     def connect_group(self, connect: Callable[[], T]) -> T:
         """Call the function that connects a subgroup's backend, and return its result; subclasses may wrap it."""

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core import registry
+from quorate.core._torch_internals import AnyConvolution, AnyDropout
 from quorate.core.normalizer import unwrap_loss
 from quorate.runs.diagnosis.tested import Tested
 from quorate.runs.recipe.recipe import Recipe
@@ -243,7 +244,7 @@ def _suspect_model(training: Training) -> Iterator[Suspect]:
         if any(map(_has_unusual_weights, model.modules())):
             change = Change("PyTorch's default initialisation", model=_reset_weights)
             yield Suspect("initialization", "the initial weights are badly scaled", [change])
-    if any(isinstance(each, nn.modules.dropout._DropoutNd) and each.p > 0.5 for each in model.modules()):
+    if any(isinstance(each, AnyDropout) and each.p > 0.5 for each in model.modules()):
         yield Suspect("dropout", "the dropout is too strong", [Change("dropout of 0.1", model=_lower_dropout)])
     loss, _ = unwrap_loss(task.loss) or (None, None)
     name, last = list(model.named_modules())[-1]
@@ -256,7 +257,7 @@ def _suspect_model(training: Training) -> Iterator[Suspect]:
 
 def _has_unusual_weights(layer: nn.Module) -> bool:
     """Return whether the weights of a layer are constant, or far from the scale of the usual initialisations."""
-    if not isinstance(layer, nn.Linear | nn.modules.conv._ConvNd) or layer.weight.numel() < 8:
+    if not isinstance(layer, nn.Linear | AnyConvolution) or layer.weight.numel() < 8:
         return False
     weight = layer.weight.detach()
     usual = 0.1 < float(weight.std()) * weight[0].numel() ** 0.5 < 3
@@ -272,5 +273,5 @@ def _reset_weights(model: nn.Module) -> None:
 def _lower_dropout(model: nn.Module) -> None:
     """Cap the probability of all dropout layers at 0.1."""
     for layer in model.modules():
-        if isinstance(layer, nn.modules.dropout._DropoutNd):
+        if isinstance(layer, AnyDropout):
             layer.p = min(layer.p, 0.1)

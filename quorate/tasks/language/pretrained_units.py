@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils import _pytree
 
+from quorate.core._torch_internals import tree_map_only
 from quorate.core.errors import RecipeError
 from quorate.core.registry import short
 from quorate.tasks.language.measurement import synthetic_tokens
@@ -188,7 +188,7 @@ class PretrainedUnits:
         except _Reached as reached:
             if name == EMBEDDING:
                 return reached.hidden.contiguous()
-            args, kwargs = _pytree.tree_map_only(Tensor, lambda each: each.to(hidden.device), reached.others)
+            args, kwargs = tree_map_only(Tensor, lambda each: each.to(hidden.device), reached.others)
         output = layers[block](hidden, *args, **kwargs)
         found: Tensor = output if self._outputs is None else output[0]
         return found

@@ -16,7 +16,8 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves, tree_map_only
+
+from quorate.core._torch_internals import tree_leaves, tree_map_only
 
 _aten = torch.ops.aten
 _VIEWS = frozenset(
