@@ -13,7 +13,6 @@ import hashlib
 import os
 import re
 import stat
-import sys
 import threading
 import time
 from collections import Counter
@@ -117,6 +116,26 @@ class _Recording:
         self.files[path] = digest_path(path)
         self._on_file(path, self.files[path])
 
+    def notice_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Record the file that an audit event opens or renames, or exclude a new temporary folder."""
+        if event not in _EVENTS or getattr(_thread, "is_busy", False):
+            return
+        named = arguments[1 if event == "os.rename" else 0]
+        if isinstance(named, int):  # a file descriptor
+            return
+        _thread.is_busy = True
+        try:
+            path = os.path.abspath(os.fsdecode(named))
+            if path.endswith(".pyc"):
+                with suppress(ValueError):
+                    path = source_from_cache(path)
+            if event == "tempfile.mkdtemp":
+                self.ignored += (path + os.sep,)
+            else:
+                self.add(path, is_written=event == "os.rename" or bool(arguments[2] & WRITING))
+        finally:
+            _thread.is_busy = False
+
 
 @contextmanager
 def record_files(
@@ -130,7 +149,6 @@ def record_files(
         on_file: A function that receives each path and digest as soon as they are known; a later call overrides.
         ignore: A folder of outputs.
     """
-    _install_hook()
     ignored = (*_SYSTEM, *([os.path.abspath(ignore) + os.sep] if ignore else []))
     recording = _Recording(dict(_earlier.get(group, {})), on_file, ignored)
     for path, digest in recording.files.items():
@@ -139,7 +157,7 @@ def record_files(
         recording.add(path)
     _recordings.append(recording)
     try:
-        with track_imports(), watch_inputs(recording.add):
+        with track_imports(), watch_inputs(recording.add, recording.notice_event):
             yield recording.files
     finally:
         _recordings.remove(recording)
@@ -170,31 +188,3 @@ def remember_files(group: str, files: Mapping[str, str]) -> None:
     """Add files that were read to all later records of a group in this process."""
     if group:
         _earlier.setdefault(group, {}).update({path: each for path, each in files.items() if not path.endswith(".py")})
-
-
-@functools.cache
-def _install_hook() -> None:
-    """Install, once per process, the Python audit hook that notices file accesses."""
-    sys.addaudithook(_notice_event)
-
-
-def _notice_event(event: str, arguments: tuple[Any, ...]) -> None:
-    """Audit hook: report opened and renamed files to all active recordings, and exclude temporary folders."""
-    if not _recordings or event not in _EVENTS or getattr(_thread, "is_busy", False):
-        return
-    named = arguments[1 if event == "os.rename" else 0]
-    if isinstance(named, int):  # a file descriptor
-        return
-    _thread.is_busy = True
-    try:
-        path = os.path.abspath(os.fsdecode(named))
-        if path.endswith(".pyc"):
-            with suppress(ValueError):
-                path = source_from_cache(path)
-        for recording in list(_recordings):
-            if event == "tempfile.mkdtemp":
-                recording.ignored += (path + os.sep,)
-            else:
-                recording.add(path, is_written=event == "os.rename" or bool(arguments[2] & WRITING))
-    finally:
-        _thread.is_busy = False

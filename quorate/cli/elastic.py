@@ -11,10 +11,12 @@ import typer
 
 from quorate.cli.declarations import Command
 from quorate.cli.runs import log as log
+from quorate.core._single_run import single_run
 from quorate.core.errors import QuorateError
 
 
 @Command(quiet=True)
+@single_run()
 def member(address: str, number: Annotated[int, typer.Option()] = 0) -> None:
     """Run one of the initial workers of an elastic run; started by `quorate run --elastic`."""
     from quorate.engines.processes.launcher import report_error
@@ -37,6 +39,7 @@ def member(address: str, number: Annotated[int, typer.Option()] = 0) -> None:
 
 
 @Command("Try and run", 5, "join an elastic run as a worker", quiet=True)
+@single_run()
 def join(
     address: Annotated[str, typer.Argument(help="HOST:PORT, printed by `quorate run --elastic`.", show_default=False)],
     batch: Annotated[int, typer.Option(help="Batch size of this worker; 0 for the recipe's.", min=0)] = 0,

@@ -30,6 +30,7 @@ from quorate.cli.options import (
     print_result,
     progress_bar,
 )
+from quorate.core._single_run import single_run
 from quorate.core.errors import QuorateError, RecipeError, Stopped
 from quorate.core.log import print_event
 
@@ -61,6 +62,7 @@ def log(text: str) -> None:
 
 @Command("Try and run", 1, "run a recipe: simulated, on local processes, or under torchrun", resumable=True)
 @_with_resume_hint
+@single_run()
 def run(
     recipe: RecipeFile,
     simulate: Annotated[
@@ -159,6 +161,7 @@ def _name_default_engine(elastic: bool, *, is_real: bool) -> str:
 
 
 @Command(quiet=True)
+@single_run()
 def worker(
     where: Path, rank: int, size: int, store: Path, show: Annotated[bool, typer.Option("--show")] = False
 ) -> None:
@@ -179,6 +182,7 @@ def worker(
 
 
 @Command(quiet=True)
+@single_run()
 def hosted(where: Path, data: Data = None) -> None:
     """Run one rank of a run until standard input closes; started by `quorate run --hosts`."""
     asked = json.loads(sys.stdin.readline())
@@ -207,6 +211,7 @@ def hosted(where: Path, data: Data = None) -> None:
 
 @Command("Try and run", 3, "resume a stopped run from its last checkpoint", resumable=True)
 @_with_resume_hint
+@single_run()
 def resume(
     run: RunFolder,
     data: Data = None,

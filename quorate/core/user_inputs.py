@@ -33,12 +33,21 @@ _PATH_FUNCTIONS = (
 )
 
 _watchers: list[Callable[[str], None]] = []
-_wrappers, _lock, _thread = ExitStack(), threading.Lock(), threading.local()
+_listeners: list[Callable[[str, tuple[Any, ...]], None]] = []
+_wrappers = ExitStack()
+_lock = threading.Lock()
+_thread = threading.local()
 
 
 @contextmanager
-def watch_inputs(on_input: Callable[[str], None]) -> Iterator[None]:
-    """Call a function with the name of each input that the user's code reads within the context."""
+def watch_inputs(
+    on_input: Callable[[str], None], on_event: Callable[[str, tuple[Any, ...]], None] | None = None
+) -> Iterator[None]:
+    """Call a function with the name of each input that the user's code reads within the context.
+
+    Args:
+        on_event: A function that receives all audit events and their arguments, whichever code causes them.
+    """
     _install_hook()
     with _lock:
         if not _watchers:
@@ -48,11 +57,15 @@ def watch_inputs(on_input: Callable[[str], None]) -> Iterator[None]:
             _wrap(type(os.environ), "__getitem__", lambda _, name: _notice_variable(name))
             _wrap(type(os.environ), "__iter__", lambda _: _notice_variable(""))
         _watchers.append(on_input)
+        if on_event is not None:
+            _listeners.append(on_event)
     try:
         yield
     finally:
         with _lock:
             _watchers.remove(on_input)
+            if on_event is not None:
+                _listeners.remove(on_event)
             if not _watchers:
                 _wrappers.close()
 
@@ -87,9 +100,11 @@ def _install_hook() -> None:
 
 
 def _notice_event(event: str, arguments: tuple[Any, ...]) -> None:
-    """Audit hook: report folders that are listed, and files that are opened for reading, to the watchers."""
+    """Audit hook: pass an event to the listeners, and report listed folders and read files to the watchers."""
     if not _watchers:
         return
+    for listener in list(_listeners):
+        listener(event, arguments)
     if event in ("os.listdir", "os.scandir"):
         _notice_path(arguments[0] or os.curdir, os.sep)
     elif event == "open" and not arguments[2] & WRITING:

@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from quorate.core._single_run import get_single_run
 from quorate.core.library_files import is_library_file
 from quorate.core.user_inputs import VARIABLE, read_variable, watch_inputs
 
@@ -47,6 +48,7 @@ class _Import(NamedTuple):
 
 
 _MOST_INPUTS = 10_000  # of one import; each is checked whenever a recipe is read
+_UNTRACKED = "?"  # stands for the unknown inputs of a single run, which count as changed when it has ended
 _imports: dict[str, _Import] = {}
 _inputs: dict[str, object] = {}
 """The versions of the inputs that recipes' modules have read and may have cached, by input name."""
@@ -81,6 +83,11 @@ def track_imports() -> Iterator[None]:
 @contextmanager
 def track_inputs() -> Iterator[None]:
     """Record the imports, and the files and variables that user code reads, in the context; see `forget_changed`."""
+    if get_single_run() is not None:
+        _inputs.setdefault(_UNTRACKED, get_single_run())
+        with track_imports():
+            yield
+        return
     names = list[str]()
     try:
         with track_imports(), watch_inputs(names.append):
@@ -92,9 +99,13 @@ def track_inputs() -> Iterator[None]:
 
 def _read_input(name: str) -> object:
     """Return a value that changes when an input does: a variable's value, or a path's size and modification time."""
+    if name == _UNTRACKED:
+        return get_single_run()
     if name.startswith(VARIABLE):
         return read_variable(name)
-    return os.path.isdir(name) if os.path.isdir(name) and not name.endswith(os.sep) else _read_version(name)
+    if os.path.isdir(name) and not name.endswith(os.sep):
+        return True
+    return _read_version(name)
 
 
 def list_stale() -> dict[str, str]:
