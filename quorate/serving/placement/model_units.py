@@ -1,6 +1,6 @@
 """The units of a run's trained model, and what each costs on a tier.
 
-Units are those of `quorate.training.splitting.divided_training`: layers in their order, of any model that can be cut.
+Units are those of `quorate.training.splitting.inference_units`: layers in their order, of any model that can be cut.
 """
 
 from __future__ import annotations
@@ -14,13 +14,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from quorate.core.errors import RecipeError
-from quorate.core.prng import Rand
 from quorate.core.tiers import Tier
 from quorate.runs.final_model import Final
-from quorate.training.gradient import apply, describe_exception
-from quorate.training.splitting.activations import Activations, activation_tensors, map_activations
-from quorate.training.splitting.inference_units import trained_units
+from quorate.training._trial_pass import Rollback
+from quorate.training.gradient import apply
+from quorate.training.splitting.activations import Activations, map_activations
+from quorate.training.splitting.inference_units import InferenceUnits
 
 _REPEATS = 5  # of which the shortest counts
 
@@ -48,7 +47,7 @@ class Work(NamedTuple):
 
 @dataclass(frozen=True)
 class ModelUnits:
-    """A trained model as n units that are applied in their order.
+    """The n units that `InferenceUnits` has found, with the shapes and operations that a plan needs.
 
     Args:
         modules: the units by name, in evaluation mode.
@@ -74,7 +73,11 @@ class ModelUnits:
         found = list[Work]()
         for unit, like, operations in zip(self.modules.values(), self.shapes, self.operations, strict=False):
             read = sum(each.numel() * each.element_size() for each in unit.parameters())
-            found.append(Work(operations, read, time_function(partial(apply, unit), like) if timed else 0.0))
+            measured = 0.0
+            if timed:
+                with Rollback(unit).discard():
+                    measured = time_function(partial(apply, unit), like)
+            found.append(Work(operations, read, measured))
         return found
 
 
@@ -84,35 +87,8 @@ def split_into_units(final: Final) -> ModelUnits:
     Raises:
         RecipeError: if the model can't be cut.
     """
-    example, _ = final.task.test.take(torch.arange(min(2, len(final.task.test))), Rand(0))
-    if not isinstance(example, Tensor):
-        raise RecipeError("this model takes several inputs, and only models with one can be placed on tiers")
-    divided = trained_units(final.task)
-    outputs = divided.outputs_like(1)
-    sizes = [sum(each.numel() for each in activation_tensors(output)) for output in outputs]
-    found = ModelUnits(
-        {name: divided.unit(final.module, name).eval() for name in divided.units},  # type: ignore[arg-type]
-        [example[:1].to("meta"), *outputs],
-        [2 * divided.costs[name] + size for name, size in zip(divided.units, sizes, strict=True)],
-    )
-    _require_equal(final.module, found, example)
-    return found
-
-
-@torch.no_grad()
-def _require_equal(model: nn.Module, units: ModelUnits, example: Tensor) -> None:
-    """Raise unless applying the units in order gives the model's own output on an example."""
-    x = example
-    for name, unit in units.modules.items():
-        try:
-            x = apply(unit, x)
-        except Exception as error:
-            raise RecipeError(f"unit `{name}` of the model failed: {describe_exception(error)}") from error
-    if not torch.equal(x, apply(model, example)):
-        raise RecipeError(
-            f"`{type(model).__name__}` does more than apply its layers in order, so it can't be cut",
-            "derive it from `nn.Module`, not from `nn.Sequential`",
-        )
+    units = InferenceUnits(final.module, final.task)
+    return ModelUnits(units.modules, units.list_shapes(1), units.count_operations())
 
 
 @torch.no_grad()

@@ -15,9 +15,12 @@ from quorate.core.prng import Rand
 from quorate.core.settings import BufferSettings, TrainingSettings
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
+from quorate.training._trial_pass import isolate
 from quorate.training.gradient import apply, describe_exception
 from quorate.training.splitting.activations import Activations, activation_tensors
 from quorate.training.splitting.divided_training import META, DividedTraining
+
+_SERVE_WHOLE = "`quorate serve` without --as serves it as a whole"
 
 
 def trained_units(task: Task) -> DividedTraining:
@@ -42,25 +45,27 @@ class InferenceUnits:
         """Split a trained model into units in evaluation mode, and check them against the model on test samples."""
         x, y = next(iter(task.test.batches(2)))
         if not isinstance(x, Tensor):
-            raise RecipeError("this model takes several inputs, so it can't be divided", "`quorate serve` without --as")
+            raise RecipeError("this model takes several inputs, so it can't be divided", _SERVE_WHOLE)
         some = Data(x, y)
         self._divided = trained_units(replace(task, train=some, test=some))
         self.names = tuple(self._divided.units)
-        self._units = [self._divided.unit(model, name).eval() for name in self.names]  # type: ignore[arg-type]
+        self.modules = {name: self._divided.unit(model, name).eval() for name in self.names}  # type: ignore[arg-type]
+        """The units by name, in evaluation mode."""
         self._input = x[:1].to(META)
         self._require_equal(model, x)
         self.like(1, 0)  # torch loads what it needs for the device "meta", which takes over a second
 
     def _require_equal(self, model: nn.Module, example: Tensor) -> None:
         """Raise an error if the units in sequence don't reproduce the model, e.g. if it has a custom `forward`."""
-        with torch.no_grad():
+        with isolate(model), torch.no_grad():
             whole = apply(model, example)
-        divided = self.compute(example, 0, len(self.names))
+        with isolate(model):
+            divided = self.compute(example, 0, len(self.names))
         if not isinstance(whole, Tensor) or not isinstance(divided, Tensor) or not torch.equal(whole, divided):
             raise RecipeError(
                 f"the layers of `{type(model).__name__}`, one after the other, don't compute what the model does, so it"
                 " can't be cut",
-                "`quorate serve` without --as serves it as a whole",
+                f"derive it from `nn.Module`, not from `nn.Sequential`; or {_SERVE_WHOLE}",
             )
 
     def index(self, name: str) -> int:
@@ -80,9 +85,9 @@ class InferenceUnits:
             RecipeError: if a unit fails.
         """
         with torch.no_grad():
-            for name, unit in zip(self.names[start:stop], self._units[start:stop], strict=True):
+            for name in self.names[start:stop]:
                 try:
-                    activations = apply(unit, activations)
+                    activations = apply(self.modules[name], activations)
                 except Exception as error:
                     raise RecipeError(f"unit `{name}` of the model failed: {describe_exception(error)}") from error
         return activations
@@ -93,7 +98,17 @@ class InferenceUnits:
         Args:
             start: the unit's index; pass the number of units to get the model's output.
         """
-        outputs = self._divided.outputs_like(samples)
-        return (
-            activation_tensors(outputs[start - 1]) if start else (self._input.expand(samples, *self._input.shape[1:]),)
-        )
+        return activation_tensors(self.list_shapes(samples)[start])
+
+    def list_shapes(self, samples: int) -> list[Activations]:
+        """Return the input of each unit and the last one's output, as meta tensors for a batch of the given size."""
+        inputs = self._input.expand(samples, *self._input.shape[1:])
+        return [inputs, *self._divided.outputs_like(samples)]
+
+    def count_operations(self) -> list[float]:
+        """Return the floating-point operations of each unit for one sample."""
+        operations = []
+        for name, output in zip(self.names, self._divided.outputs_like(1), strict=True):
+            entries = sum(each.numel() for each in activation_tensors(output))
+            operations.append(2 * self._divided.costs[name] + entries)
+        return operations

@@ -60,5 +60,5 @@ class Odd(nn.Sequential):
 
 
 def test_a_sequence_with_a_forward_of_its_own_is_refused():
-    with pytest.raises(RecipeError, match="`Odd` does more than apply its layers in order"):
+    with pytest.raises(RecipeError, match="`Odd`, one after the other, don't compute what the model does"):
         split_into_units(final_of(lambda: Odd(nn.Flatten(), nn.Linear(108, 2))))
