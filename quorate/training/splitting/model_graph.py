@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, fx, nn
-from torch.utils import _pytree
 
+from quorate.core._torch_internals import tree_leaves
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.tasks.units import Chain, build_chain
 from quorate.training._saved_state import SavedAttributes
@@ -290,7 +290,7 @@ def _is_copied(node: fx.Node, trained: Collection[str]) -> bool:
     if node.op == "get_attr":
         return not _is_trained(node, trained)
     computed = node.op in ("call_function", "call_method")
-    return computed and not any(isinstance(each, Tensor) for each in _pytree.tree_leaves(node.meta[_VALUE]))
+    return computed and not any(isinstance(each, Tensor) for each in tree_leaves(node.meta[_VALUE]))
 
 
 def _is_trained(node: fx.Node, trained: Collection[str]) -> bool:
