@@ -36,6 +36,7 @@ class RunFacts(TypedDict, total=False):
     objective: str
     parameters: int
     splits: str
+    rules: list[str]
     base_model: dict[str, Any]
     samples_digest: str
     test_targets_digest: str

@@ -29,7 +29,7 @@ from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.readers.old_reading import is_old_reading
 from quorate.tasks.records import TaskRecords
 from quorate.tasks.tabular.conditions import parse_conditions
-from quorate.tasks.tabular.loading import TEST_SHARE, Loaded, build_absent, load_table
+from quorate.tasks.tabular.loading import Loaded, build_absent, load_table
 from quorate.tasks.tabular.models import Scaled, build_model
 from quorate.tasks.tabular.outcome import (
     balance_classes,
@@ -55,7 +55,7 @@ def table(
     recipe_folder: Path,
     data: Path | None = None,
     test_file: str | Sequence[str] = (),
-    test: float = TEST_SHARE,
+    test: float | None = None,
     owner: str = "",
     model: str = "mlp",
     hidden: int = 64,
@@ -84,7 +84,7 @@ def table(
         recipe_folder: the folder in which a model of your own is looked up.
         test_file: the file or files with the test rows; (): they are held out from `file`.
         test: the fraction of each owner's rows, or groups, that is held out for the test if there is no `test_file`; 0
-            for none. The split is stratified by the target.
+            for none; None: a federation's `held_out`, or else 0.2. The split is stratified by the target.
         owner: the column that names each row's owner, for `[partition] name = "natural"`; "": each file is one owner's.
         model: "mlp", with a hidden layer; "linear"; or your own function: "net.py:Net" is called with the numbers of
             inputs and outputs.
@@ -110,8 +110,8 @@ def table(
             total weight.
         split_seed: the seed of the splits alone, so that runs with other seeds have the same test rows; None: the
             recipe's.
-        preprocessing: "0.3" splits rows and limits the inputs of a linear model as that version did, for a federation
-            with its sites.
+        preprocessing: "0.3" reads cells, splits rows and limits the inputs of a linear model as that version did, for
+            a federation with its sites.
 
     Returns:
         A task with x (n, inputs), float32, and y (n,): int64 classes, or float32 numbers.
@@ -198,7 +198,8 @@ def shares(
     """
     named = (others.get(key) for key in ("predictors", "rows", "categories"))
     roles = _build_roles(target, owner, others.get("group", ""), others.get("time", ""), *named)
-    source = Source(data, sheet, encoding, site, is_old_reading(), others.get("preprocessing") == "0.3")
+    is_old = is_old_reading() or others.get("preprocessing") == "0.3"
+    source = Source(data, sheet, encoding, site, is_old_reading(), is_old)
     with source.reading():
         columns = select_rows(source, file, roles).columns
     used, listed = [*roles.list_predictors(columns), columns[target]], ByName(roles.categories)
@@ -224,10 +225,10 @@ def _build_roles(
 
 
 def _require_settings(
-    roles: Roles, features: Sequence[Feature], test: float, threshold: float | None, class_weights: object
+    roles: Roles, features: Sequence[Feature], test: float | None, threshold: float | None, class_weights: object
 ) -> None:
     """Raise `RecipeError` if a setting is out of range, or contradicts the recipe's `features`."""
-    if not 0 <= test < 1:
+    if test is not None and not 0 <= test < 1:
         raise RecipeError(f"`test` must be a fraction between 0 and 1; got {test}", "test = 0.2")
     if threshold is not None and not 0 < threshold < 1:
         raise RecipeError(f"`threshold` is a probability between 0 and 1; got {threshold}", "threshold = 0.2")

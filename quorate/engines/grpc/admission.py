@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
+from quorate.engines.grpc._table_reading import find_reading_problem
 from quorate.engines.grpc.protocol import (
     BASE_PREPROCESSOR,
     BASE_REVISION,
@@ -26,8 +27,12 @@ UNCHECKED_BASE = (
     "it sends no digest of its base model, like all versions before 0.4: make sure that it has the same weights"
 )
 _OLD_IMAGES = (
-    "; version 0.3 ignores a model's image processor: install the same version everywhere, or write preprocessing ="
-    ' "0.3" in [task] wherever a later version runs'
+    "; version 0.3 ignores a model's image processor, and prepares tables in another way: install the same version"
+    ' everywhere, or write preprocessing = "0.3" in [task] wherever a later version runs'
+)
+_OLD_TEST_SHARE = (
+    "; version 0.4 and its runs let `held_out` replace `test = 0.2`: leave out `test` in all recipes, or install the"
+    " same version everywhere"
 )
 
 
@@ -61,6 +66,8 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
         allowed.add("task.model")  # the weights identify it, wherever a client has them
     if differ := [key for key in differing_keys(*both) if key not in allowed]:
         hint = _OLD_IMAGES if "task.preprocessing" in differ else ""
+        if "task.test_beside_held_out" in differ:
+            hint += _OLD_TEST_SHARE
         return f"its recipe differs from the server's in {', '.join(f'`{key}`' for key in differ)}{hint}"[:1000]
     if (problem := base_model_problem(hello.facts, fingerprints)) is not None:
         return problem
@@ -79,7 +86,7 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
             "homomorphic encryption needs SEAL in this run, and the client has only OpenFHE: install the server's"
             " version of quorate with the extra `he`"
         )
-    return None
+    return find_reading_problem(hello.facts, fingerprints)
 
 
 def base_model_problem(facts: Mapping[str, float], fingerprints: Mapping[str, float]) -> str | None:

@@ -13,6 +13,7 @@ from typing import Any
 
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
+from quorate.engines.grpc._table_reading import complete_facts
 from quorate.engines.grpc.admission import (
     UNCHECKED_BASE,
     client_facts,
@@ -192,7 +193,8 @@ class Servicer:
             return f"`{name}` is excluded from this run: {session.excluded}"[:500]
         if session.violations >= self._rules.settings.max_protocol_violations:
             return f"`{name}` is excluded from this run after {session.violations} protocol violations"
-        return recipe_problem(hello, self._rules.configuration, self._rules.fingerprints)
+        completed = hello.model_copy(update={"facts": complete_facts(hello.facts)})
+        return recipe_problem(completed, self._rules.configuration, self._rules.fingerprints)
 
     def _warn_about_code_differences(self, session: ClientSession, stream: ClientStream, hello: Hello) -> None:
         """Warn if a client's base model is unchecked, or its task code differs from the server's.

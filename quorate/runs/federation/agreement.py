@@ -40,6 +40,7 @@ from quorate.privacy.fixed_point import MultiplePrecision
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP
+from quorate.tasks.data._test_share import TEST_SHARE, fill_test_share
 from quorate.tasks.data.description import Description, describe, differences
 from quorate.tasks.data_gate import list_pretrained_models
 from quorate.tasks.models.identity import BaseIdentity
@@ -123,11 +124,22 @@ def _tables_to_compare(recipe: Recipe) -> dict[str, Any]:
             task["preprocessing"] = "auto"
     if recipe.task_properties.reads_table:
         # Earlier versions limit the inputs of a linear model, and must be refused only for that.
-        is_old = task.pop("preprocessing", None) == "0.3" or recipe.old_reading or recipe.old_splits
+        is_old = task.pop("preprocessing", None) == "0.3" or recipe.rules.old_reading or recipe.rules.old_splits
         if not is_old and task.get("model") == "linear":
             task["preprocessing"] = "auto"
+        is_replaced_in_0_4 = not is_old and _is_test_share_replaced_in_0_4(recipe)
+        if is_replaced_in_0_4 and not recipe.rules.before_0_5:
+            task["test_beside_held_out"] = True
+        task = fill_test_share(task)
     study = recipe.study.model_dump(mode="json", exclude_defaults=True)
     return tables | {"task": task} | ({"study": study} if study else {})
+
+
+def _is_test_share_replaced_in_0_4(recipe: Recipe) -> bool:
+    """Return whether version 0.4 would hold out `held_out` of the rows, although the recipe states another `test`."""
+    task = recipe.tables["task"]
+    held_out = recipe.tables["program"].get("held_out", 0.0)
+    return task.get("test") == TEST_SHARE and not task.get("test_file") and held_out not in (0.0, TEST_SHARE)
 
 
 def require_common_scale(task: Task, recipe: Recipe) -> None:

@@ -15,12 +15,13 @@ from torch import Tensor
 
 from quorate.core import locks
 from quorate.core.devices import check_options, resolve_device
-from quorate.core.errors import Forbidden, QuorateError, RecipeError, RunError
+from quorate.core.errors import DataError, Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.engines.grpc.client import FederationClient
 from quorate.engines.grpc.client_runtime import ClientRuntime
+from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.protocol import ReplyHeader
 from quorate.federated import InMemoryReply, Request
 from quorate.federated.client import ClientTask, make_client
@@ -32,6 +33,7 @@ from quorate.network.signals import run_until_signal
 from quorate.privacy.secure_aggregation import VERDICTS
 from quorate.runs._preparation import RemoteClient, prepare_party
 from quorate.runs.devices import move_training, require_mps_support, require_repeatable, require_tolerance
+from quorate.runs.federation._run_rules import ask_for_other_rules, describe_reading
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     base_model_fingerprints,
@@ -185,35 +187,47 @@ async def run_client(
         run_short = partial(run_client, sends=sends_counts, gate=gate)
         recipe = await agree_as_client(run_short, recipe, identity, home, data, log, give_up, gate)
         torch.set_num_threads(threads)  # the counting has used one
-    if part is None:
-        training, number = load_federated_training(recipe.at_one_site(), data), 0
-        training.task.train.require_all()
-    else:
-        number, count = part
-        if not 0 <= number < count:
-            raise RunError(f"there is no part {number} of {count}", f"--part 0/{count} .. {count - 1}/{count}")
-        training = partitioned_training(recipe, data, count)
-    for warning in warn_of_shortage(recipe, recipe.workers, training, "client", device):
-        log(warning)
-    check_client(recipe, training, number, log)
-    InitialParameters(training, home)  # the server sends the parameters of each round
-    move_training(recipe, training, device, log)
-    require_repeatable(recipe, training, training.shards[number])
-    return await run_with_task(
-        identity,
-        recipe,
-        home,
-        training,
-        number,
-        give_up=give_up,
-        log=log,
-        saves_model=saves_model,
-        data=data,
-        compares=part is None,
-        sends=sends,
-        gate=gate,
-        threads=threads,
-    )
+
+    async def take_part(recipe: Recipe) -> dict[str, float | None]:
+        """Load and check the task, and take part in the run."""
+        if part is None:
+            training, number = load_federated_training(recipe.at_one_site(), data), 0
+            training.task.train.require_all()
+        else:
+            number, count = part
+            if not 0 <= number < count:
+                raise RunError(f"there is no part {number} of {count}", f"--part 0/{count} .. {count - 1}/{count}")
+            training = partitioned_training(recipe, data, count)
+        for warning in warn_of_shortage(recipe, recipe.workers, training, "client", device):
+            log(warning)
+        check_client(recipe, training, number, log)
+        InitialParameters(training, home)  # the server sends the parameters of each round
+        move_training(recipe, training, device, log)
+        require_repeatable(recipe, training, training.shards[number])
+        return await run_with_task(
+            identity,
+            recipe,
+            home,
+            training,
+            number,
+            give_up=give_up,
+            log=log,
+            saves_model=saves_model,
+            data=data,
+            compares=part is None,
+            sends=sends,
+            gate=gate,
+            threads=threads,
+        )
+
+    try:
+        return await take_part(recipe)
+    except (DataError, ClientRejected) as error:
+        rules = await ask_for_other_rules(recipe, identity, data, error, give_up)
+        if rules is None:
+            raise
+    log("the run follows the rules of another version; this client loads its data again by these")
+    return await take_part(replace(recipe, run_rules=rules))
 
 
 def check_client(recipe: Recipe, training: Training, part: int, log: Log) -> None:
@@ -311,6 +325,7 @@ async def run_with_task(
         **fingerprints_and_limits(recipe),
         **column_fingerprints(training.task),
         **known,
+        **describe_reading(recipe),
     }
     limits, hashes = request_limits(clients), configuration_hashes(recipe)
     runtime = ClientRuntime(handle, limits, hashes, facts, problem, enter, accepted, compare, sends, gate.release_error)

@@ -22,6 +22,7 @@ import grpc
 import numpy as np
 from safetensors.numpy import load_file
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import DataError, Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.engines.grpc.connection import ClientRejected
@@ -32,10 +33,12 @@ from quorate.engines.grpc.questions import Answer, Question, ask
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.runs.federation._run_rules import ask_for_other_rules, format_rules, infer_rules, parse_rules, read_columns
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
 from quorate.runs.federation.private_counts import count_noise_std, count_privacy_charges, describe_shared_columns
 from quorate.runs.privacy_ledger import LEDGER, charge_before, ledger_path
 from quorate.runs.recipe.recipe import Recipe, resolve
+from quorate.tasks.data._test_share import fill_test_share
 
 if TYPE_CHECKING:
     from quorate.tasks.columns import ByName
@@ -46,7 +49,6 @@ if TYPE_CHECKING:
 Log = Callable[[str], None]
 _COUNTS = "quorate.tasks.columns.counting:row_counts"
 _NOISY_COUNTS = "quorate.runs.federation.private_counts:noisy_row_counts"
-_OLD_SPLITS = "the run began with an earlier version"  # in an answer's `why`, which clients of 0.3 ignore
 _SETTLED = ("features", "l2", "class_weights")
 """Settings of [task] that follow from the data of all sites."""
 _PAUSE = 0.3  # seconds between two questions
@@ -91,7 +93,7 @@ def make_counting_recipe(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -
     whole: dict[str, Any] = {
         "seed": recipe.seed,
         "workers": recipe.workers,
-        "task": {**task, "task": dict(recipe.tables["task"]), "columns": list(columns)},
+        "task": {**task, "task": fill_test_share(recipe.tables["task"]), "columns": list(columns)},
         "program": {"name": "federated", "rounds": 1, "batch": "full", "cohort": _count_sites(recipe), **program},
         "optimizer": {"name": "sgd", "lr": 1.0},
         "comparison": {"clients": 0},
@@ -105,7 +107,8 @@ def make_counting_recipe(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -
         whole["privacy"] = {**kept, "value_range": LARGEST}
         if find_proofs(recipe.exchange) is not None:  # counts are no training, of which there could be a proof
             whole["privacy"]["secure_aggregation"] = True
-    return resolve(whole, f"{recipe.name}-columns", recipe.folder)
+    counting = resolve(whole, f"{recipe.name}-columns", recipe.folder)
+    return replace(counting, run_rules=recipe.rules)
 
 
 def _count_sites(recipe: Recipe) -> int:
@@ -125,9 +128,11 @@ def agreed_task_settings(recipe: Recipe) -> dict[str, Any]:
 
 
 def make_settled_answer(recipe: Recipe) -> Answer | None:
-    """Return the answer with the agreed task settings for clients that ask during training; None if there are none."""
+    """Return the agreed task settings and the run's rules, for clients that ask during training; None without any."""
     task = agreed_task_settings(recipe)
-    return Answer(state="settled", task=task, why=_OLD_SPLITS * recipe.old_splits) if task else None
+    if not task and recipe.rules == ReleaseRules():
+        return None
+    return Answer(state="settled", task=task, why=format_rules(recipe.rules))
 
 
 async def agree_as_server(
@@ -272,6 +277,8 @@ class _Sites:
 
         if question.compared is None or not question.compared.ends:
             self._columns[number] = [SharedColumn.model_validate(each) for each in question.own]
+        elif not question.own and not question.compared.why:  # it only asks for the rules of a run that has begun
+            return Answer(state="wait")
         elif not question.own:
             name = self._identity.registry.clients[number].name
             self._log(Problem(f"client `{name}` ({number}) {_UNREADABLE}; it can join again with corrected data"))
@@ -365,7 +372,6 @@ async def agree_as_client(
     Raises:
         QuorateError: if this client's data can't be read, or don't fit those of the others.
     """
-    from quorate.tasks.columns.counting import own_columns
     from quorate.tasks.columns.deviations import deviations, list_suspect_columns
     from quorate.tasks.columns.omissions import list_merged_categories
 
@@ -376,10 +382,14 @@ async def agree_as_client(
         gate.note_noise(cost)
 
     try:
-        columns, target = own_columns(recipe.tables["task"], recipe.folder, data)
+        columns, target = read_columns(recipe, data)
         charge()
         shared = gate.release_columns(columns, target, partial(describe_shared_columns, recipe, columns, target))
-    except DataError:
+    except DataError as error:
+        rules = await ask_for_other_rules(recipe, identity, data, error, give_up)
+        if rules is not None:
+            recipe = replace(recipe, run_rules=rules)
+            return await agree_as_client(run, recipe, identity, home, data, log, give_up, gate)
         if gate is OPEN_GATE:  # a site with rules reports its errors itself
             with suppress(QuorateError):
                 await ask(identity, Question(own=(), compared=Compared(why=_UNREADABLE, ends=True)), recipe.federation)
@@ -400,9 +410,16 @@ async def agree_as_client(
             continue
         last = time.monotonic()
         if answer.state == "settled":
+            if "features" not in answer.task:
+                raise RecipeError("the server's task has no columns to agree on", "join with the server's recipe")
             allowed = {key for key in _SETTLED if key != "class_weights" or key in recipe.tables["task"]}
             if others := sorted(answer.task.keys() - allowed):  # such as other files, or code
                 raise Forbidden(f"the server has changed `{others[0][:40]}` of [task] after the recipe was checked")
+            rules = parse_rules(answer) or infer_rules(recipe, data, columns, _read_features(columns, answer), log)
+            reads_otherwise = rules.old_reading != recipe.rules.old_reading
+            recipe = replace(recipe, run_rules=rules)
+            if reads_otherwise:
+                columns, _ = read_columns(recipe, data)
             if left_out:
                 log(Problem(f'{left_out}; if yours has another heading, write from = "..." in {site}'))
             if recipe.federation.compare_data and not question.comparison:
@@ -413,7 +430,7 @@ async def agree_as_client(
                 log(Problem(note))
             *used, target = (each["name"] for each in answer.task["features"])
             log(f"predicts `{target}` from {len(used)} columns that all sites have")
-            return replace(recipe.with_task(answer.task), old_splits=recipe.old_splits or answer.why == _OLD_SPLITS)
+            return recipe.with_task(answer.task)
         if answer.state == "refused":
             raise DataError(f"this client's data don't fit those of the others: {answer.why}")
         if answer.state == "wait" and answer.task and answer.task["comparison"] != question.comparison:

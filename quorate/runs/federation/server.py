@@ -35,6 +35,7 @@ from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs._finishing import FINISHING
 from quorate.runs._preparation import RemoteServer, prepare_party
+from quorate.runs.federation._run_rules import describe_reading
 from quorate.runs.federation.agreement import (
     WAITING,
     base_model_fingerprints,
@@ -356,6 +357,7 @@ async def _serve(
                 fingerprints_and_limits(recipe)
                 | column_fingerprints(run.training.task)
                 | buffer_protection_facts(clients)
+                | describe_reading(recipe)
             )
             agreed |= base_model_fingerprints(clients.training.base_model, of_server=True) | describe_library(recipe)
             data = describe_test_data(run.training.task, recipe)

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from quorate.core._program_traits import get_traits
+from quorate.core._release_rules import RULES_OF_0_4
 from quorate.core.digests import digest_of_json
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
@@ -36,6 +37,7 @@ from quorate.runs.engines.simulator import resolve_fault_schedule, restarts_on_m
 from quorate.runs.proofs.corrections import explain_correction
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task
+from quorate.tasks.data._test_share import fill_test_share
 from quorate.training.sync_periods import stateful
 from quorate.training.training import Training
 
@@ -182,6 +184,8 @@ class RecipeProcedure:
         """The tables of the recipe, and the cluster, on which the clock of a simulation depends."""
         tables = {name: table for name, table in self._recipe.tables.items() if name not in _NOT_DECLARED}
         cluster = digest_of_json(self._recipe.cluster.model_dump(mode="json")).hex()
+        if self._recipe.task_properties.reads_table:
+            tables["task"] = fill_test_share(tables["task"])
         if self._omitted:
             tables = json.loads(json.dumps(tables), object_hook=self._omit_newer_defaults)
         return {"workers": self._size, "cluster": cluster, **tables}
@@ -197,7 +201,7 @@ class RecipeProcedure:
         """
         if not self._recipe.task_properties.reads_table or data_root(self.data).hex() == job.data:
             return self
-        old = RecipeProcedure(replace(self._recipe, old_splits=True), self._size, self._data)
+        old = RecipeProcedure(replace(self._recipe, run_rules=RULES_OF_0_4, old_splits=True), self._size, self._data)
         old.rules = "those of earlier versions for splitting tables"
         return old if data_root(old.data).hex() == job.data else self
 

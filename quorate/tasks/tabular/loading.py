@@ -11,6 +11,7 @@ import torch
 from quorate.core.errors import DataError
 from quorate.tasks import Data
 from quorate.tasks.columns.encoding import Feature, list_assumptions
+from quorate.tasks.data._test_share import TEST_SHARE as TEST_SHARE
 from quorate.tasks.data.absent import absent
 from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.data.stratified import Splitter
@@ -20,8 +21,6 @@ from quorate.tasks.tabular.leaks import warn_of_leaks
 from quorate.tasks.tabular.samples import RecordBuilder, build_data, build_empty_records
 from quorate.tasks.tabular.selection import Roles, Selection, Source, count_by_owner, select_rows
 from quorate.tasks.tabular.splitting import find_parts, split_part
-
-TEST_SHARE = 0.2
 
 
 @dataclass(frozen=True)
@@ -67,7 +66,7 @@ def load_table(
     given: Sequence[Feature],
     file: str | Sequence[str],
     test_file: str | Sequence[str],
-    share: float,
+    share: float | None,
     seed: int | None,
     is_linear: bool,
 ) -> Loaded:
@@ -76,11 +75,15 @@ def load_table(
     Args:
         rows: The selected rows of `file`.
         given: The recipe's features; empty if they follow from the data.
-        share: The fraction of the rows to hold out, from the recipe's `test`.
+        share: The fraction of the rows to hold out, from the recipe's `test`; None if it states none.
         seed: The seed of the splits; None for the recipe's.
         is_linear: Whether the model is linear, so that numbers are not clipped.
     """
-    options, target = get_split_options(), given[-1] if given else fit_target(rows.columns, roles)
+    options = get_split_options()
+    is_default = share is None or (options.overrides_test and share == TEST_SHARE)
+    if share is None:
+        share = TEST_SHARE
+    target = given[-1] if given else fit_target(rows.columns, roles)
     tested = select_rows(source, test_file, roles, rows) if test_file else None
     whole, test, warnings = find_parts(rows, tested, roles, target, options.separate_owners, source.is_old)
     notes, splitter = [*rows.notes, *(tested.notes if tested is not None and not source.is_old else ())], None
@@ -88,7 +91,8 @@ def load_table(
         replaces_held_out = test is None and share > 0 and options.held_out > 0
         splitter = Splitter(options.seed if seed is None else seed, bool(target.categories), replaces_held_out)
         if replaces_held_out:
-            share = options.held_out if share == TEST_SHARE else share
+            if is_default:
+                share = options.held_out
             notes.append(f"a client with its own test rows ({share:.0%} of the table) holds out no further ones")
     train, test = split_part(whole, share, splitter) if test is None else (whole, test)
     stored = given or fit_features(rows.columns, roles, target, None if source.is_old else train.rows, is_linear)

@@ -12,6 +12,7 @@ from quorate.federated.statistics.records import find_test_rows
 from quorate.proofs.procedure import make_job
 from quorate.runs.federation.relayed.ranks import select_client_shard
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
+from quorate.runs.recipe.recipe import parse
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.stratified import Splitter
 from tests.tasks.data_gate.sites import load_guarded, table
@@ -126,6 +127,15 @@ def test_a_site_holds_out_rows_once(tmp_path):
     task = load(tmp_path, draw_patients(), {"program": {"name": "federated", "rounds": 1, "held_out": 0.3}})
     kept, held = split_samples(task, torch.arange(len(task.train)), 0.3, 0, Rand(0))
     assert (len(kept), len(held), len(task.test)) == (70, 0, 30)
+
+
+@pytest.mark.parametrize(("settings", "rows"), [({}, 30), ({"test": 0.2}, 20), ({"test": 0.1}, 10)])
+def test_held_out_sets_the_test_share_only_if_the_recipe_states_none(tmp_path, settings, rows):
+    draw_patients().write_csv(tmp_path / "t.csv")
+    recipe = build_recipe(tmp_path, {"program": {"name": "federated", "rounds": 1, "held_out": 0.3}}, **settings)
+    stored = parse(recipe.to_toml(), recipe.name, recipe.folder)
+    assert len(recipe.task(tmp_path).test) == rows
+    assert len(stored.task(tmp_path).test) == rows
 
 
 def test_features_are_fitted_on_the_training_rows(tmp_path):

@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.devices import check_options, resolve_device
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.log import Problem
@@ -24,6 +25,7 @@ from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs._preparation import RemoteClient, prepare_party
 from quorate.runs.devices import require_mps_support
+from quorate.runs.federation._run_rules import describe_reading
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     base_model_fingerprints,
@@ -123,7 +125,7 @@ async def run_rank(
     prepare_party(recipe, training, RemoteClient(shard), log)
     base = training.base_model
     del training  # it is built again once the sizes of all shards are known
-    known = known | base_model_fingerprints(base)
+    known = known | base_model_fingerprints(base) | describe_reading(recipe)
     work = partial(_run_rank_program, recipe, replace(task, base_model=base), shard, home, data, log, device, threads)
     facts = {"samples": float(len(shard)), **fingerprints(recipe), **column_fingerprints(task), **known}
     client = RelayClient(
@@ -163,6 +165,24 @@ def _require_model(home: Path, run: str) -> None:
         )
 
 
+def _read_as_at_start(recipe: Recipe, task: Task, folder: Path, data: Path | None) -> Task:
+    """Return the task, loaded again if this client began the run with a version that read tables in another way.
+
+    Raises:
+        RunError: if that changes the number of samples, which the server has been told already.
+    """
+    rules = ReleaseRules.from_facts(run_folder.read(folder))
+    if rules.old_reading == recipe.rules.old_reading:
+        return replace(task, rules=rules)
+    original = replace(recipe, run_rules=rules).task(data)
+    if len(original.train) != len(task.train):
+        raise RunError(
+            f"the run began with a version that reads {len(original.train)} samples here, not {len(task.train)}",
+            "finish it with that version, or begin a new run",
+        )
+    return replace(original, base_model=task.base_model)
+
+
 def _run_rank_program(
     recipe: Recipe,
     task: Task,
@@ -185,6 +205,7 @@ def _run_rank_program(
         run_folder.create(folder, recipe, ENGINE, recipe.workers, data, {"rank": rank, **base})
     torch.set_num_threads(threads)  # of the thread that runs the program
     with run_folder.hold_while_running(folder, {"device": device, "threads": threads}):
+        task = _read_as_at_start(recipe, task, folder, data)
         training = training_of_rank(recipe, task, participation.start.samples, rank, shard)
         if device != "cpu":
             training.move_to(device, model_only=True)

@@ -26,6 +26,7 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs._preparation import RemoteServer, prepare_party
+from quorate.runs.federation._run_rules import describe_reading
 from quorate.runs.federation.agreement import (
     base_model_fingerprints,
     column_fingerprints,
@@ -159,6 +160,7 @@ async def run_server(
         agreed = (
             fingerprints(recipe)
             | column_fingerprints(task)
+            | describe_reading(recipe)
             | base_model_fingerprints(training.base_model, of_server=True)
         )
         data_of, settings = describe_test_data(task, recipe), recipe.federation
