@@ -37,12 +37,10 @@ class Launcher:
     Args:
         simulated: Whether the run is a simulation.
         members: The initial number of training ranks if ranks may join and leave; otherwise None.
-        is_new: Whether the recipe is that of a new run. A stored run may have settings without an effect.
     """
 
     simulated: bool
     members: int | None = None
-    is_new: bool = True
 
 
 @dataclass(frozen=True)
@@ -142,9 +140,16 @@ def prepare_party(
     return prepare_run(recipe, recipe.workers, lambda recipe: training, role, lambda topic, note: log(note)).facts
 
 
+def _checks_settings(recipe: Recipe, role: Role) -> bool:
+    """Return whether this process begins a new run; a stored one may have settings without an effect."""
+    if isinstance(role, Launcher):
+        return recipe.run_rules is None
+    return isinstance(role, RemoteServer) and role.is_new
+
+
 def _refuse_unused_settings(recipe: Recipe, size: int, role: Role) -> None:
-    """Refuse a new run with a setting that its program can't use; a client leaves that to its server."""
-    if isinstance(role, RemoteClient) or not role.is_new:
+    """Refuse a new run with a setting that its program can't use."""
+    if not _checks_settings(recipe, role):
         return
     members_change = isinstance(role, Launcher) and role.members is not None
     refuse_unused(recipe, size, members_change)
@@ -152,7 +157,7 @@ def _refuse_unused_settings(recipe: Recipe, size: int, role: Role) -> None:
 
 def _check_idle_settings(recipe: Recipe, size: int, training: PreparedTask, role: Role, report: Report) -> bool:
     """Report the settings that have no effect on a new run, and return whether the program was tried for that."""
-    if isinstance(role, RemoteClient) or not role.is_new:
+    if not _checks_settings(recipe, role):
         return False
     idle = find_idle(recipe, size, training)
     for setting in idle:

@@ -6,15 +6,16 @@ A value that equals its default counts as not set, because the recipe in a run's
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
 from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel
 
+from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.runs.recipe._run_parts import Consequence, RunOutline, RunPart, describe_run
-from quorate.runs.recipe.schema import DEFAULTS, OF_LISTS, fill_defaults
+from quorate.runs.recipe.schema import DEFAULTS, OF_LISTS, component_arguments, fill_defaults
 
 _NO_READER = RunPart(exists=False, why_not="no part of a run reads it", consequence=Consequence.REFUSED)
 
@@ -45,6 +46,16 @@ class UnusedSetting:
         return RecipeError(f"program `{program}` has no use for {_format_name(self.name)}: {self.reason}", hint)
 
 
+def find_default_tables(program: Any) -> dict[str, Any]:
+    """Return the tables that a program gets if its recipe lacks them; its signature may name other components."""
+    tables = dict(DEFAULTS)
+    for argument, kind in component_arguments(program).items():
+        default = registry.settings(program)[argument].default
+        if kind in tables and kind not in OF_LISTS and is_dataclass(default):
+            tables[kind] = {"name": registry.component_name(default)}
+    return tables
+
+
 def list_changed(tables: Mapping[str, Any], settings: Mapping[str, BaseModel], folder: Path) -> list[str]:
     """Return the names of the settings that differ from their defaults.
 
@@ -52,9 +63,10 @@ def list_changed(tables: Mapping[str, Any], settings: Mapping[str, BaseModel], f
         tables: A recipe's component tables, with their defaults.
         settings: Its other tables, by name.
     """
+    usual = find_default_tables(registry.find("program", tables["program"]["name"], folder))
     changed = []
     for kind, table in tables.items():
-        if kind in ("task", "program") or kind not in DEFAULTS or table != fill_defaults(kind, DEFAULTS[kind], folder):
+        if kind == "task" or kind not in usual or table != fill_defaults(kind, usual[kind], folder):
             changed.append(kind)
     defaults = fill_defaults("program", {"name": tables["program"]["name"]}, folder)
     changed += [f"program.{key}" for key, value in tables["program"].items() if value != defaults.get(key)]

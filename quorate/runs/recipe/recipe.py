@@ -9,7 +9,7 @@ from __future__ import annotations
 import tomllib
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, field, is_dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from importlib import import_module
 from pathlib import Path
@@ -54,7 +54,7 @@ from quorate.runs.recipe import builders, regression_recipe, sizes
 from quorate.runs.recipe._epochs import count_steps
 from quorate.runs.recipe._partitions import divides_by_owner
 from quorate.runs.recipe._run_parts import Consequence, RunOutline
-from quorate.runs.recipe._used_settings import UnusedSetting, find_unused, list_changed
+from quorate.runs.recipe._used_settings import UnusedSetting, find_default_tables, find_unused, list_changed
 from quorate.runs.recipe.schema import (
     DEFAULTS,
     OF_LISTS,
@@ -619,10 +619,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
         tables["program"], epochs = _extract_epochs(tables["program"])
     refuse_misplaced(tables["program"], accepted)
     used = component_arguments(program).values()
-    for key, kind in component_arguments(program).items():
-        default = registry.settings(program)[key].default
-        if kind not in whole and kind in tables and kind not in OF_LISTS and is_dataclass(default):
-            tables[kind] = {"name": registry.component_name(default)}
+    tables |= {kind: table for kind, table in find_default_tables(program).items() if kind not in whole}
     for kind in set(OF_PROGRAM) - set(used):
         if kind in whole:
             raise RecipeError(f"program `{tables['program']['name']}` has no use for [{kind}]", f"leave out [{kind}]")
