@@ -15,7 +15,7 @@ class ReleaseRules:
         old_reading: Whether tables are read as up to version 0.3; see `quorate.tasks.readers.old_reading`.
         old_splits: Whether their rows are split as up to version 0.3; see `quorate.tasks.data.split_options`.
         before_0_5: Whether the run began with version 0.4 or earlier, in which `held_out` also replaces a table's
-            `test = 0.2` that the recipe states.
+            `test = 0.2` that the recipe states. See also `quorate.federated._running_statistics`.
     """
 
     old_reading: bool = False

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 import torch
 
-from quorate.core.errors import Diverged, RunError
+from quorate.core.errors import Diverged, RecipeError, RunError
 from quorate.federated import ClientFailure, NoClientsLeft
 from quorate.federated._failures import FailureLog
 from quorate.federated.algorithms.fed_avg import FedAvg
@@ -66,6 +66,13 @@ def test_nan_of_an_honest_client_is_a_failure_and_not_hostile(tmp_path):
 def test_nan_of_all_clients_is_a_divergence(tmp_path):
     with pytest.raises(Diverged):
         simulate(tmp_path / "run", build_tables(algorithm={"name": f"{__name__}:Overflowing", "clients": 4}))
+
+
+@pytest.mark.integration
+def test_early_stopping_without_a_whole_global_model_is_refused_before_clients_fail(tmp_path):
+    tables = build_tables(algorithm={"name": "fed_per"}, early_stopping={"metric": "loss", "validation": 0.2})
+    with pytest.raises(RecipeError, match="`fed_per` don't receive a whole model"):
+        simulate(tmp_path / "run", tables)
 
 
 def test_error_of_an_earlier_round_is_not_blamed_for_absent_clients():
