@@ -17,7 +17,7 @@ from quorate.proofs.recorder import Recording, sign_proof
 from tests.commands import call
 
 SAMPLES = Path(__file__).parent / "proofs"
-RELEASES = ("v0_1", "v0_2", "v0_3")
+RELEASES = ("v0_1", "v0_2", "v0_3", "v0_4")
 NAMES = ("easgd", "error_feedback", "gossip", "parameter_server", "push_sum")
 OLD = "rules: those of versions 0.1 and 0.2"
 
@@ -67,7 +67,7 @@ def test_an_honest_proof_is_accepted(proof, release, name):
     status, output = proof(f"verify {release}/{name} {name}.toml --nonce c0ffee --all")
     assert status == 0, output
     assert "compared bit by bit" in output
-    assert (OLD in output) == (release != "v0_3")
+    assert (OLD in output) == (release in ("v0_1", "v0_2"))
 
 
 @pytest.mark.parametrize("release", ["v0_2", "v0_3"])
