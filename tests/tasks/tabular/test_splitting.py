@@ -28,7 +28,7 @@ def test_each_class_gets_its_share_and_the_split_follows_the_seed(tmp_path):
     assert torch.equal(load(tmp_path, None, {"seed": 1}, split_seed=0).test.x, tasks[0].test.x)
 
 
-def test_a_proof_has_the_same_rows_whatever_seed_follows_from_them(tmp_path):
+def test_proof_seed_does_not_change_the_data_split(tmp_path):
     draw_patients().write_csv(tmp_path / "t.csv")
     recipe = build_recipe(tmp_path, {"seed": 3})
     procedure, earlier = (RecipeProcedure(each, 1, tmp_path) for each in (recipe, replace(recipe, old_splits=True)))
