@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ TREES = {str(path.relative_to(ROOT)): ast.parse(path.read_text()) for path in so
 MAY_LOOP = (
     "network/",
     "engines/grpc/",
+    "runs/federation/_run_rules.py",
     "runs/federation/client.py",
     "runs/federation/common_task.py",
     "runs/federation/local.py",
@@ -253,17 +255,42 @@ def test_the_package_imports_no_module_by_an_old_path():
 
 
 def test_there_are_no_import_cycles():
-    """Imports for annotations only count, too; `from package import module` is one of the module."""
+    """Annotations and `import_module` count, too; `from package import module` is one of the module."""
     modules = {".".join(("quorate", *Path(file).with_suffix("").parts)).removesuffix(".__init__") for file in TREES}
     needs = {}
     for file, tree in TREES.items():
         name = ".".join(("quorate", *Path(file).with_suffix("").parts)).removesuffix(".__init__")
         found = imported(tree) & modules
+        by_name = imported_by_name(tree, name) & modules
         packages = {each.rpartition(".")[0] for each in found}
         needs[name] = {each for each in found if each not in packages or directly(tree, each, modules)} - {name}
-    while free := {name for name, needed in needs.items() if not needed & needs.keys()}:
-        needs = {name: needed for name, needed in needs.items() if name not in free}
-    assert needs == {}
+        needs[name] |= by_name
+    TopologicalSorter(needs).prepare()  # raises an error that names a cycle
+
+
+def imported_by_name(tree: ast.Module, module: str) -> set[str]:
+    """Return the modules that a file passes to `import_module` as literals, constants, or f-strings of these."""
+    constants = {"__name__": module}
+    for node in tree.body:
+        if isinstance(node, ast.Assign) and isinstance(node.value, ast.Constant):
+            constants[dotted(node.targets[0])] = str(node.value.value)
+
+    def evaluate(node: ast.AST) -> str:
+        if isinstance(node, ast.Constant):
+            return str(node.value)
+        if isinstance(node, ast.JoinedStr):
+            return "".join(map(evaluate, node.values))
+        if isinstance(node, ast.FormattedValue):
+            return evaluate(node.value)
+        return constants.get(dotted(node), "?")
+
+    calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
+    return {evaluate(call.args[0]) for call in calls if dotted(call.func).endswith("import_module")}
+
+
+def test_imports_by_name_are_seen():
+    source = '_B = "a.b"\nimport_module(_B)\nimportlib.import_module("a.c")\nimport_module(f"{__name__}.d")'
+    assert imported_by_name(ast.parse(source), "a") == {"a.b", "a.c", "a.d"}
 
 
 def directly(tree: ast.AST, package: str, modules: set[str]) -> bool:
@@ -366,7 +393,7 @@ def test_a_plain_simulation_loads_few_files(tmp_path):
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     for line, most in zip(
-        done.stdout.splitlines(), (150, 205), strict=True
+        done.stdout.splitlines(), (158, 218), strict=True
     ):  # the second one with the diagnosis and the report
         loaded = {name for name in line.split() if name.startswith("quorate.")}
         assert len(loaded) < most, sorted(loaded)

@@ -6,30 +6,17 @@ Each row is then predicted by the model that has not seen it, and the measures g
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 from quorate.core.errors import RecipeError
+from quorate.runs.validation._requests import has_study as has_study
+from quorate.runs.validation._requests import is_trained as is_trained
+from quorate.runs.validation._requests import trains_folds as trains_folds
 
 if TYPE_CHECKING:
     from quorate.runs.recipe.recipe import Recipe
     from quorate.statistics.results import Study
     from quorate.training.prepared import PreparedTask
-
-
-def is_trained(recipe: Recipe) -> bool:
-    """Return whether a recipe's program takes gradient steps; `regression` carries out its [study] by itself."""
-    return recipe.plan(recipe.workers).trains
-
-
-def trains_folds(recipe: Recipe) -> bool:
-    """Return whether [study] makes a run train additional models, for cross-validation or leave-one-site-out."""
-    return bool(recipe.study.folds or recipe.study.leave_one_site_out) and is_trained(recipe)
-
-
-def has_study(recipe: Recipe) -> bool:
-    """Return whether [study] asks for something after training: validation folds, or the cohort's description."""
-    return trains_folds(recipe) or (bool(recipe.study.describe) and is_trained(recipe))
 
 
 def add_task_warnings(study: Study, recipe: Recipe) -> Study:
@@ -65,6 +52,7 @@ def check_study(recipe: Recipe, training: PreparedTask, *, has_all_rows: bool = 
     """
     if not has_study(recipe):
         return []
-    checks = import_module(f"{__name__}.checks")  # by name, since it imports this module
+    from quorate.runs.validation import checks
+
     checks.check_data(recipe, training, has_all_rows)
     return list(checks.describe_trainings(recipe, training))

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from quorate.federated.folds import Fold, FoldRows
+from quorate.runs.recipe._definition import Recipe
 from quorate.runs.recipe._partitions import divides_by_owner
-from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task
 from quorate.tasks.data.samples import subset
 
