@@ -39,24 +39,26 @@ def validate_ragged(message: Message, tag: int) -> None:
     Raises:
         RunError: if its tag is 0, or it has too many tensors or bytes, or a scalar.
     """
-    if isinstance(message, Ragged):
-        if not tag:
-            raise RunError("a ragged message needs a tag of 1 or more", "tag = 1")
-        if len(message) > RAGGED_TENSORS or not all(tensor.dim() for tensor in message):
-            raise RunError(
-                f"a ragged message has at most {RAGGED_TENSORS} tensors, none a scalar, got {describe_message(message)}"
-            )
-        if size_in_bytes(message) > RAGGED_BYTES:
-            raise RunError(
-                f"a ragged message of {size_in_bytes(message)} bytes is longer than {RAGGED_BYTES}",
-                "send it in pieces",
-            )
+    if not isinstance(message, Ragged):
+        return
+    if not tag:
+        raise RunError("a ragged message needs a tag of 1 or more", "tag = 1")
+    if len(message) > RAGGED_TENSORS or not all(tensor.dim() for tensor in message):
+        raise RunError(
+            f"a ragged message has at most {RAGGED_TENSORS} tensors, none a scalar, got {describe_message(message)}"
+        )
+    size = size_in_bytes(message)
+    if size > RAGGED_BYTES:
+        raise RunError(f"a ragged message of {size} bytes is longer than {RAGGED_BYTES}", "send it in pieces")
 
 
 def as_ragged(message: Message) -> Ragged | None:
     """Wrap a message's tensors as `Ragged`; return None if they don't meet its limits or are not on the CPU."""
-    carried = len(message) <= RAGGED_TENSORS and size_in_bytes(message) <= RAGGED_BYTES
-    return Ragged(message) if carried and all(each.dim() and each.device.type == "cpu" for each in message) else None
+    if len(message) > RAGGED_TENSORS or size_in_bytes(message) > RAGGED_BYTES:
+        return None
+    if not all(each.dim() and each.device.type == "cpu" for each in message):
+        return None
+    return Ragged(message)
 
 
 def require_shapes(messages: Sequence[Message], like: Message, codec: object) -> Sequence[Message]:
@@ -69,9 +71,11 @@ def require_shapes(messages: Sequence[Message], like: Message, codec: object) ->
     Raises:
         RunError: naming the rank.
     """
+    if isinstance(like, Ragged):
+        return messages
     shapes = [each.shape for each in like]
     for rank, message in enumerate(messages):
-        if not isinstance(like, Ragged) and [each.shape for each in message] != shapes:
+        if [each.shape for each in message] != shapes:
             raise RunError(
                 f"rank {rank} sent {describe_message(tuple(message))}, but {codec} emits {describe_message(like)}",
                 "start all workers with the same recipe, on the same data",
@@ -121,14 +125,14 @@ def require(condition: bool, problem: str, hint: str | None = None) -> None:
 
 def describe_message(message: Message) -> str:
     """Format a message's dtypes and shapes, e.g. "float32[10], int64[3]"; a variable row count is shown as "*"."""
-    if isinstance(message, Ragged):
-        shapes = ["".join(f", {length}" for length in tensor.shape[1:]) for tensor in message]
-        return ", ".join(f"{_dtype_name(tensor)}[*{rest}]" for tensor, rest in zip(message, shapes, strict=True))
-    return ", ".join(f"{_dtype_name(tensor)}{list(tensor.shape)}" for tensor in message)
-
-
-def _dtype_name(tensor: Tensor) -> str:
-    return str(tensor.dtype).removeprefix("torch.")
+    descriptions = []
+    for tensor in message:
+        lengths = [str(length) for length in tensor.shape]
+        if isinstance(message, Ragged):
+            lengths = ["*", *lengths[1:]]
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        descriptions.append(f"{dtype}[{', '.join(lengths)}]")
+    return ", ".join(descriptions)
 
 
 def size_in_bytes(message: Message) -> int:

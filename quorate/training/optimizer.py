@@ -67,7 +67,8 @@ def strip_compiler_wrappers(optimizer: type[torch.optim.Optimizer]) -> Callable[
         "step": torch.no_grad()(inspect.unwrap(optimizer.step)),
         "add_param_group": inspect.unwrap(optimizer.add_param_group),
     }
-    return _UNCOMPILED.setdefault(optimizer, type(optimizer.__name__, (optimizer,), methods))
+    subclass = type(optimizer.__name__, (optimizer,), methods)
+    return _UNCOMPILED.setdefault(optimizer, subclass)
 
 
 _UNCOMPILED: dict[type[torch.optim.Optimizer], type[torch.optim.Optimizer]] = {}
@@ -138,42 +139,50 @@ class Optimizer:
     @cached_property
     def without_clipping(self) -> Optimizer:
         """The same optimizer without `clip_norm`, for sharded gradients that no worker holds in full."""
-        return self if self.clip_norm is None else replace(self, clip_norm=None)
+        if self.clip_norm is None:
+            return self
+        return replace(self, clip_norm=None)
 
     @cached_property
     def plain(self) -> tuple[float, float] | None:
         """Learning rate and weight decay of plain SGD, `w - lr (gradient + decay w)`; None for any other optimizer."""
         given = self.settings
-        if (
-            self.name.lower() != "sgd"
-            or self.clip_norm is not None
-            or not given.keys() <= {"lr", "weight_decay", "momentum", "dampening"}
-        ):
+        if self.name.lower() != "sgd" or self.clip_norm is not None:
             return None
-        lr, decay = given.get("lr", 1e-3), given.get("weight_decay", 0)
+        if not given.keys() <= {"lr", "weight_decay", "momentum", "dampening"}:
+            return None
+        lr = given.get("lr", 1e-3)
+        decay = given.get("weight_decay", 0)
         if given.get("momentum") or not isinstance(lr, int | float) or not isinstance(decay, int | float):
             return None
         return float(lr), float(decay)
 
     def build(self, parameters: list[nn.Parameter] | list[tuple[str, nn.Parameter]]) -> torch.optim.Optimizer:
         """Create the torch optimizer for a list of parameters, or of (name, parameter) pairs."""
-        settings: dict[str, Any] = {
-            key: tuple(value) if isinstance(value, list) else value for key, value in self.settings.items()
-        }
+        settings = dict(self.settings)
+        for key, value in self.settings.items():
+            if isinstance(value, list):  # TOML has no tuples
+                settings[key] = tuple(value)
         found = optimizer_class(self.name)
         assert found is not None
-        return (found if settings.get("differentiable") else strip_compiler_wrappers(found))(parameters, **settings)
+        if settings.get("differentiable"):
+            return found(parameters, **settings)
+        return strip_compiler_wrappers(found)(parameters, **settings)
+
+    def _build_example(self) -> torch.optim.Optimizer:
+        """Create the torch optimizer for a dummy parameter, to read its defaults."""
+        return self.build([nn.Parameter(torch.zeros(1, 1))])
 
     @property
     def lr(self) -> float:
         """The learning rate, torch's default if none is set."""
-        return float(self.build([nn.Parameter(torch.zeros(1, 1))]).param_groups[0]["lr"])
+        return float(self._build_example().param_groups[0]["lr"])
 
     def has_momentum(self, layout: Layout) -> bool:
         """Return whether the optimizer for a model has a `momentum` above 0, also by default; Adam has none."""
         if self.plain is not None:
             return False
-        return bool(self.build([nn.Parameter(torch.zeros(1, 1))]).defaults.get("momentum"))
+        return bool(self._build_example().defaults.get("momentum"))
 
     def check(self, layout: Layout) -> None:
         """Raise a RecipeError if the optimizer can't be made for a model; the settings are checked already."""
@@ -247,45 +256,76 @@ class Update:
     def _missing(self, gradient: Tensor) -> frozenset[str]:
         """Return the names of the parameters without a gradient; empty if a zero gradient has the same effect."""
         plain = self.optimizer.plain
-        return frozenset() if plain is not None and not plain[1] else find_missing(self.layout, gradient)
+        if plain is not None:
+            _, decay = plain
+            if not decay:
+                return frozenset()
+        return find_missing(self.layout, gradient)
 
     def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> tuple[Tensor, Tree]:
         """Step all parameters (without buffers) by the cheapest exact method: plain SGD, flat, or tensor by tensor."""
-        plain, missing = self.optimizer.plain, self._missing(gradient)
+        plain = self.optimizer.plain
+        missing = self._missing(gradient)
         if plain is not None and not state and not self.layout.first_steps:
             lr, decay = plain
-            if decay and not missing and parameters.dim() == 1 and is_large(parameters.nbytes):
-                for piece, change in zip(parameters.split(_PIECE), gradient.split(_PIECE), strict=True):
-                    piece.add_(change.add(piece, alpha=decay), alpha=-lr * factor)
-                return parameters, {}
-            decayed = gradient.add(parameters, alpha=decay) if decay else gradient
-            for name in missing:
-                decayed[..., self.layout.entries[name]] = 0
-            return parameters.add_(decayed, alpha=-lr * factor), {}
-        if self.elementwise:
-            if missing or not is_flat(state) or (parameters.dim() == 1 and len(parameters) > _PIECE):
-                return parameters, self._step_in_pieces(parameters, gradient, state, factor, missing)
-            return parameters, self._step({"": parameters}, {"": gradient}, {"": state}, factor)[""]
+            return self._step_plain(parameters, gradient, lr * factor, decay, missing), {}
+        if not self.elementwise:
+            return parameters, self._step_by_tensor(parameters, gradient, state, factor, missing)
+        is_long = parameters.dim() == 1 and len(parameters) > _PIECE
+        if missing or not is_flat(state) or is_long:
+            return parameters, self._step_in_pieces(parameters, gradient, state, factor, missing)
+        return parameters, self._step_flat(parameters, gradient, state, factor)
+
+    def _step_plain(
+        self, parameters: Tensor, gradient: Tensor, lr: float, decay: float, missing: Collection[str]
+    ) -> Tensor:
+        """Take a step of SGD without momentum in place, and return the parameters."""
+        if not decay:
+            return parameters.add_(gradient, alpha=-lr)
+        if not missing and parameters.dim() == 1 and is_large(parameters.nbytes):
+            for piece, change in zip(parameters.split(_PIECE), gradient.split(_PIECE), strict=True):
+                piece.add_(change.add(piece, alpha=decay), alpha=-lr)
+            return parameters
+        decayed = gradient.add(parameters, alpha=decay)
+        for name in missing:
+            decayed[..., self.layout.entries[name]] = 0
+        return parameters.add_(decayed, alpha=-lr)
+
+    def _step_flat(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> Tree:
+        """Step flat parameters as a single tensor, and return the new state."""
+        return self._step({"": parameters}, {"": gradient}, {"": state}, factor)[""]
+
+    def _step_by_tensor(
+        self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float, missing: frozenset[str]
+    ) -> Tree:
+        """Step the model's parameters in their own shapes, and return the new state, with a branch for each."""
         clips = self.optimizer.clip_norm is not None
         one_by_one = clips and self.optimizer.name.lower() in _ELEMENTWISE and is_large(gradient.nbytes)
-        gradient = gradient.clone() if clips and not one_by_one else gradient
-        views, gradients = self.layout.views(parameters), self.layout.views(gradient)
-        names = {name: state_key(name) for name in views}
+        if clips and not one_by_one:
+            gradient = gradient.clone()  # clipping writes to it
+        views = self.layout.views(parameters)
+        gradients = self.layout.views(gradient)
+        keys = {name: state_key(name) for name in views}
         for name in missing.union(self.layout.frozen or ()):
             del views[name]
         if not views:
-            return parameters, state
-        step = self._clip_and_step_each if one_by_one else self._step
-        after = step(views, gradients, {name: branch(state, names[name]) for name in views}, factor)
-        kept = {key: branch(state, key) for name, key in names.items() if name not in views and key in state}
-        return parameters, {**{names[name]: tree for name, tree in after.items()}, **kept}
+            return state
+        before = {name: branch(state, keys[name]) for name in views}
+        if one_by_one:
+            after = self._clip_and_step_each(views, gradients, before, factor)
+        else:
+            after = self._step(views, gradients, before, factor)
+        stepped = {keys[name]: tree for name, tree in after.items()}
+        kept = {key: branch(state, key) for name, key in keys.items() if name not in views and key in state}
+        return stepped | kept
 
     def _clip_and_step_each(
         self, views: Mapping[str, Tensor], gradients: Mapping[str, Tensor], state: Mapping[str, Tree], factor: float
     ) -> dict[str, Tree]:
         """Clip by the global norm and step one parameter at a time, so that only one gradient is copied at once."""
         assert self.optimizer.clip_norm is not None
-        norm, after = nn.utils.get_total_norm([gradients[name] for name in views]), dict[str, Tree]()
+        norm = nn.utils.get_total_norm([gradients[name] for name in views])
+        after = dict[str, Tree]()
         unclipped = Update(self.optimizer.without_clipping, self.layout)
         for name, view in views.items():
             parameter = nn.Parameter(view)
@@ -310,11 +350,12 @@ class Update:
             """Update a slice of the flat parameters in chunks, and return the new scalar state."""
             after = dict[str, Tensor]()
             for first in range(entries.start, entries.stop, _PIECE):
-                place, before = slice(first, min(first + _PIECE, entries.stop)), dict[str, Tensor]()
+                place = slice(first, min(first + _PIECE, entries.stop))
+                before = dict[str, Tensor]()
                 if _NEW not in scalars:
                     before = {key: value[place] for key, value in vectors.items()}
                     before |= {key: value.clone() for key, value in leaves(scalars)}
-                piece = self._step({"": parameters[place]}, {"": gradient[place]}, {"": before}, factor)[""]
+                piece = self._step_flat(parameters[place], gradient[place], before, factor)
                 for key, value in leaves(piece):
                     if value.shape != parameters[place].shape:
                         after[key] = value
@@ -324,16 +365,24 @@ class Update:
                         vectors[key][place] = value
             return after
 
-        shared: Tree = common if tensors else {_NEW: torch.tensor(True)}
-        own, first, stepped = dict[str, Tree](), 0, dict[str, Tensor]()
+        shared: Tree = common
+        if not tensors:
+            shared = {_NEW: torch.tensor(True)}
+        own = dict[str, Tree]()
+        first = 0
+        stepped = dict[str, Tensor]()
         for name, entries in self.layout.entries.items():
             key = state_key(name)
             if name in missing or state.get(key):
                 stepped |= step(slice(first, entries.start), shared)
                 scalars = branch(state, key) or map_tree(Tensor.clone, shared)
-                own[key], first = scalars if name in missing else step(entries, scalars), entries.stop
+                if name not in missing:
+                    scalars = step(entries, scalars)
+                if scalars:
+                    own[key] = scalars
+                first = entries.stop
         stepped |= step(slice(first, len(parameters)), shared)
-        return {**vectors, **stepped, **{key: scalars for key, scalars in own.items() if scalars}}
+        return {**vectors, **stepped, **own}
 
     def _step(
         self,
@@ -344,19 +393,19 @@ class Update:
     ) -> dict[str, Tree]:
         """Run one step of a temporary torch optimizer on named parameter views, and return each one's new state."""
         named = {name: nn.Parameter(view) for name, view in views.items()}
-        step = self.optimizer.build(list(named.items()))
+        optimizer = self.optimizer.build(list(named.items()))
         if factor != 1:
-            for group in step.param_groups:
+            for group in optimizer.param_groups:
                 group["lr"] *= factor
         for name, parameter in named.items():
             parameter.grad = gradients[name]
             if state[name]:
-                step.state[parameter] = dict(state[name])
+                optimizer.state[parameter] = dict(state[name])
         self._clip(named.values())
-        step.step()
+        optimizer.step()
         after: dict[str, Tree] = {}
         for name, parameter in named.items():
-            new = {key: value for key, value in step.state[parameter].items() if value is not None}
+            new = {key: value for key, value in optimizer.state[parameter].items() if value is not None}
             for key, value in new.items():
                 if not isinstance(value, Tensor):
                     raise RecipeError(f"optimizer `{self.optimizer.name}` has state `{key}` that is not a tensor")

@@ -41,7 +41,10 @@ T = TypeVar("T")
 _POLL = 0.02  # seconds between two reads of the store
 _AHEAD = 2.0  # seconds for which a rank waits in a further call before that is taken for a mistake
 _CHECK_INTERVAL = 1.0  # seconds of waiting for a message after which a rank checks whether its peers are alive
-_COMPUTING, _WAITING_IN, _BESIDE_OTHERS = "computing", "waiting in ", ", beside other coroutines"  # in heartbeats
+# The activities that heartbeats report.
+_COMPUTING = "computing"
+_WAITING_IN = "waiting in "
+_BESIDE_OTHERS = ", beside other coroutines"
 
 
 class ProcessNode(RealRank, Communication):
@@ -72,24 +75,26 @@ class ProcessNode(RealRank, Communication):
         on_lost: Callable[[str], None] | None = None,
     ) -> None:
         """Create this process's node in the default process group; with a store, also start its heartbeats."""
-        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        self.rank = dist.get_rank()
+        self.size = dist.get_world_size()
         super().__init__(recorder or NullRecorder(), trace or Trace(self.size))
         self.device = torch.device(device)
-        self._calls, self._activity = 0, _COMPUTING
+        self._calls = 0
+        self._activity = _COMPUTING
         self._seconds_before = self.trace.seconds
         self._began = time.perf_counter()
-        self.host = self.trace.hosts[self.rank] = socket.gethostname()
-        self._store, self.timeout = store, timeout
+        self.host = socket.gethostname()
+        self.trace.hosts[self.rank] = self.host
+        self._store = store
+        self.timeout = timeout
         self.supports_point_to_point = store is not None
         self._peers: PeerConnections | None = None
         self._groups: dict[tuple[int, ...], ProcessGroupNode] = {}
         self.between_gpus = self.device.type == "cuda" and "nccl" in dist.get_backend_config()
         self._init_communication(self, range(self.size))
-        self.heartbeats = (
-            HeartbeatMonitor(store, self.rank, self.size, self.host, self._heartbeat_state, on_lost)
-            if store is not None
-            else None
-        )
+        self.heartbeats: HeartbeatMonitor | None = None
+        if store is not None:
+            self.heartbeats = HeartbeatMonitor(store, self.rank, self.size, self.host, self._heartbeat_state, on_lost)
 
     @contextmanager
     def waiting(self, what: str) -> Iterator[None]:
@@ -107,8 +112,10 @@ class ProcessNode(RealRank, Communication):
 
     def _heartbeat_state(self) -> tuple[int, int, str]:
         """Return this rank's (step, communication calls, activity) for its heartbeat."""
-        others = self._activity != _COMPUTING and not self.has_one_coroutine()
-        return self._step + 1, self._calls, self._activity + (_BESIDE_OTHERS if others else "")
+        activity = self._activity
+        if activity != _COMPUTING and not self.has_one_coroutine():
+            activity += _BESIDE_OTHERS
+        return self._step + 1, self._calls, activity
 
     def now(self) -> float:
         """Return wall time in seconds since the run began, excluding downtime between a crash and the resumption."""
@@ -128,7 +135,9 @@ class ProcessNode(RealRank, Communication):
     @property
     def store(self) -> Store:
         """Return the key-value store given to the constructor, or else torch.distributed's default store."""
-        return self._store if self._store is not None else get_default_store()
+        if self._store is None:
+            return get_default_store()
+        return self._store
 
     def connect_group(self, connect: Callable[[], T]) -> T:
         """Call the function that connects a subgroup's backend, and return its result; subclasses may wrap it."""
@@ -136,11 +145,13 @@ class ProcessNode(RealRank, Communication):
 
     def require_alive(self, ranks: Sequence[int]) -> None:
         """Raise if the heartbeats show that any of the ranks has left the run."""
-        _raise_if_departed(ranks, self.heartbeats.departed_ranks() if self.heartbeats is not None else {})
+        if self.heartbeats is not None:
+            _raise_if_departed(ranks, self.heartbeats.departed_ranks())
 
     def require_running(self, ranks: Sequence[int]) -> None:
         """Raise if the heartbeats show that any of the ranks has failed."""
-        _raise_if_departed(ranks, self.heartbeats.failed_ranks() if self.heartbeats is not None else {})
+        if self.heartbeats is not None:
+            _raise_if_departed(ranks, self.heartbeats.failed_ranks())
 
     def count_call(self) -> None:
         """Increment this rank's count of communication calls."""
@@ -165,7 +176,9 @@ class ProcessNode(RealRank, Communication):
         if self._coroutines.error is not None:
             error = self._coroutines.error
             raise RunError(f"rank {self.rank}: a background coroutine failed: {error}") from error
-        for peer, reason in self.heartbeats.failed_ranks().items() if self.heartbeats is not None else ():
+        if self.heartbeats is None:
+            return
+        for peer, reason in self.heartbeats.failed_ranks().items():
             connections.disconnect(peer, reason)
 
     def has_one_coroutine(self) -> bool:
@@ -186,7 +199,9 @@ class ProcessNode(RealRank, Communication):
     ) -> Work[T]:
         """Start a torch.distributed call, and return a `Work` that waits for it, traces it and explains errors."""
         self._calls += 1
-        calls, step, start = self._calls, self._step + 1, self.now()
+        calls = self._calls
+        step = self._step + 1
+        start = self.now()
         try:
             work = begin()
         except (RuntimeError, ValueError) as error:
@@ -222,8 +237,12 @@ class ProcessNode(RealRank, Communication):
     ) -> PeerError:
         """Return the error of a failed call, which names the ranks that have failed or are late."""
         waited = self.now() - start
-        cause = self.heartbeats.diagnose(calls, members) if self.heartbeats is not None else "there are no heartbeats"
-        text = str(error).splitlines()[0][:160] if str(error) else type(error).__name__
+        cause = "there are no heartbeats"
+        if self.heartbeats is not None:
+            cause = self.heartbeats.diagnose(calls, members)
+        text = type(error).__name__
+        if str(error):
+            text = str(error).splitlines()[0][:160]
         return PeerError(
             f"rank {self.rank} ({self.host}), step {step}: {what} failed {describe_wait(waited)}: {cause} [{text}]"
         )
@@ -241,17 +260,21 @@ class ProcessNode(RealRank, Communication):
         if self._store is None or self.heartbeats is None:
             return found
         self._store.set(f"{what}/{self.rank}", str(value))
-        began, ahead = time.monotonic(), dict[int, float]()
-        while missing := [rank for rank in range(self.size) if rank not in found]:
+        began = time.monotonic()
+        ahead = dict[int, float]()
+        while len(found) < self.size:
+            missing = [rank for rank in range(self.size) if rank not in found]
             for rank in missing:
                 if self._store.check([f"{what}/{rank}"]):
                     found[rank] = int(self._store.get(f"{what}/{rank}"))
                 elif self.heartbeats.is_ahead(rank, self._calls):
-                    if time.monotonic() - ahead.setdefault(rank, time.monotonic()) > _AHEAD:
+                    ahead_since = ahead.setdefault(rank, time.monotonic())
+                    if time.monotonic() - ahead_since > _AHEAD:
                         found[rank] = None
                 elif time.monotonic() - began > self.timeout:
                     error = TimeoutError("it never came")
-                    raise self.failure(what, self._step, self._calls, began - time.monotonic() + self.now(), error)
+                    waited = time.monotonic() - began
+                    raise self.failure(what, self._step, self._calls, self.now() - waited, error)
             time.sleep(_POLL)
         return found
 
@@ -282,8 +305,10 @@ class ProcessNode(RealRank, Communication):
                 cause = self.heartbeats.culprits(self._calls, ()) or error.problem
                 self.heartbeats.post(failed=cause)
                 raise PeerError(f"rank {self.rank} ({self.host}), step {self._step + 1}: {cause}") from error
-            problem = error.problem if isinstance(error, QuorateError) else f"{type(error).__name__}: {error}"
-            self.heartbeats.post(failed=problem)
+            if isinstance(error, QuorateError):
+                self.heartbeats.post(failed=error.problem)
+            else:
+                self.heartbeats.post(failed=f"{type(error).__name__}: {error}")
             raise
         self.trace.end(self.rank, self.now())
         return result

@@ -49,7 +49,8 @@ GROUP_TAG = 0
 GATHER_TAG = 1 << 20
 """The tag of all-gathers over point-to-point connections; also the largest tag, before a group's offset is added."""
 
-_HEADER, _UNUSED = 0, 2  # gloo's tags: of headers; of messages that are never sent
+_HEADER = 0  # gloo's tag of headers
+_UNUSED = 2  # gloo's tag of messages that are never sent
 _CLOSE = -1  # in place of the tag, in the last header of a connection
 _CLOSED = "its connection was closed"
 _CLOSE_TIMEOUT = 10.0  # seconds for all peers together to close their connections
@@ -68,7 +69,9 @@ class PeerConnections:
 
     def __init__(self, rank: int, size: int, store: Store, timeout: float) -> None:
         """Create the mailbox and the state for each peer, without connecting yet."""
-        self._rank, self._size, self._store = rank, size, store
+        self._rank = rank
+        self._size = size
+        self._store = store
         self._timeout = datetime.timedelta(seconds=timeout)
         self.mailbox = Mailbox()
         self._pairs: dict[int, Any] = {}  # by peer, the gloo group of two
@@ -115,16 +118,16 @@ class PeerConnections:
         if dst in self._disconnected:
             raise Departed(dst, "it is disconnected")
         self._unawaited[dst].release()
-        pair, other = self._pairs[dst], int(self._rank < dst)
+        pair = self._pairs[dst]
+        other = _rank_in_pair(dst, self._rank)
         signature = type_signature(message)
         header, payloads = framing.encode(message, tag, signature)
         try:
             with self._sending:
                 works = [pair.send([header.tensor], other, _HEADER)]
-                works += [
-                    pair.send([content], other, _gloo_tag(_PayloadKey(tag, signature, number, payload.buffer_size)))
-                    for number, (payload, content) in enumerate(payloads)
-                ]
+                for number, (payload, content) in enumerate(payloads):
+                    key = _PayloadKey(tag, signature, number, payload.buffer_size)
+                    works.append(pair.send([content], other, _gloo_tag(key)))
         except RuntimeError as error:
             raise self._mark_closed(dst) from error
 
@@ -135,9 +138,11 @@ class PeerConnections:
             try:
                 sending.wait()
             except RuntimeError as error:
-                timed_out = "timed out" in str(error).lower() or "timeout" in str(error).lower()
-                unreceived = f"it did not receive a message of tag {tag % TAG_STEP} in time"
-                raise self._mark_closed(dst, unreceived if timed_out else _CLOSED) from error
+                text = str(error).lower()
+                reason = _CLOSED
+                if "timed out" in text or "timeout" in text:
+                    reason = f"it did not receive a message of tag {tag % TAG_STEP} in time"
+                raise self._mark_closed(dst, reason) from error
 
         return wait
 
@@ -150,19 +155,18 @@ class PeerConnections:
         """Connect to a peer and receive its messages, on a thread of this connection."""
         low, high = sorted((self._rank, peer))
         try:
-            pair = dist.ProcessGroupGloo(
-                PrefixStore(f"pair-{low}-{high}", wrap_store_for_relays(store)),
-                int(self._rank > peer),
-                2,
-                self._timeout,
-            )
+            pair_store = PrefixStore(f"pair-{low}-{high}", wrap_store_for_relays(store))
+            pair = dist.ProcessGroupGloo(pair_store, _rank_in_pair(self._rank, peer), 2, self._timeout)
         except (RuntimeError, ValueError) as error:
             self.disconnect(peer, f"it never connected [{str(error).splitlines()[0][:120]}]")
             return
         self._pairs[peer] = pair
         self._ready[peer].set()
         receiver = _Receiver(
-            *(pair, int(self._rank < peer), peer, self.mailbox),
+            pair,
+            _rank_in_pair(peer, self._rank),
+            peer,
+            self.mailbox,
             lambda run: self._start_thread(peer, partial(self._run_receiver, peer, run)),
         )
         self._receivers.append(receiver)
@@ -198,18 +202,26 @@ class PeerConnections:
             header.write(_CLOSE)
             with suppress(RuntimeError):
                 if peer not in self._disconnected:
-                    sent.append((header, pair.send([header.tensor], int(self._rank < peer), _HEADER)))
+                    work = pair.send([header.tensor], _rank_in_pair(peer, self._rank), _HEADER)
+                    sent.append((header, work))
         for _, work in sent:
+            remaining = datetime.timedelta(seconds=until - time.monotonic())
             with suppress(RuntimeError):
-                work.wait(max(_AT_ONCE, datetime.timedelta(seconds=until - time.monotonic())))
+                work.wait(max(_AT_ONCE, remaining))
         for peer, thread in list(self._threads):
-            thread.join(0.0 if self.mailbox.has_unfetched_payloads(peer) else max(0.0, until - time.monotonic()))
+            if not self.mailbox.has_unfetched_payloads(peer):
+                thread.join(max(0.0, until - time.monotonic()))
             if thread.is_alive() and peer in self._pairs:
                 with suppress(RuntimeError):  # a call that times out closes its connection
-                    self._pairs[peer].recv([torch.empty(1)], int(self._rank < peer), _UNUSED).wait(_AT_ONCE)
+                    self._pairs[peer].recv([torch.empty(1)], _rank_in_pair(peer, self._rank), _UNUSED).wait(_AT_ONCE)
                 thread.join(_CLOSE_TIMEOUT)
         self._pairs.clear()
         self._receivers.clear()
+
+
+def _rank_in_pair(rank: int, partner: int) -> int:
+    """Return a worker's rank, 0 or 1, in the gloo group that it forms with a partner."""
+    return int(rank > partner)
 
 
 class _PayloadKey(NamedTuple):
@@ -231,23 +243,29 @@ class _Receiver:
     def __init__(
         self, pair: Any, other: int, peer: int, mailbox: Mailbox, start: Callable[[Callable[[], None]], None]
     ) -> None:
-        self._pair, self._other, self._peer, self._mailbox = pair, other, peer, mailbox
+        self._pair = pair
+        self._other = other
+        self._peer = peer
+        self._mailbox = mailbox
         self._headers: deque[tuple[framing.Header, Any]] = deque()
         self._posted: dict[_PayloadKey, deque[tuple[Tensor, Any]]] = {}
         self._recent: dict[tuple[int, int], deque[tuple[_PayloadKey, ...]]] = {}
         self._buffers = BufferPool()
-        self._posting, self._start = threading.Lock(), start  # the lock is for receives of payloads
+        self._posting = threading.Lock()  # for receives of payloads
+        self._start = start
 
     def _post_header(self, header: framing.Header) -> None:
         """Post a receive for the next message header, into `header`."""
-        self._headers.append((header, self._pair.recv([header.tensor], self._other, _HEADER)))
+        work = self._pair.recv([header.tensor], self._other, _HEADER)
+        self._headers.append((header, work))
 
     def _post(self, key: _PayloadKey, count: int = 1) -> None:
         """Post receives for a payload until `count` of them are pending."""
         posted = self._posted.setdefault(key, deque())
         while len(posted) < count:
             buffer = self._buffers.take(key.size)
-            posted.append((buffer, self._pair.recv([buffer], self._other, _gloo_tag(key))))
+            work = self._pair.recv([buffer], self._other, _gloo_tag(key))
+            posted.append((buffer, work))
 
     def _post_expected(self) -> None:
         """Post receives for the payloads of messages that the program expects, sized like the most recent ones."""
@@ -255,9 +273,9 @@ class _Receiver:
         with self._posting:
             for (tag, signature), like in expected.items():
                 if (tag, signature) not in self._recent:
-                    fixed = (
-                        () if isinstance(like, Ragged) else framing.fixed_framing(framing.message_shapes(like)).payloads
-                    )
+                    fixed: Iterable[framing.Payload] = ()
+                    if not isinstance(like, Ragged):
+                        fixed = framing.fixed_framing(framing.message_shapes(like)).payloads
                     self._recent[tag, signature] = deque([_payload_keys(tag, signature, fixed)], _RECENT)
                 for keys in self._recent[tag, signature]:
                     for key in keys:
@@ -317,7 +335,8 @@ class _Receiver:
 
     def _hold(self, header: framing.Header, tag: int, signature: int) -> None:
         """Store an unexpected message in the mailbox, and receive its payloads now if there is room for them."""
-        sizes, payloads = header.buffer_sizes, None
+        sizes = header.buffer_sizes
+        payloads = None
         if sizes is not None and self._mailbox.has_room(self._peer, tag, sizes):
             keys = (_PayloadKey(tag, signature, number, size) for number, size in enumerate(sizes))
             payloads = [self._receive_payload(key, key.size) for key in keys]
@@ -330,7 +349,10 @@ class _Receiver:
         Raises:
             QuorateError, ConnectionError: see `run`.
         """
-        while (found := self._mailbox.next_to_fetch(self._peer)) is not None:
+        while True:
+            found = self._mailbox.next_to_fetch(self._peer)
+            if found is None:
+                return
             message, like = found
             received = self._receive_message(message.header, message.tag, message.signature, message.rows, like)
             self._mailbox.put_fetched(self._peer, message.tag, received)
@@ -350,8 +372,9 @@ def _wait(work: Any, on_timeout: str) -> None:
     try:
         work.wait()
     except RuntimeError as error:
-        timed_out = "timed out" in str(error).lower()
-        raise ConnectionError(f"{on_timeout} in time" if timed_out else _CLOSED) from error
+        if "timed out" in str(error).lower():
+            raise ConnectionError(f"{on_timeout} in time") from error
+        raise ConnectionError(_CLOSED) from error
 
 
 def _gloo_tag(key: _PayloadKey) -> int:
@@ -359,7 +382,8 @@ def _gloo_tag(key: _PayloadKey) -> int:
 
     gloo aborts the process if a message is longer than the buffer that it matches.
     """
-    signature, number = key.signature, key.number << 40 | key.size
+    signature = key.signature
+    number = key.number << 40 | key.size
     mixed = (key.tag * 0x9E3779B97F4A7C15 ^ signature * 0xBF58476D1CE4E5B9 ^ number * 0x94D049BB133111EB) >> 17
     return (mixed ^ mixed >> 31) & 0x7FFFFFFF | 1
 
@@ -385,13 +409,18 @@ class BufferPool:
         """Return an uninitialised tensor of `size` bytes, at least 1."""
         self._requests += 1
         self._last_request[size] = self._requests
-        for old in [old for old, last in self._last_request.items() if last <= self._requests - self._RECENT]:
-            del self._buffers[old], self._last_request[old]
+        stale = [old for old, last in self._last_request.items() if last <= self._requests - self._RECENT]
+        for old in stale:
+            del self._buffers[old]
+            del self._last_request[old]
         buffers = self._buffers.setdefault(size, [])
         place = next((place for place, (_, view) in enumerate(buffers) if view() is None), len(buffers))
         if place == self._PER_SIZE:
             return torch.empty(size, dtype=torch.uint8)
-        memory = buffers[place][0] if place < len(buffers) else bytearray(size)
+        if place < len(buffers):
+            memory, _ = buffers.pop(place)
+        else:
+            memory = bytearray(size)
         view = np.frombuffer(memory, dtype=np.uint8)
-        buffers[place : place + 1] = [(memory, weakref.ref(view))]
+        buffers.insert(place, (memory, weakref.ref(view)))
         return torch.from_numpy(view)

@@ -112,8 +112,9 @@ class ErrorFeedback:
             "error_feedback is listed twice, but the first one leaves no residual to the second",
             'leave out one [[codec]] name = "error_feedback"',
         )
+        stages = (self.codec, *getattr(self.codec, "parts", ()))
         require(
-            not any(getattr(each, "scaled", False) for each in (self.codec, *getattr(self.codec, "parts", ()))),
+            not any(getattr(each, "scaled", False) for each in stages),
             f"{self.codec} multiplies entries by so much that the residual grows from step to step",
             "scaled = false",
         )
@@ -136,8 +137,13 @@ class ErrorFeedback:
         With scaled messages, the result is b / (1 + b), or 1 if the codec is biased.
         """
         codec = self._codec_at_step(0)
-        bound, scale = codec.bound(d), _contraction_scale(codec, d)
-        return bound if scale == 1 else bound * scale if codec.unbiased else 1.0
+        bound = codec.bound(d)
+        scale = _contraction_scale(codec, d)
+        if scale == 1:
+            return bound
+        if codec.unbiased:
+            return bound * scale
+        return 1.0
 
     def laid_out(self, layout: Layout) -> Self:
         """Pass the layout on to the codec."""
@@ -154,25 +160,31 @@ class ErrorFeedback:
         """Return what the codec emits; with a warm-up, messages of any length up to that of the first step."""
         if not self.warm_up:
             return self.codec.emits(like)
-        return Ragged(tensor.to("meta") for tensor in self._with_ratio(self._warm_up_ratio(0)).emits(like))
+        longest = self._codec_at_step(0).emits(like)
+        return Ragged(tensor.to("meta") for tensor in longest)
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
         """Encode the sum of update and residual."""
         after: dict[str, Tensor | State] = {}
         if self.momentum:
-            after["momentum"] = x = leaf(state, "momentum").mul_(self.momentum).add_(x)
-        residual, codec = leaf(state, "residual"), self._codec_at_step(at.step)
+            x = leaf(state, "momentum").mul_(self.momentum).add_(x)  # the velocity takes the place of the update
+            after["momentum"] = x
+        residual = leaf(state, "residual")
+        codec = self._codec_at_step(at.step)
         if self.decay != 1:
             residual.mul_(self.decay)
         residual.add_(x)
         # `take` subtracts what the message holds: the rest is the new residual.
-        head, side, after["codec"] = codec.take(residual, branch(state, "codec"), at)
+        head, side, codec_state = codec.take(residual, branch(state, "codec"), at)
+        after["codec"] = codec_state
         scale = _contraction_scale(codec, len(x))
         if scale != 1:
             codec.add(residual, head.clone(), side, 1 - scale, at)
         if self.momentum:
-            x[entries(codec, head, side, x, at)[0]] = 0
-        return head, side, {**after, "residual": residual}
+            sent = entries(codec, head, side, x, at)[0]
+            x[sent] = 0
+        after["residual"] = residual
+        return head, side, after
 
     def encode_in_one_pass(
         self, x: Tensor, state: State, at: StepContext, require_finite: Callable[[Tensor], None]
@@ -181,14 +193,12 @@ class ErrorFeedback:
 
         See `SumTaker.take_sum` for arguments and result; None also if the codec or the tensors don't allow it.
         """
-        residual, codec = leaf(state, "residual"), self._codec_at_step(at.step)
+        residual = leaf(state, "residual")
+        codec = self._codec_at_step(at.step)
         # A subclass may encode in another way than the method that it would inherit.
-        if (
-            "take_sum" not in vars(type(codec))
-            or self.momentum
-            or self.decay != 1
-            or _contraction_scale(codec, len(x)) != 1
-        ):
+        if "take_sum" not in vars(type(codec)):
+            return None
+        if self.momentum or self.decay != 1 or _contraction_scale(codec, len(x)) != 1:
             return None
         if not all(each.is_cpu and each.dtype == torch.float32 and each.is_contiguous() for each in (x, residual)):
             return None
@@ -203,8 +213,11 @@ class ErrorFeedback:
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
         """Decode a message with the wrapped codec, and apply the stabilising scale factor, if any."""
         codec = self._codec_at_step(at.step)
-        decoded, scale = codec.decode(head, side, like, at), _contraction_scale(codec, len(like))
-        return decoded if scale == 1 else decoded.mul_(scale)
+        decoded = codec.decode(head, side, like, at)
+        scale = _contraction_scale(codec, len(like))
+        if scale != 1:
+            decoded.mul_(scale)
+        return decoded
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
         """Add a message to `total` with the wrapped codec, times `share` and the stabilising scale factor."""
@@ -220,11 +233,17 @@ class ErrorFeedback:
         """Return the sparsifier's ratio in a warm-up step, falling geometrically from 0.25 to its own."""
         sparsifier = find_sparsifier(self.codec)
         own: float = getattr(sparsifier, "ratio", 1.0)
-        return max(own, _FIRST_RATIO * (own / _FIRST_RATIO) ** (step / self.warm_up)) if own < _FIRST_RATIO else own
+        if own >= _FIRST_RATIO:
+            return own
+        progress = step / self.warm_up
+        ratio: float = _FIRST_RATIO * (own / _FIRST_RATIO) ** progress
+        return max(own, ratio)
 
     def _codec_at_step(self, step: int) -> Codec:
         """Return the wrapped codec for a step; during the warm-up, with a larger ratio."""
-        return self._with_ratio(self._warm_up_ratio(step)) if step < self.warm_up else self.codec
+        if step >= self.warm_up:
+            return self.codec
+        return self._with_ratio(self._warm_up_ratio(step))
 
     def _with_ratio(self, ratio: float) -> Codec:
         """Return the wrapped codec with its sparsifier's ratio replaced."""
@@ -238,30 +257,40 @@ class ErrorFeedback:
 def _contraction_scale(codec: Codec, d: int) -> float:
     """Return the factor for a codec's messages that keeps its error below the update's norm; 1 for most codecs."""
     bound = codec.bound(d)
-    diverges = bound >= 1 if codec.unbiased else bound > 1
-    return 1 / (1 + bound) if diverges and bound < inf else 1.0
+    diverges = bound > 1 or (bound == 1 and codec.unbiased)
+    if diverges and bound < inf:
+        return 1 / (1 + bound)
+    return 1.0
 
 
 def find_quantizer(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
     """Return the quantiser that decodes a codec's messages of d entries, and their scale; None if there is none."""
     from quorate.exchange.codecs._quantizer import Quantizer  # which a run without codecs does not load
 
-    inner, scale = (
-        (codec.codec, _contraction_scale(codec.codec, d)) if isinstance(codec, ErrorFeedback) else (codec, 1.0)
-    )
-    return (inner, scale) if isinstance(inner, Quantizer) and type(inner).add is Quantizer.add else None
+    scale = 1.0
+    if isinstance(codec, ErrorFeedback):
+        codec = codec.codec
+        scale = _contraction_scale(codec, d)
+    if isinstance(codec, Quantizer) and type(codec).add is Quantizer.add:
+        return codec, scale
+    return None
 
 
 def unwrap_codecs(codec: Codec) -> tuple[Codec, ...]:
     """Return the sequence of codecs inside a codec, unwrapping error feedback and chains."""
-    inner = codec.codec if isinstance(codec, ErrorFeedback) else codec
-    return inner.parts if isinstance(inner, Chain) else (inner,)
+    if isinstance(codec, ErrorFeedback):
+        codec = codec.codec
+    if isinstance(codec, Chain):
+        return codec.parts
+    return (codec,)
 
 
 def find_sparsifier(codec: Codec) -> Sparsifier | None:
     """Return the sparsifier that a codec begins with; None if its first stage is not a sparsifier."""
     first = next(iter(unwrap_codecs(codec)), None)
-    return first if isinstance(first, Sparsifier) else None
+    if isinstance(first, Sparsifier):
+        return first
+    return None
 
 
 def entries(codec: Codec, head: Tensor, side: Side, like: Tensor, at: StepContext) -> tuple[Tensor, Tensor]:
@@ -270,7 +299,9 @@ def entries(codec: Codec, head: Tensor, side: Side, like: Tensor, at: StepContex
         inner = codec._codec_at_step(at.step)
         indices, values = entries(inner, head, side, like, at)
         scale = _contraction_scale(inner, len(like))
-        return indices, values if scale == 1 else values * scale
+        if scale != 1:
+            values = values * scale
+        return indices, values
     if isinstance(codec, Chain):
         return codec.entries(head, side, like, at)
     assert isinstance(codec, Sparsifier)

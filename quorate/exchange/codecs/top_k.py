@@ -33,7 +33,9 @@ class TopK(Sparsifier):
 
     def bound(self, d: int) -> float:
         """Return the error bound 1 - k / d, which a constant update reaches."""
-        return 1 - self.at_most(d) / d if d else 0.0
+        if not d:
+            return 0.0
+        return 1 - self.at_most(d) / d
 
     def bell_shaped_bound(self, d: int) -> float:
         """Return (1 - k / d)^2, the bound if the squares of the entries, in order, fall to 0 as a convex function.
