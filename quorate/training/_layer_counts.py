@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch import Tensor, nn
+from torch.jit import ScriptModule
 
 from quorate.core._torch_internals import AnyBatchNorm, AnyConvolution
 from quorate.training._trial_pass import isolate
@@ -34,5 +35,6 @@ def count_by_layer(module: nn.Module) -> Iterator[list[float]]:
 
     with isolate(module), ExitStack() as hooks:
         for layer in module.modules():
-            hooks.enter_context(layer.register_forward_hook(count))
+            if not isinstance(layer, ScriptModule):  # it takes no hooks
+                hooks.enter_context(layer.register_forward_hook(count))
         yield counts

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import traceback
+import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cached_property, partial
@@ -18,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core._torch_internals import AnyBatchNorm
-from quorate.core.errors import Diverged, QuorateError
+from quorate.core.errors import Diverged, QuorateError, QuorateWarning
 from quorate.core.global_generators import Drawn, seed_temporarily
 from quorate.core.layout import Layout, copy_to_buffer
 from quorate.core.memory import is_large
@@ -213,12 +214,9 @@ class Gradient:
         self._trained = {name: cast(nn.Parameter, named[name]) for name, _, _ in layout.places[:trained]}
         self._backward_pass = Backward(layout, self._trained)
         placed = {name for name, _, _ in layout.places}
-        self._constants = FrozenSamples(
-            {
-                name: each
-                for name, each in named.items()
-                if not (name in placed or each.requires_grad or each.is_quantized)
-            }
+        self._frozen = FrozenSamples(frozen_parameters(objective, placed))
+        self._constant_buffers = FrozenSamples(
+            {name: each for name, each in objective.named_buffers() if name not in placed and not each.is_quantized}
         )
         self.checkpoints: ActivationCheckpoints | None = None
         """The modules whose activations are computed again in the backward pass, if there are any."""
@@ -473,7 +471,8 @@ class Gradient:
     def _compute_pieces(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
         """Return a batch's loss, and its gradient as one flat tensor for each parameter and buffer of the layout."""
         self._prepare(parameters, batch)
-        constants = self._constants.read()
+        frozen = self._frozen.read()
+        constants = self._constant_buffers.read()
         whole = batch.normalizers
         if whole is None and len(self.divide(batch)) > 1:
             whole = self.loss_weights.assumed or self.normalize(parameters, [batch], keep=True)
@@ -481,16 +480,28 @@ class Gradient:
             total, gradients = self._accumulate_unweighted(parameters, batch)
         else:
             total, gradients = self._accumulate_weighted(parameters, batch, whole)
-        name = self._constants.find_changed(constants)
+        if constants and self._probed and not self._is_isolated:
+            self._warn_of_changed_buffer(constants)
+        name = self._frozen.find_changed(frozen)
         if name is not None:
-            if name in dict(self.objective.named_buffers()):
-                raise _irregular_buffer_error(name)
             raise TaskError(
                 f"the model changes its frozen parameter `{name.removeprefix('model.')}` in some steps only, or outside"
                 " the forward pass, so that it would differ between workers",
                 "write to it in every forward pass in training mode, e.g. by `lerp_` with a weight that is mostly 0",
             )
         return total, [*gradients, *self._buffer_changes(parameters, batch)]
+
+    def _warn_of_changed_buffer(self, before: Sequence[Tensor]) -> None:
+        """Warn once if a buffer that was constant in the first pass has changed in a later one."""
+        name = self._constant_buffers.find_changed(before)
+        if name is None:
+            return
+        self._constant_buffers = FrozenSamples({})
+        text = (
+            f"the model changes its buffer `{name.removeprefix('model.')}`, but did not in its first pass, so workers"
+            " don't average it and no checkpoint holds it; change it in every forward pass in training mode"
+        )
+        warnings.warn(QuorateWarning(text), stacklevel=2)
 
     def _accumulate_unweighted(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
         """Return the loss and gradients of a batch that needs normalisers only if a loss term has no labels in it."""

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn import functional
 
+from quorate.core.errors import QuorateWarning
 from quorate.core.prng import Rand
 from quorate.tasks.partitions.iid import iid
 from quorate.training.gradient import Batch, TaskError
@@ -144,7 +145,7 @@ def test_batch_normalisation_of_vectors_needs_two_samples():
     assert training(classes()).smallest_batch == 1
 
 
-def test_a_buffer_that_changes_later_is_refused():
+def test_a_buffer_that_changes_later_is_reported():
     class Late(nn.Linear):
         def __init__(self):
             super().__init__(6, 3)
@@ -158,8 +159,13 @@ def test_a_buffer_that_changes_later_is_refused():
 
     prepared = training(classes(Late))
     prepared.gradient(prepared.initial(), prepared.batch(0, 0, 4))
-    with pytest.raises(TaskError, match="changes its buffer `calls` on some batches only"):
+    with pytest.warns(QuorateWarning, match="changes its buffer `calls`, but did not in its first pass"):
         prepared.gradient(prepared.initial(), prepared.batch(0, 1, 4))
+
+    prepared = training(classes(Late))
+    prepared.gradient.objective.model.begun = True
+    with pytest.raises(TaskError, match="changes its buffer `calls` on some batches only"):
+        prepared.gradient(prepared.initial(), prepared.batch(0, 0, 4))
 
 
 def scalar(output, y):
