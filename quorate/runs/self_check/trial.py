@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
+from torch.jit import ScriptModule
 
 from quorate.core.layout import Layout
 from quorate.core.memory import is_large, release_freed_memory
@@ -150,7 +151,8 @@ class Trial:
                 if name in views and parameter.data_ptr() == views[name].data_ptr():  # the run's, which are read-only
                     parameter.data = parameter.data.clone()
             for layer in self.model.modules() if perturbed else ():
-                layer.register_forward_hook(partial(_perturb, torch.Generator().manual_seed(0)))
+                if not isinstance(layer, ScriptModule):  # it takes no hooks
+                    layer.register_forward_hook(partial(_perturb, torch.Generator().manual_seed(0)))
             own = {name: each.data for name, each in trained.items() if name in views}
             try:
                 objective = Objective(self.model, self.task.loss, self.task.l2, self.task.distance_correlation)
