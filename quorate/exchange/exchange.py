@@ -35,7 +35,7 @@ from quorate.exchange.aggregators import Aggregator, aggregator_name, required_v
 from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs import Codec, CollectiveCodec, Side, State
-from quorate.exchange.codecs.error_feedback import ErrorFeedback
+from quorate.exchange.codecs._properties import keeps_residual
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.collectives import Collective
@@ -405,7 +405,7 @@ class Exchange:
             message, state = self._unobserved.encode(update, state, at, rank=named.rank)
         mine = SparseMessage(message, like, share, self.codec, update, at, weights, is_cleared)
         total, dropped = await self.sparse_collective(node, mine)
-        if dropped is not None and isinstance(self.codec, ErrorFeedback):
+        if dropped is not None and keeps_residual(self.codec):
             indices, values = dropped
             state = self.codec.add_to_residual(state, indices.to(update.device), values.to(update.device))
         return total, state
@@ -427,7 +427,7 @@ class Exchange:
             named: the step context with the global rank, for error messages.
         """
         is_plain = self.adversary is None and not self._is_stateful
-        if not isinstance(self.codec, ErrorFeedback) or not is_plain or self.frozen_entries(at):
+        if not keeps_residual(self.codec) or not is_plain or self.frozen_entries(at):
             return None
         return self.codec.encode_in_one_pass(update, state, at, partial(self.require_finite, at=named))
 
@@ -616,7 +616,7 @@ class Exchange:
     @property
     def has_error_feedback(self) -> bool:
         """Whether the residual of a message is added to the next update."""
-        return isinstance(self.codec, ErrorFeedback)
+        return keeps_residual(self.codec)
 
     @cached_property
     def _is_stateful(self) -> bool:

@@ -18,9 +18,9 @@ from quorate.core.tensor_files import align
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.codecs import Codec, Plain
 from quorate.exchange.codecs._cast import Cast
+from quorate.exchange.codecs._properties import keeps_residual
 from quorate.exchange.codecs._quantizer import Quantizer
 from quorate.exchange.codecs.chain import Chain
-from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Reply, client_measures
@@ -578,7 +578,7 @@ def _adds_all_entries(codec: Codec, d: int) -> bool:
 
     Sparse messages are added entry by entry instead, in O(k), and rounded otherwise; so are scaled ones.
     """
-    if isinstance(codec, ErrorFeedback):
+    if keeps_residual(codec):
         return codec.bound(d) == codec.codec.bound(d) and _adds_all_entries(codec.codec, d)
     if isinstance(codec, Chain):
         return not codec.parts or _adds_all_entries(codec.parts[0], d)

@@ -22,7 +22,7 @@ from quorate.core.messages import Message, MessageProperties
 from quorate.core.prng import StepContext
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs import Codec, CollectiveCodec, Side, State
-from quorate.exchange.codecs.error_feedback import ErrorFeedback
+from quorate.exchange.codecs._properties import keeps_residual
 from quorate.exchange.exchange import Exchange
 
 _LARGE = 1 << 20  # entries of an update whose length is not known yet
@@ -103,7 +103,7 @@ def with_delta_encoding(program: str, exchange: Exchange) -> Exchange:
             " BatchNorm's, don't support",
             "leave out [[codec]], or use GroupNorm",
         )
-    if isinstance(codec, ErrorFeedback):
+    if keeps_residual(codec):
         if codec.momentum or codec.warm_up:
             raise RecipeError(
                 f"{program} sends the residual with the next difference, which is error feedback without momentum or"

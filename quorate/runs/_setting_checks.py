@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from quorate.core import registry
+from quorate.core._program_traits import get_traits
 from quorate.core.log import Problem
 from quorate.runs import workloads
 from quorate.runs.recipe._run_parts import Consequence
@@ -64,6 +65,8 @@ def try_own_program(
     """
     program = recipe.tables["program"]["name"]
     if registry.exists("program", program):
+        return False
+    if get_traits(recipe.program).chooses_strategy:  # a trial would show only the choice for its own machines
         return False
     from quorate.runs._component_trial import find_uncalled
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from math import isfinite
-from typing import Any, get_args
+from typing import Any, TypeGuard, get_args
 
 import torch
 from rich.table import Table
@@ -26,6 +26,8 @@ from quorate.engines.processes.link_benchmark import all_reduce_max, gather_numb
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.codec_candidates import DENSE, build_candidate, measure_codec_cost
 from quorate.exchange.codec_choice import Choice, CodecCost, LinkModel, Way, choose
+from quorate.exchange.codecs import Codec
+from quorate.exchange.codecs._properties import is_placeholder
 from quorate.exchange.codecs.adaptive import Adaptive
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.collectives.direct import direct
@@ -53,7 +55,7 @@ def find_adaptive_codec(recipe: Recipe, size: int) -> Adaptive | None:
     """
     exchange = recipe.exchange
     codec = exchange.codec
-    if not isinstance(codec, Adaptive):
+    if not _is_adaptive(codec):
         return None
     require(
         exchange.collective is backend,
@@ -69,6 +71,11 @@ def find_adaptive_codec(recipe: Recipe, size: int) -> Adaptive | None:
     return codec
 
 
+def _is_adaptive(codec: Codec) -> TypeGuard[Adaptive]:
+    """Return whether a codec is a placeholder, and so has the settings of `Adaptive`."""
+    return is_placeholder(codec)
+
+
 def resolve_exchange(recipe: Recipe, facts: Mapping[str, Any]) -> Exchange:
     """Return the recipe's exchange, with an `adaptive` codec replaced by the choice stored in run.json.
 
@@ -79,7 +86,7 @@ def resolve_exchange(recipe: Recipe, facts: Mapping[str, Any]) -> Exchange:
         RunError: if the choice is missing.
     """
     exchange = recipe.exchange
-    if not isinstance(exchange.codec, Adaptive):
+    if not _is_adaptive(exchange.codec):
         return exchange
     if KEY not in facts:
         raise RunError(f"run.json lacks the codec that `{KEY}` has chosen", "start a new run")
@@ -174,7 +181,7 @@ def _candidate_costs(
             them.
     """
     exchange, costs = recipe.exchange, dict[str, CodecCost | str]()
-    assert isinstance(exchange.codec, Adaptive)
+    assert _is_adaptive(exchange.codec)
     for name in exchange.codec.candidates:
         try:
             candidate = replace(exchange, codec=build_candidate(name)).laid_out(layout)
@@ -194,7 +201,7 @@ def _candidate_costs(
 def _make_coding_timer(recipe: Recipe, size: int) -> Callable[[str, Exchange, int], float]:
     """Return a function that estimates a codec's encode and decode time, from the cluster or else from `adaptive`."""
     adaptive, cluster = recipe.exchange.codec, recipe.cluster
-    assert isinstance(adaptive, Adaptive)
+    assert _is_adaptive(adaptive)
     if any(each is not None for each in values_by_machine(cluster, size, "encoding")):
         return lambda name, exchange, entries: processor_seconds(exchange, entries, cluster, size)
     return lambda name, exchange, entries: 0.0 if name == DENSE else adaptive.coding * entries

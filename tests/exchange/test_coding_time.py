@@ -3,8 +3,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.core import registry
-from quorate.exchange import coding_time
+from quorate.exchange.codecs import Plain
 from quorate.exchange.codecs.chain import Chain
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
@@ -35,12 +34,8 @@ def test_whole_updates_take_no_time_and_codecs_with_collectives_decode_while_the
     assert decoding_seconds(PowerSgd(), 10**6) == 0 < encoding_seconds(PowerSgd(), 10**6)
 
 
-def test_times_are_those_of_codecs_that_exist():
-    assert coding_time._ENCODING.keys() <= registry.names("codec").keys()
-
-
 def test_user_codec_gets_the_default_encoding_time():
-    class Own(Int8):
+    class Own(Plain):
         def emits(self, like):
             return (torch.empty_like(like),)
 

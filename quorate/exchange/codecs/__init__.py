@@ -3,6 +3,10 @@
 A codec is a frozen dataclass in a file of its name in snake case: `exchange/codecs/top_k.py` holds `TopK`, which
 recipes call `top_k`. If it has fields without defaults, its module also holds `EXAMPLES`, some instances for the laws
 that `tests/exchange/codecs/test_laws.py` checks on every codec.
+
+A codec may declare these attributes. `encoding_time` is its seconds per call and per entry, for the simulator's clock.
+With `sends_unchanged`, a recipe leaves it out. `keeps_residual` promises the members of `ErrorFeedback`, and
+`is_placeholder` those of `Adaptive`.
 """
 
 from __future__ import annotations

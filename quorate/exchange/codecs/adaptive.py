@@ -38,6 +38,12 @@ class Adaptive(Plain):
     candidates: tuple[str, ...] = LADDER
     fraction: Annotated[float, Field(gt=0, le=1)] = 0.05
     coding: Seconds = 3e-9
+    is_placeholder: ClassVar[bool] = True
+
+    @property
+    def sends_unchanged(self) -> bool:
+        """Whether compression is disabled."""
+        return not self.enabled
 
     def bound(self, d: int) -> float:
         """Return the error bound 0 if compression is disabled.

@@ -19,3 +19,4 @@ class Bf16(Cast):
     """Round to bfloat16; larger numbers are clamped, not infinite."""
 
     dtype: ClassVar[torch.dtype] = torch.bfloat16
+    encoding_time: ClassVar[tuple[float, float]] = (35e-6, 1.0e-9)  # seconds per call and per entry

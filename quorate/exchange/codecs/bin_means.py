@@ -11,7 +11,7 @@ SparseLoCo", arXiv 2508.15706, 2025. Biased; use it inside `error_feedback`.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import torch
 from pydantic import Field
@@ -42,6 +42,7 @@ class BinMeans(Quantizer):
 
     bits: Annotated[int, Field(ge=2, le=4)] = 4
     block: Block = 4096
+    encoding_time: ClassVar[tuple[float, float]] = (900e-6, 50e-9)  # seconds per call and per entry
 
     def __post_init__(self) -> None:
         super().__post_init__()

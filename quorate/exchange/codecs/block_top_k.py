@@ -34,6 +34,7 @@ class BlockTopK(Sparsifier):
 
     block: Annotated[int, Field(ge=2, le=index_coding.LARGEST)] = 1024
     exact: ClassVar[bool] = True
+    encoding_time: ClassVar[tuple[float, float]] = (150e-6, 1.4e-9)  # seconds per call and per entry
 
     def at_most(self, d: int) -> int:
         """Return the number of blocks."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import torch
 from pydantic import Field
@@ -51,6 +51,7 @@ class CountSketch(CollectiveCodecBase):
     rows: Literal[1, 3, 5] = 5
     cells: Annotated[float, Field(gt=0)] = 20.0
     error_feedback: bool = True
+    encoding_time: ClassVar[tuple[float, float]] = (900e-6, 54e-9)  # seconds per call and per entry
 
     def shape(self, d: int) -> tuple[int, int]:
         """Return rows and columns of the table for updates of shape (d,)."""

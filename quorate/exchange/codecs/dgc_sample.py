@@ -32,6 +32,7 @@ class DgcSample(Sparsifier):
     ratio: Ratio = 0.001
     sample: Ratio = 0.01
     exact: ClassVar[bool] = False
+    encoding_time: ClassVar[tuple[float, float]] = (220e-6, 2.4e-9)  # seconds per call and per entry
 
     def at_most(self, d: int) -> int:
         """Return 4 k / 3."""

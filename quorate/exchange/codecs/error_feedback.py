@@ -32,6 +32,7 @@ from quorate.core.messages import Message, MessageProperties, Ragged, require
 from quorate.core.prng import StepContext
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs import Codec, Side, State, describe_codec
+from quorate.exchange.codecs._properties import keeps_residual
 from quorate.exchange.codecs._sparsifier import Sparsifier
 from quorate.exchange.codecs.chain import Chain
 
@@ -81,6 +82,7 @@ class ErrorFeedback:
     warm_up: Annotated[int, Field(ge=0)] = 0
     decay: Annotated[float, Field(gt=0, le=1)] = 1.0
     unbiased: ClassVar[bool] = False
+    keeps_residual: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Reject a warm-up or momentum correction if the codec has no suitable sparsifier."""
@@ -108,7 +110,7 @@ class ErrorFeedback:
             'leave out [[codec]] name = "error_feedback"',
         )
         require(
-            not isinstance(self.codec, ErrorFeedback),
+            not keeps_residual(self.codec),
             "error_feedback is listed twice, but the first one leaves no residual to the second",
             'leave out one [[codec]] name = "error_feedback"',
         )
@@ -268,7 +270,7 @@ def find_quantizer(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
     from quorate.exchange.codecs._quantizer import Quantizer  # which a run without codecs does not load
 
     scale = 1.0
-    if isinstance(codec, ErrorFeedback):
+    if keeps_residual(codec):
         codec = codec.codec
         scale = _contraction_scale(codec, d)
     if isinstance(codec, Quantizer) and type(codec).add is Quantizer.add:
@@ -278,7 +280,7 @@ def find_quantizer(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
 
 def unwrap_codecs(codec: Codec) -> tuple[Codec, ...]:
     """Return the sequence of codecs inside a codec, unwrapping error feedback and chains."""
-    if isinstance(codec, ErrorFeedback):
+    if keeps_residual(codec):
         codec = codec.codec
     if isinstance(codec, Chain):
         return codec.parts
@@ -295,7 +297,7 @@ def find_sparsifier(codec: Codec) -> Sparsifier | None:
 
 def entries(codec: Codec, head: Tensor, side: Side, like: Tensor, at: StepContext) -> tuple[Tensor, Tensor]:
     """Return the indices, int64 and ascending, and the values (k,) of the entries in a sparsifier's message."""
-    if isinstance(codec, ErrorFeedback):
+    if keeps_residual(codec):
         inner = codec._codec_at_step(at.step)
         indices, values = entries(inner, head, side, like, at)
         scale = _contraction_scale(inner, len(like))

@@ -19,3 +19,4 @@ class Fp16(Cast):
     """Round to float16; larger numbers are clamped, not infinite."""
 
     dtype: ClassVar[torch.dtype] = torch.float16
+    encoding_time: ClassVar[tuple[float, float]] = (30e-6, 1.0e-9)  # seconds per call and per entry

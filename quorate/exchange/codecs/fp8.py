@@ -7,6 +7,7 @@ entry above 1/28,672 of the block's largest, where `int8` has an absolute one.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -26,6 +27,7 @@ class Fp8(Quantizer):
     """
 
     block: Block = 1024
+    encoding_time: ClassVar[tuple[float, float]] = (125e-6, 3.3e-9)  # seconds per call and per entry
 
     @property
     def bits(self) -> int:

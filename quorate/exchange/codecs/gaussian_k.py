@@ -47,6 +47,7 @@ class GaussianK(Sparsifier):
     corrections: Annotated[int, Field(ge=0, le=100)] = 3
     sample: Annotated[int, Field(ge=1)] = 65_536
     exact: ClassVar[bool] = False
+    encoding_time: ClassVar[tuple[float, float]] = (260e-6, 2.3e-9)  # seconds per call and per entry
 
     def at_most(self, d: int) -> int:
         """Return 4 k / 3; if more exceed the last threshold, the largest ones are sent."""

@@ -16,6 +16,7 @@ class Identity(Plain):
     """No compression; encoding and decoding copy nothing."""
 
     unbiased: ClassVar[bool] = True
+    sends_unchanged: ClassVar[bool] = True  # recipes leave such a codec out
 
     def bound(self, d: int) -> float:
         """Return the error bound 0, since nothing is lost."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -29,6 +30,7 @@ class Int8(UniformQuantizer):
 
     block: Block = 1024
     stochastic: bool = False
+    encoding_time: ClassVar[tuple[float, float]] = (125e-6, 2.7e-9)  # seconds per call and per entry
 
     @property
     def most(self) -> int:

@@ -33,6 +33,7 @@ class Natural(Quantizer):
     block: Block = 4096
     random: ClassVar[bool] = True
     unbiased: ClassVar[bool] = True
+    encoding_time: ClassVar[tuple[float, float]] = (215e-6, 7.6e-9)  # seconds per call and per entry
 
     @property
     def bits(self) -> int:

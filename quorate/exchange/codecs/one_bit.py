@@ -25,6 +25,7 @@ class OneBit(SignQuantizer):
     """
 
     width: ClassVar[int] = 2
+    encoding_time: ClassVar[tuple[float, float]] = (220e-6, 4.2e-9)  # seconds per call and per entry
 
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:
         """Write each entry's sign bit, and each block's means of the non-negative and the negative entries."""

@@ -15,7 +15,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Annotated, NamedTuple, Self
+from typing import Annotated, ClassVar, NamedTuple, Self
 
 import torch
 from pydantic import Field
@@ -99,6 +99,7 @@ class PowerSgd(CollectiveCodecBase):
     warm_start: bool = True
     error_feedback: bool = True
     alternate: bool = False
+    encoding_time: ClassVar[tuple[float, float]] = (270e-6, 2.6e-9)  # seconds per call and per entry
 
     def __post_init__(self) -> None:
         """Reject `alternate` without `warm_start`."""

@@ -35,6 +35,7 @@ class Qsgd(UniformQuantizer):
     block: Block = 512
     random: ClassVar[bool] = True
     unbiased: ClassVar[bool] = True
+    encoding_time: ClassVar[tuple[float, float]] = (460e-6, 5.5e-9)  # seconds per call and per entry
 
     def __post_init__(self) -> None:
         super().__post_init__()

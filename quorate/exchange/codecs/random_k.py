@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -34,6 +35,7 @@ class RandomK(Plain):
 
     ratio: Ratio = 0.001
     scaled: bool = False
+    encoding_time: ClassVar[tuple[float, float]] = (145e-6, 1.1e-9)  # seconds per call and per entry
 
     @property
     def unbiased(self) -> bool:  # type: ignore[override]

@@ -33,6 +33,7 @@ class Redsync(Sparsifier):
     trim: bool = False
     tolerance: Annotated[float, Field(ge=1e-6, lt=1)] = 0.001
     exact: ClassVar[bool] = False
+    encoding_time: ClassVar[tuple[float, float]] = (350e-6, 4.0e-9)  # seconds per call and per entry
 
     def at_most(self, d: int) -> int:
         """Return 2 k, or k if trimmed; if more exceed the last threshold, the largest ones are sent."""

@@ -40,6 +40,7 @@ class SampledK(Sparsifier):
     ratio: Ratio = 0.001
     sample: Annotated[int, Field(ge=1)] = 65_536
     exact: ClassVar[bool] = False
+    encoding_time: ClassVar[tuple[float, float]] = (250e-6, 1.3e-9)  # seconds per call and per entry
 
     def at_most(self, d: int) -> int:
         """Return 4 k / 3; if more exceed the threshold, the largest ones are sent."""

@@ -8,6 +8,7 @@ Karimireddy et al., "Error feedback fixes SignSGD and other gradient compression
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -22,6 +23,8 @@ class Sign(SignQuantizer):
     Args:
         block: number of entries that share a mean absolute value.
     """
+
+    encoding_time: ClassVar[tuple[float, float]] = (165e-6, 1.2e-9)  # seconds per call and per entry
 
     def quantize(self, rows: Tensor, numbers: Tensor, codes: Tensor, spare: Tensor, chance: Tensor | None) -> None:
         """Write each entry's sign bit, and each block's mean absolute value; see `Quantizer`."""

@@ -30,6 +30,7 @@ class Terngrad(UniformQuantizer):
     block: Block = 512
     clip: Annotated[float, Field(ge=0)] = 0.0
     random: ClassVar[bool] = True
+    encoding_time: ClassVar[tuple[float, float]] = (440e-6, 6.2e-9)  # seconds per call and per entry
 
     @property
     def most(self) -> int:

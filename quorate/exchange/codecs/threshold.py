@@ -30,6 +30,7 @@ class Threshold(Sparsifier):
     value: Annotated[float, Field(ge=0)]
     most_ratio: Ratio = 0.01
     exact: ClassVar[bool] = False
+    encoding_time: ClassVar[tuple[float, float]] = (185e-6, 16e-9)  # seconds per call and per entry
 
     def at_most(self, d: int) -> int:
         """Return the largest number of entries that `most_ratio` allows."""

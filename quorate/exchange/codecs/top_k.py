@@ -26,6 +26,7 @@ class TopK(Sparsifier):
 
     ratio: Ratio = 0.001
     exact: ClassVar[bool] = True
+    encoding_time: ClassVar[tuple[float, float]] = (220e-6, 1.7e-9)  # seconds per call and per entry
 
     def at_most(self, d: int) -> int:
         """Return k, the number of entries that are sent out of d."""

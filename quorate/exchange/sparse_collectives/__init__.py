@@ -26,10 +26,10 @@ from quorate.core.node import Node, once_in_simulation
 from quorate.core.prng import StepContext
 from quorate.exchange import collectives
 from quorate.exchange.codecs import Codec
+from quorate.exchange.codecs._properties import keeps_residual
 from quorate.exchange.codecs._sparsifier import Sparsifier, count
 from quorate.exchange.codecs.chain import Chain
 from quorate.exchange.codecs.error_feedback import (
-    ErrorFeedback,
     entries,
     find_quantizer,
     find_sparsifier,
@@ -146,7 +146,7 @@ class SparseMessage:
     @property
     def has_error_feedback(self) -> bool:
         """Whether the worker's residual takes entries that the collective drops."""
-        return isinstance(self.codec, ErrorFeedback)
+        return keeps_residual(self.codec)
 
 
 class SparseSum(NamedTuple):

@@ -106,7 +106,7 @@ class RecipeProcedure:
                 f"the result of `{name}` depends on secrets of the parties, so that it can't be reproduced",
                 "secret_layers = false in [program]",
             )
-        if any(table["name"] == "adaptive" for table in recipe.tables["codec"]):
+        if recipe.chooses_codec:
             raise RecipeError(
                 "the codec `adaptive` depends on the speed of the network, so that its choice can't be reproduced",
                 "name a codec",

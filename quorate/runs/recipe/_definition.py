@@ -39,6 +39,7 @@ from quorate.core.settings import (
 )
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregators import is_robust
+from quorate.exchange.codecs._properties import is_placeholder
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, make_plan
 from quorate.runs.recipe import builders, regression_recipe, sizes
@@ -359,7 +360,7 @@ class Recipe:
     @property
     def chooses_codec(self) -> bool:
         """Whether the codec is `adaptive`: chosen for the machines of a run."""
-        return registry.component_name(self.exchange.codec) == "adaptive"
+        return is_placeholder(self.exchange.codec)
 
     @cached_property
     def _adversary(self) -> Adversary | None:

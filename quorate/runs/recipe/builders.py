@@ -21,6 +21,7 @@ from quorate.core.settings import (
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregators import Aggregator, aggregator_name, configured_f, max_byzantine, runtime_arguments
 from quorate.exchange.codecs import Codec
+from quorate.exchange.codecs._properties import sends_unchanged
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives import Collective
 from quorate.exchange.exchange import Exchange
@@ -359,15 +360,16 @@ def build_codec_chain(kind: str, tables: Sequence[Mapping[str, Any]], folder: Pa
 
 
 def _chain_codecs(codecs: Sequence[Codec]) -> Codec:
-    """Combine codecs into one; no codec, or a disabled `adaptive`, gives the identity."""
+    """Combine codecs into one; no codec, or one that changes nothing, gives the identity."""
     if len(codecs) > 1:
         from quorate.exchange.codecs.chain import Chain
 
         return Chain(tuple(codecs))
-    disabled = any(
-        registry.component_name(codec) == "adaptive" and not getattr(codec, "enabled", True) for codec in codecs
-    )
-    return codecs[0] if codecs and not disabled else Identity()
+    if not codecs:
+        return Identity()
+    if not isinstance(codecs[0], Identity) and sends_unchanged(codecs[0]):
+        return Identity()
+    return codecs[0]
 
 
 def require_collective_communication(exchange: Exchange, program: str) -> None:

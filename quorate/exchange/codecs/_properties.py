@@ -1,0 +1,68 @@
+"""Reads the optional declarations of codecs, which the package's docstring lists."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol, TypeGuard
+
+import torch
+
+from quorate.core.prng import Rand, StepContext
+from quorate.exchange.codecs import Codec, Side, State
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from torch import Tensor
+
+
+class FeedbackCodec(Codec, Protocol):
+    """A codec that declares `keeps_residual`; `error_feedback.py` describes its members."""
+
+    @property
+    def codec(self) -> Codec:
+        """The wrapped codec."""
+
+    @property
+    def momentum(self) -> float:
+        """The momentum that is applied to updates."""
+
+    @property
+    def warm_up(self) -> int:
+        """The number of steps with a larger ratio."""
+
+    def add_to_residual(self, state: State, indices: Tensor, values: Tensor) -> State:
+        """Add entries that a collective dropped to the residual."""
+
+    def encode_in_one_pass(
+        self, x: Tensor, state: State, at: StepContext, require_finite: Callable[[Tensor], None]
+    ) -> tuple[Tensor, Side, bool] | None:
+        """Encode, and change the state in place; None if that is not possible."""
+
+    def _codec_at_step(self, step: int) -> Codec:
+        """Return the wrapped codec for a step."""
+
+
+def keeps_residual(codec: Codec) -> TypeGuard[FeedbackCodec]:
+    """Return whether a codec wraps another one in error feedback."""
+    return bool(getattr(codec, "keeps_residual", False))
+
+
+def is_placeholder(codec: Codec) -> bool:
+    """Return whether a run replaces the codec by one of its candidates."""
+    return bool(getattr(codec, "is_placeholder", False))
+
+
+def sends_unchanged(codec: Codec) -> bool:
+    """Return whether a codec can be left out.
+
+    The declaration is checked on one update, since a user may begin a codec with a copy of `identity.py`.
+    """
+    if not getattr(codec, "sends_unchanged", False):
+        return False
+    update = torch.linspace(-1000, 1000, 64)
+    context = StepContext(0, 0, 1, Rand(0))
+    given = update.clone()
+    head, side, state = codec.encode(given, codec.init(update), context)
+    if head is not given or side or state:
+        return False
+    return torch.equal(codec.decode(head, side, update, context), update)
