@@ -19,6 +19,7 @@ from torch import Tensor
 from quorate.core.cluster import Seconds
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.trees import Tree, branch, leaf
+from quorate.exchange.aggregators import Aggregator, configured_f, max_byzantine
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
@@ -158,6 +159,7 @@ async def volunteers(
         server, model, shares, GradientAudits(server, clients, model.decode, audits, tolerance), batch, max_staleness
     )
     gradients.patience = patience
+    gradients.least_replies = _count_needed_replies(exchange.aggregator, batch)
     gradients.reuses = isinstance(downlink, Identity)
     start, state = server.restore({**model.state(), "volunteers": gradients.state()})
     model.load(state)
@@ -173,6 +175,15 @@ async def volunteers(
     return model.parameters
 
 
+def _count_needed_replies(aggregator: Aggregator, batch: int) -> int:
+    """Return the fewest gradients with which an aggregator and its pre-aggregators tolerate their `f`."""
+    rules = [aggregator, *getattr(aggregator, "before", ())]
+    for count in range(1, batch + 1):
+        if all(configured_f(rule) <= max_byzantine(rule, count) for rule in rules):
+            return count
+    return 1  # no number is enough, as the aggregator will say
+
+
 class _GradientCollector:
     """Keeps all clients computing, and collects the gradients of one step after the other.
 
@@ -186,6 +197,8 @@ class _GradientCollector:
 
     patience: float
     """Seconds without a working client after which the run ends."""
+    least_replies: int = 1
+    """The number of replies that the aggregator needs; a step with fewer goes on beyond its batch."""
     reuses: bool
     """Whether a new version with unchanged parameters can reuse the previous broadcast's tensors."""
 
@@ -260,7 +273,9 @@ class _GradientCollector:
                 if self._exclude_forgers(step):
                     continue
             if held >= self._batch:
-                break
+                if len(self._replies) >= self.least_replies:
+                    break
+                held = self._batch * len(self._replies) / self.least_replies  # ask for the missing replies' share
             self._send_requests(step, held)
             await self._take_reply(step)
         found = self._replies
