@@ -229,7 +229,7 @@ name = "lamb"
     ("more", "says"),
     [
         ('[partition]\nname = "dirichlet"\nalpha = 1.0', "each client has all training data"),
-        ("[comparison]\nclients = 3", r"no use for \[comparison\], which is for federations whose clients have data"),
+        ("[comparison]\nclients = 3", r"no use for \[comparison\]: it is no federation whose clients have data"),
         ("[privacy]\nsecure_aggregation = true", r"no use for \[privacy\]"),
         ('[attack]\nname = "label_flip"', "poisons the data of single workers"),
     ],
