@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -34,6 +34,7 @@ class TaskProperties:
         untrained_model: The value of the setting `model` that names no pretrained model; None if no value names one.
         count_parameters: A function that estimates the number of parameters from the recipe's [task], so that a model
             that exceeds the memory is refused before it is built.
+        model_settings: The settings that only one value of the setting `model` reads, each with that value.
     """
 
     sample: str | Callable[[Mapping[str, Any], int], str] = "one sample of the training data"
@@ -45,6 +46,7 @@ class TaskProperties:
     imports_script: bool = False
     untrained_model: str | None = None
     count_parameters: Callable[[Mapping[str, Any]], int] | None = None
+    model_settings: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     def __call__(self, function: _Function) -> _Function:
         """Attach the properties to a task's function, and return that function."""

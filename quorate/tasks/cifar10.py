@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core.errors import RecipeError
-from quorate.tasks import Data, Task, accuracy
+from quorate.tasks import Data, Task, TaskProperties, accuracy
 from quorate.tasks.readers import find, require_labels
 from quorate.tasks.readers.npz import read_npz
 
@@ -28,6 +28,7 @@ IMAGES = (None, 32, 32, 3)
 GROUP_CHANNELS = 4  # channels per group of the group normalisation
 
 
+@TaskProperties(model_settings={"width": "resnet", "normalization": "resnet"})
 def cifar10(
     *,
     data: Path | None = None,

@@ -55,7 +55,7 @@ class FactorizationMachine(nn.Module):
         return output + (v.sum(dim=-2).square() - v.square().sum(dim=-2)).sum(dim=-1) / 2
 
 
-@TaskProperties(sample="one row of the log, not a user")
+@TaskProperties(sample="one row of the log, not a user", model_settings={"factors": "factorisation_machine"})
 def clicks(
     *,
     data: Path | None = None,

@@ -69,6 +69,7 @@ def _count_parameters(settings: Mapping[str, Any]) -> int:
     generates_text=True,
     untrained_model="gpt",
     count_parameters=_count_parameters,
+    model_settings=dict.fromkeys(("layers", "width", "heads", "dropout"), "gpt"),
 )
 def language_model(
     *,

@@ -32,7 +32,7 @@ from quorate.tasks.sparse_clicks import initial_rows
 _FIRST_ROWS = 10_000  # whose share of clicks gives the initial bias
 
 
-@TaskProperties(streams_clicks=True)
+@TaskProperties(streams_clicks=True, model_settings={"factors": "factorisation_machine"})
 def streamed_clicks(
     *,
     file: str | Sequence[str],

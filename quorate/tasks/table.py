@@ -47,7 +47,7 @@ WEIGHT_DECAY = 5.0
 _YEAR_200 = -646_479  # days since 1970
 
 
-@TaskProperties(sample="one row of the table", reads_table=True)
+@TaskProperties(sample="one row of the table", reads_table=True, model_settings={"hidden": "mlp"})
 def table(
     *,
     file: str | Sequence[str],

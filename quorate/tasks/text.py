@@ -42,7 +42,7 @@ _WORD = re.compile(rf"[\w{_MARKS}]+|[^\w\s]")
 _LONGEST = 1 << 24  # bytes of a file
 
 
-@TaskProperties(sample="one text", untrained_model="words")
+@TaskProperties(sample="one text", untrained_model="words", model_settings={"width": "words"})
 def text(
     *,
     recipe_folder: Path,

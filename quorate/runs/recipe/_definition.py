@@ -446,6 +446,8 @@ class Recipe:
             exchange=self.exchange,
             training=self.gradients,
             privacy=self.privacy,
+            model=self.tables["task"].get("model"),
+            model_settings=self.task_properties.model_settings,
         )
         return find_unused(outline, self._changed_settings)
 

@@ -8,8 +8,8 @@ component's arguments.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from quorate.core.settings import PrivacySettings, TrainingSettings
@@ -58,6 +58,8 @@ class RunOutline:
         arguments: The tables that the program's signature asks for.
         members_change: Whether the program restarts when ranks join or leave.
         length: The number of steps or rounds; None if it is not known.
+        model: The task's setting `model`.
+        model_settings: The task's settings that only one model reads; see `quorate.tasks.TaskProperties`.
     """
 
     size: int
@@ -68,6 +70,8 @@ class RunOutline:
     exchange: Exchange
     training: TrainingSettings
     privacy: PrivacySettings
+    model: object = None
+    model_settings: Mapping[str, str] = field(default_factory=dict)
 
 
 def describe_run(run: RunOutline) -> RunPart:
@@ -99,8 +103,16 @@ def describe_run(run: RunOutline) -> RunPart:
             *_keys("record", "metrics", "evaluate", "checkpoint"),
             *_keys("study", "folds", "leave_one_site_out", "describe", "min_cell", "times", "curves_by", "units"),
         ],
-        parts=[training, shards, *_describe_federation(run)],
+        parts=[training, shards, *_describe_models(run), *_describe_federation(run)],
     )
+
+
+def _describe_models(run: RunOutline) -> list[RunPart]:
+    """Return the models that the task can build."""
+    return [
+        RunPart(reads=[f"task.{key}"], exists=run.model == model, why_not=f'it is for model = "{model}"')
+        for key, model in run.model_settings.items()
+    ]
 
 
 def _describe_gradients(run: RunOutline) -> list[RunPart]:
@@ -152,12 +164,18 @@ def _describe_exchange(run: RunOutline) -> list[RunPart]:
         exists=ExchangeUse.ENCODE in use,
         why_not="the program sends no updates through its exchange",
     )
-    aggregation = RunPart(
+    is_summed = not run.exchange.needs_individual_updates and (ExchangeUse.COLLECTIVE in use or run.plan.federated)
+    rule = RunPart(
         reads=["aggregator", "pre_aggregator"],
+        exists=not is_summed,
+        why_not="it declares that the sum of the updates is enough, so their mean is taken without calling it",
+    )
+    aggregation = RunPart(
         exists=ExchangeUse.COMBINE in use,
         why_not="it never aggregates the updates of several workers",
         consequence=Consequence.REFUSED,
         instead='name = "local_sgd" in [program]',
+        parts=[rule],
     )
     other_ranks = RunPart(
         reads=["collective", "sparse_collective"], exists=run.size > 1, why_not="a single worker has nothing to sum"
@@ -252,7 +270,7 @@ def _describe_federation(run: RunOutline) -> list[RunPart]:
     server = RunPart(
         reads=["availability"],
         exists=plan.federated,
-        why_not="it is no federation",
+        why_not="it applies to the server and the clients of a federation only",
         consequence=Consequence.INVALID,
         instead='name = "federated" in [program]',
         parts=[commitments],

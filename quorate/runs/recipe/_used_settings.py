@@ -68,12 +68,20 @@ def list_changed(tables: Mapping[str, Any], settings: Mapping[str, BaseModel], f
     for kind, table in tables.items():
         if kind == "task" or kind not in usual or table != fill_defaults(kind, usual[kind], folder):
             changed.append(kind)
-    defaults = fill_defaults("program", {"name": tables["program"]["name"]}, folder)
-    changed += [f"program.{key}" for key, value in tables["program"].items() if value != defaults.get(key)]
+    for kind in ("task", "program"):
+        defaults = fill_defaults(kind, {"name": tables[kind]["name"]}, folder)
+        changed += [f"{kind}.{key}" for key, value in tables[kind].items() if _differs(value, defaults.get(key))]
     for name, values in settings.items():
         defaults = dict(type(values)())
         changed += [f"{name}.{key}" for key, value in values if value != defaults.get(key)]
     return changed
+
+
+def _differs(value: object, default: object) -> bool:
+    """Return whether a value is not the default; objects that Python code passes, such as tensors, are not compared."""
+    if isinstance(value, str | int | float) and isinstance(default, str | int | float):
+        return value != default
+    return value is not default
 
 
 def find_unused(run: RunOutline, changed: list[str]) -> list[UnusedSetting]:

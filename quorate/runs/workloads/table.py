@@ -7,12 +7,14 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 
-from quorate.core import limits
+from quorate.core import limits, registry
 from quorate.core.errors import RecipeError
 from quorate.programs.parameter_servers.embedding_table import initial_optimizer_state
+from quorate.runs.recipe.builders import WEIGHTS
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.workloads.replicated import Replicated
 from quorate.tasks import Data
+from quorate.tasks.data import SKIP
 from quorate.training.dense_table import count_row_bytes
 from quorate.training.embedding_training import SparseTraining
 from quorate.training.prepared import PreparedTask
@@ -41,6 +43,15 @@ class Table(Replicated):
         """Run the base checks, and require that a server's dense embedding table fits in memory."""
         super().require_possible(recipe, training)
         _require_memory(recipe, training, "a server's dense table", recipe.tables["program"].get("servers", 1))
+
+    def _explain_idle_settings(self, recipe: Recipe, training: PreparedTask) -> dict[str, str]:
+        """Return the settings of every task that apply to modules only, unless the task reads them itself."""
+        own = registry.settings(registry.find("task", recipe.tables["task"]["name"], recipe.folder))
+        reasons = {
+            WEIGHTS: "a table of embeddings begins with the task's initial rows",
+            SKIP: "no samples are left out for a table of embeddings",
+        }
+        return {f"task.{key}": reason for key, reason in reasons.items() if key not in own}
 
     def resolve_open_settings(
         self, recipe: Recipe, size: int, training: PreparedTask, *, simulated: bool
