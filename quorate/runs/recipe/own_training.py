@@ -12,7 +12,6 @@ from typing import Any
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.settings import TrainingSettings
-from quorate.federated.algorithms._properties import declares
 
 _OF_STEPS = ("epochs", "batch")
 _IN_YOUR_CODE = "leave it out, and set it in your training code"
@@ -60,7 +59,7 @@ def _find_obstacles(
     if settings["record"].commitments == "replies":
         yield f'`commitments = "replies"` is for audits that {_NO_REPLAY}', 'commitments = "digests" in [record]'
     name = (whole.get("algorithm") or {}).get("name")
-    if name and declares(registry.find("algorithm", name, folder), "controls_local_steps"):
+    if name and getattr(registry.find("algorithm", name, folder), "controls_local_steps", False):
         yield f"`{name}` has to control the local steps", "use `fed_avg` with any [outer_optimizer], or `fed_per`"
     if program.get("partial"):
         yield "`partial` can't shorten that training", 'late = "buffer" in [program]'

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from quorate.core.log import Problem
 from quorate.exchange.codecs.identity import Identity
-from quorate.federated.algorithms._properties import declares
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.round_settings import least_samples
 from quorate.runs.federation.checks.deadlines import describe_late_clients
@@ -54,7 +53,7 @@ def describe_expected_effects(recipe: Recipe, training: Training) -> list[str]:
         The notes; those that call for a change by the user are of the type `Problem`.
     """
     found, cautions = effects_of_noise(recipe, training), training.task.cautions
-    if "mean" in cautions and not declares(recipe.program.keywords.get("algorithm"), "averages_no_models"):
+    if "mean" in cautions and not getattr(recipe.program.keywords.get("algorithm"), "averages_no_models", False):
         found.append(cautions["mean"])
     if "examples" in cautions and recipe.privacy.example_noise_multiplier:
         found.append(Problem(cautions["examples"]))
