@@ -27,6 +27,6 @@ def find_reading_problem(facts: Mapping[str, float], fingerprints: Mapping[str, 
             ' server\'s version; if it is still rejected, write preprocessing = "0.3" in its [task]'
         )
     return (
-        "it reads cells such as `None` and `4th` as version 0.3 did, and this run does not: install the server's"
-        ' version, or begin a new run with preprocessing = "0.3" in [task] wherever a later version than 0.3 runs'
+        "it reads cells such as `None` as version 0.3 did, and this run does not: upgrade it, or begin a new run with"
+        ' preprocessing = "0.3" in [task] wherever 0.5 or later runs'
     )

@@ -22,7 +22,7 @@ import grpc
 import numpy as np
 from safetensors.numpy import load_file
 
-from quorate.core._release_rules import ReleaseRules
+from quorate.core._release_rules import RULES_OF_0_4, ReleaseRules
 from quorate.core.errors import DataError, Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.engines.grpc.connection import ClientRejected
@@ -90,10 +90,13 @@ def make_counting_recipe(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -
     privacy, noise = recipe.privacy, count_noise_std(recipe, len(columns))
     task = {"name": _NOISY_COUNTS, "deviation": noise} if noise else {"name": _COUNTS}
     program = {key: each for key, each in recipe.tables["program"].items() if key in _WAITING and each is not None}
+    counted = fill_test_share(recipe.tables["task"])
+    if recipe.rules.old_reading:  # the rules say it, and sites of 0.3, which lack the setting, compare the whole table
+        counted.pop("preprocessing", None)
     whole: dict[str, Any] = {
         "seed": recipe.seed,
         "workers": recipe.workers,
-        "task": {**task, "task": fill_test_share(recipe.tables["task"]), "columns": list(columns)},
+        "task": {**task, "task": counted, "columns": list(columns)},
         "program": {"name": "federated", "rounds": 1, "batch": "full", "cohort": _count_sites(recipe), **program},
         "optimizer": {"name": "sgd", "lr": 1.0},
         "comparison": {"clients": 0},
@@ -163,6 +166,11 @@ async def agree_as_server(
     charge_before(recipe, ledger_path(recipe, identity.folder), clients, count_privacy_charges(recipe, clients))
     log(f"{wanted} clients first agree on the columns of their tables")
 
+    def log_problem(text: str) -> None:
+        """Pass on the problems of a counting run, such as a rejected client for which it waits."""
+        if isinstance(text, Problem):
+            log(text)
+
     async def sum_counts(columns: Sequence[SharedColumn]) -> np.ndarray:
         """Run a short counting run, and return the sum of all sites' row counts."""
         short = make_counting_recipe(recipe, [each.model_dump(mode="json") for each in columns])
@@ -170,7 +178,7 @@ async def agree_as_server(
             where = Path(folder) / "run"
             task = {"columns": short.tables["task"]["columns"], "attempt": sites.comparison}
             count = Answer(state="count", task=task, why="; ".join(notes)[:2000])
-            await run(where, short, identity, address, log=_discard_log, answer=count)
+            await run(where, short, identity, address, log=log_problem, answer=count)
             found: np.ndarray = load_file(where / "parameters.safetensors")["total"].astype(np.float64)
             return found * wanted
 
@@ -381,6 +389,11 @@ async def agree_as_client(
         charge_before(recipe, home / LEDGER, number, cost := count_privacy_charges(recipe, number, 1))
         gate.note_noise(cost)
 
+    async def count(recipe: Recipe, answer: Answer) -> None:
+        """Take part in the short run that counts rows."""
+        short = make_counting_recipe(recipe, answer.task["columns"])
+        await run(identity, short, home / "columns", data=data, give_up=give_up, log=_discard_log, saves_model=False)
+
     try:
         columns, target = read_columns(recipe, data)
         charge()
@@ -441,12 +454,17 @@ async def agree_as_client(
             report_differences(differ, "the others'", log)
         elif answer.state == "count" and answer != counted:
             left_out = answer.why
-            counted, short = answer, make_counting_recipe(recipe, answer.task["columns"])
+            counted = answer
             charge()
-            with suppress(ClientRejected):  # the others have gone on meanwhile
-                await run(
-                    identity, short, home / "columns", data=data, give_up=give_up, log=_discard_log, saves_model=False
-                )
+            try:
+                await count(recipe, answer)
+            except ClientRejected:  # the others have gone on meanwhile, or a server of 0.4 expects `preprocessing`
+                if recipe.rules.old_reading:
+                    charge()  # counts may have left before the rejection
+                    with suppress(ClientRejected):
+                        await count(replace(recipe, run_rules=RULES_OF_0_4), answer)
+                        recipe = replace(recipe, run_rules=RULES_OF_0_4)
+                        columns, _ = read_columns(recipe, data)
             last = time.monotonic()
         else:
             await asyncio.sleep(_PAUSE)

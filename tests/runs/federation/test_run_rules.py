@@ -12,6 +12,7 @@ from quorate.runs import run_folder
 from quorate.runs.federation._run_rules import describe_reading, infer_rules, read_columns
 from quorate.runs.federation.agreement import fingerprints
 from quorate.runs.federation.client import run_client
+from quorate.runs.federation.common_task import make_counting_recipe
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks.columns.encoding import Feature
 from tests.engines.federation_lab import create_identities, lab, run
@@ -93,6 +94,12 @@ def test_fingerprints_differ_from_those_of_0_4_only_if_the_test_share_does(tmp_p
     of_0_4 = fingerprints(replace(stated, run_rules=RULES_OF_0_4))
     assert fingerprints(make_recipe(tmp_path)) == of_0_4
     assert fingerprints(stated) != of_0_4
+
+
+def test_counting_with_preprocessing_of_0_3_has_the_fingerprints_of_a_site_without_the_setting(tmp_path):
+    counting = make_counting_recipe(make_recipe(tmp_path, preprocessing="0.3"), [SICK])
+    assert counting.rules.old_reading
+    assert fingerprints(counting) == fingerprints(make_counting_recipe(make_recipe(tmp_path), [SICK]))
 
 
 def test_a_run_of_a_later_version_has_no_old_rules():
