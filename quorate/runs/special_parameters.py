@@ -6,7 +6,7 @@ import warnings
 from dataclasses import replace
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
 from quorate.core.missing_gradients import find_marked
@@ -14,7 +14,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan
 from quorate.runs.recipe.recipe import Recipe
-from quorate.training.gradient import Gradient
+from quorate.training.gradient import Batch, Gradient
 from quorate.training.optimizer import Optimizer
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
@@ -83,7 +83,9 @@ def note_unused_parameters(training: PreparedTask, program: Plan | str, exchange
     if is_mean and not plan.recombines_gradients and not is_complex:
         return exchange
     if training.has_common_batches:
-        unused = _find_unused_in_trial(training)
+        unused = _find_unused_in_trial(training, training.original_batch(0, 0, _SAMPLES).indices)
+    elif not plan.divided:  # workers that may join and leave have all data, but no batches yet
+        unused = _find_unused_in_trial(training, torch.arange(_SAMPLES) % len(training.train))
     else:
         from quorate.training.splitting._unused_parameters import find_unused_parameters  # imports torch.fx
 
@@ -94,12 +96,12 @@ def note_unused_parameters(training: PreparedTask, program: Plan | str, exchange
     return replace(exchange, layout=training.layout)
 
 
-def _find_unused_in_trial(training: Training) -> frozenset[str]:
-    """Return the names of the parameters that get no gradient on a small batch."""
+def _find_unused_in_trial(training: Training, samples: Tensor) -> frozenset[str]:
+    """Return the names of the parameters that get no gradient on the samples at some positions (n,)."""
     used = training.gradient
     initial = training.initial()
     trial = Gradient(used.objective, used.layout, used.data, used.settings)
-    batch = training.original_batch(0, 0, _SAMPLES)._replace(stream=("trial", 0, 0))
+    batch = Batch(samples, len(samples), ("trial", 0, 0), training.rand)
     try:
         with trial.isolate(initial):
             _, gradient = trial(initial, batch)

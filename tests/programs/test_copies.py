@@ -121,6 +121,12 @@ def test_undeclared_program_does_not_decay_an_unused_parameter():
     assert quorate.run(tables).model[0].unused.item() == 1
 
 
+def test_run_with_changing_workers_does_not_decay_an_unused_parameter():
+    cluster = {"seconds_per_sample": "1 ms", "event": [{"kind": "crash", "ranks": [2], "at": "5 ms"}]}
+    tables = make_recipe("synchronous_sgd", **UNUSED) | {"workers": 3, "cluster": cluster}
+    assert quorate.run(tables).model[0].unused.item() == 1
+
+
 def with_max_norm():
     data = (torch.arange(len(DATA[1])) % 4, DATA[1])
     return quorate.Task(lambda: nn.Embedding(4, 2, max_norm=1.0), nn.functional.cross_entropy, data, data)

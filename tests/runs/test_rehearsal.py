@@ -73,3 +73,8 @@ def test_check_writes_no_file_and_spends_no_privacy_budget(tmp_path, monkeypatch
     privacy = {"clip_norm": 0.1, "noise_multiplier": 1.0, "noise": "local", "ledger": "ledger.jsonl"}
     summary(make_recipe(tmp_path, ROUNDS, {}, privacy=privacy))
     assert list(tmp_path.iterdir()) == []
+
+
+def test_check_warns_that_early_stopping_selects_no_personal_model(tmp_path):
+    recipe = make_recipe(tmp_path, ROUNDS, {}, algorithm={"name": "ditto"}, early_stopping={"metric": "loss"})
+    assert [label for label, text in summary(recipe) if "global model only" in text] == ["warning"]

@@ -24,6 +24,9 @@ from quorate.core.settings import (
     table_name,
     validate_settings,
 )
+from quorate.core.settings import ProcessSettings as ProcessSettings
+from quorate.core.settings import RecordSettings as RecordSettings
+from quorate.core.settings import SimulatorSettings as SimulatorSettings
 from quorate.core.user_modules import forget_changed
 from quorate.runs.recipe import builders, regression_recipe, sizes
 from quorate.runs.recipe._definition import _FIELDS, _declares_regression

@@ -57,12 +57,19 @@ def describe_expected_effects(recipe: Recipe, training: Training) -> list[str]:
         found.append(cautions["mean"])
     if "examples" in cautions and recipe.privacy.example_noise_multiplier:
         found.append(Problem(cautions["examples"]))
+    is_personal = getattr(recipe.program.keywords.get("algorithm"), "has_personal_models", False)
+    if is_personal and recipe.early_stopping.metric is not None:
+        found.append(
+            Problem("[early_stopping] selects the global model only: personal models are those of the last round")
+        )
     found += _describe_encoded_statistics(recipe, training) + _describe_idle_attack(recipe)
     return found + describe_fallback(recipe) + collect_privacy_warnings(recipe, training)
 
 
 def _describe_encoded_statistics(recipe: Recipe, training: Training) -> list[str]:
-    """Return a sentence if the clients' codec also changes the model's running statistics."""
+    """Return a sentence if the clients' codec also changes running statistics, as in runs that began before 0.5."""
+    if not recipe.rules.before_0_5:
+        return []
     is_sent = training.layout.buffers and training.task.buffers.name not in ("local", "frozen")
     if not is_sent or isinstance(recipe.exchange.codec, Identity):
         return []
