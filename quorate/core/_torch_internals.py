@@ -20,8 +20,8 @@ from torch.nn.modules.dropout import _DropoutNd
 from torch.utils import _python_dispatch, _pytree
 
 if TYPE_CHECKING:
+    from torch._C._distributed_c10d import Store
     from torch._subclasses.fake_tensor import FakeTensorMode
-    from torch.distributed import Store
 
 # Other libraries derive their layers from these bases, so that a list of the public classes would miss some.
 AnyBatchNorm = _BatchNorm

@@ -368,7 +368,8 @@ class Recipe:
         table = self.tables.get("attack")
         if table is None:
             return None
-        return registry.load_component(builders.TABLES, "attack")(self, table)
+        adversary: Adversary = registry.load_component(builders.TABLES, "attack")(self, table)
+        return adversary
 
     def adversary(self, size: int) -> Adversary | None:
         """Return the adversary that carries out the [attack] in a run of `size` ranks; None without an attack.
