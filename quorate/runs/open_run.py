@@ -118,7 +118,9 @@ def build_run_exchange(
 def is_divergence(error: QuorateError) -> bool:
     """Return whether an error, or one that has caused it, means that the training has hit NaN or infinity."""
     cause: BaseException | None = error
-    while cause is not None:
+    seen = set[int]()  # an error that is raised again may be among its own causes
+    while cause is not None and id(cause) not in seen:
+        seen.add(id(cause))
         if isinstance(cause, Diverged):
             return True
         cause = cause.__cause__
