@@ -10,7 +10,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 import numpy as np
+import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from quorate.core import global_generators
 from quorate.core.memory import scale_size
@@ -65,11 +67,16 @@ def _list_written(module: object, changing: Collection[str]) -> list[Tensor]:
     if not isinstance(module, nn.Module):
         return []
     written = [each for name, each in (*module.named_parameters(), *module.named_buffers()) if name in changing]
-    written += [each for each in module.buffers() if has_values(each) and is_small(each)]  # running statistics
+    written += [each for each in module.buffers() if _is_dense(each) and is_small(each)]  # running statistics
     for layer in module.modules():
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None:
             written.append(layer.weight)
     return written
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    """Return whether a parameter or buffer, which may be of a subclass, has values that can be copied and compared."""
+    return tensor.layout == torch.strided and not (tensor.is_meta or tensor.is_nested or is_lazy(tensor))
 
 
 @contextmanager
@@ -93,8 +100,10 @@ def _preserve_values(tensors: Sequence[Tensor], written: Sequence[Tensor]) -> It
     """Restore the values of tensors on exit; if they are large together, only `written` are copied in advance."""
     watched = {id(each): each for each in tensors if has_values(each)}
     if scale_size(sum(each.nbytes for each in watched.values())) <= _MOST_COPIED:
-        written = tensors
-    saved: list[Saved] = [SavedTensor(watched.pop(id(each))) for each in written if id(each) in watched]
+        written = [*written, *watched.values()]
+    copied = {id(each): each for each in written if _is_dense(each)}
+    watched = {key: each for key, each in watched.items() if key not in copied}
+    saved: list[Saved] = [SavedTensor(each) for each in copied.values()]
     with ExitStack() as stack:
         stack.callback(restore_changed, saved)
         if watched:
