@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -56,6 +57,7 @@ class CudaGenerator(torch.Generator):
 
 
 _default = CudaGenerator()
+_switching = threading.RLock()  # two threads can deadlock in torch's `get_rng_state`
 
 
 class CudaTensor(Tensor):
@@ -131,13 +133,15 @@ def _drawing(generator: torch.Generator | None) -> Iterator[None]:
         _require_generator(generator, "cuda")
         yield
         return
-    before = torch.get_rng_state()
-    torch.set_rng_state(_default.get_state())
+    with _switching:
+        before = torch.get_rng_state()
+        torch.set_rng_state(_default.get_state())
     try:
         yield
     finally:
-        _default.set_state(torch.get_rng_state())
-        torch.set_rng_state(before)
+        with _switching:
+            _default.set_state(torch.get_rng_state())
+            torch.set_rng_state(before)
 
 
 def _require_generator(generator: torch.Generator, device: str) -> None:
