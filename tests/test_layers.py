@@ -352,7 +352,9 @@ def is_general(file: str) -> bool:
     module = ".".join(("quorate", *Path(file).with_suffix("").parts))
     if file.startswith(COMPONENTS) and not file.endswith("__init__.py"):
         return False
-    of_runs = file.startswith(("runs/recipe/", "runs/report/", *COMPONENTS)) or Path(file).parent == Path("runs")
+    of_runs = file.startswith(("runs/_preparation/", "runs/recipe/", "runs/report/", *COMPONENTS)) or Path(
+        file
+    ).parent == Path("runs")
     return (of_runs or file in GENERAL_COMMANDS) and not is_feature(module)
 
 

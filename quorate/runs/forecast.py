@@ -16,8 +16,8 @@ from quorate.core.errors import DataError, QuorateError, RecipeError
 from quorate.core.log import Problem
 from quorate.runs import workloads
 from quorate.runs._preparation import Launcher, PreparedRun, Topic, prepare_run
-from quorate.runs._rehearsal import find_missing_data, rehearse
-from quorate.runs._setting_checks import refuse_unused
+from quorate.runs._preparation.rehearsal import find_missing_data, rehearse
+from quorate.runs._preparation.setting_checks import refuse_unused
 from quorate.runs.costs.energy import format_energy
 from quorate.runs.engines.simulator import Simulator, _resolve_epochs
 from quorate.runs.memory.estimates import MemoryForecast

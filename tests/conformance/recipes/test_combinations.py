@@ -14,8 +14,8 @@ import pytest
 
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.runs import run_folder
-from quorate.runs._component_trial import find_uncalled
-from quorate.runs._setting_checks import find_idle
+from quorate.runs._preparation.component_trial import find_uncalled
+from quorate.runs._preparation.setting_checks import find_idle
 from quorate.runs.forecast import summary
 from quorate.runs.run import resume, simulate
 from tests.commands import metrics, stop_at

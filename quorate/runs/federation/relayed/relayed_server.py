@@ -160,9 +160,10 @@ async def run_server(
         agreed = (
             fingerprints(recipe)
             | column_fingerprints(task)
-            | describe_reading(recipe)
             | base_model_fingerprints(training.base_model, of_server=True)
         )
+        if not recipe.rules.before_0_5:  # the clients of an earlier run take its rules from their own folders
+            agreed |= describe_reading(recipe)
         data_of, settings = describe_test_data(task, recipe), recipe.federation
         rules = SessionRules(name, configuration_hashes(recipe), lambda kind: {}, settings, log, agreed, data_of)
         trace, run = Trace(ranks.size), OpenRun(where, recipe, ranks.size, lambda: training, progress, log)

@@ -8,7 +8,7 @@ from pydantic import create_model
 from quorate.core.errors import RecipeError
 from quorate.core.settings import TrainingSettings
 from quorate.runs import _component_trial, _preparation
-from quorate.runs._setting_checks import refuse_unused
+from quorate.runs._preparation.setting_checks import refuse_unused
 from quorate.runs.engines import create_engine
 from quorate.runs.forecast import summary
 from quorate.runs.recipe._run_parts import RunOutline

@@ -68,7 +68,7 @@ def try_own_program(
         return False
     if get_traits(recipe.program).chooses_strategy:  # a trial would show only the choice for its own machines
         return False
-    from quorate.runs._component_trial import find_uncalled
+    from quorate.runs._preparation.component_trial import find_uncalled
 
     expected = set(recipe._changed_settings) - {setting.name for setting in idle}
     uncalled = find_uncalled(recipe, size, training, expected)

@@ -15,7 +15,7 @@ from torch import Tensor
 from quorate.core.log import Problem
 from quorate.programs import require_trainable
 from quorate.runs import run_folder, workloads
-from quorate.runs._setting_checks import find_idle, refuse_unused, try_own_program
+from quorate.runs._preparation.setting_checks import find_idle, refuse_unused, try_own_program
 from quorate.runs.early_stopping import describe_selection
 from quorate.runs.loss_notes import describe_loss
 from quorate.runs.recipe.recipe import Recipe
