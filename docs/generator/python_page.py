@@ -108,6 +108,7 @@ def _fields(node: ast.ClassDef) -> list[str]:
     fields = [
         each for each in node.body if isinstance(each, ast.AnnAssign) and "ClassVar" not in ast.unparse(each.annotation)
     ]
+    fields = [each for each in fields if not ast.unparse(each.target).startswith("_")]
     return [_parameter(ast.unparse(each.target), each.annotation, each.value) for each in fields]
 
 

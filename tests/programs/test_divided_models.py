@@ -114,3 +114,13 @@ def test_hint_for_default_l2_gives_the_undivided_model(program, tmp_path):
     divided = train(make_recipe(task | {"l2": 0}, program, optimizer=sgd | {"weight_decay": decay}))
     whole = train(make_recipe(task, {"name": "synchronous_sgd"}, optimizer=sgd))
     torch.testing.assert_close(divided.model.state_dict(), whole.model.state_dict())
+
+
+@pytest.mark.parametrize("program", [SHARDED, PIPELINE], ids=["sharded", "pipeline"])
+def test_lazy_module_is_refused_with_a_hint(program, tmp_path):
+    def build():
+        return nn.Sequential(nn.LazyLinear(8), nn.ReLU(), nn.Linear(8, 2))
+
+    task = quorate.Task(build, nn.functional.cross_entropy, DATA, DATA)
+    with pytest.raises(RecipeError, match="in place of `nn.LazyLinear`"):
+        quorate.run(task, program=program, steps=2, batch=4, simulate=2, out=tmp_path / "run")

@@ -15,6 +15,7 @@ from typing import Any, ClassVar, NoReturn, cast
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from quorate.core._torch_internals import AnyBatchOrInstanceNorm, count_writes
 from quorate.core.errors import RecipeError
@@ -297,7 +298,13 @@ class DividedTraining(Training):
 
 
 def _move_to_meta(model: nn.Module) -> nn.Module:
-    """Move a model to the "meta" device, keeping tied parameters tied."""
+    """Move a model to the "meta" device, keeping tied parameters tied; refuse one with lazy modules."""
+    for name, tensor in (*model.named_parameters(), *model.named_buffers()):
+        if is_lazy(tensor):
+            raise RecipeError(
+                f"`{name}` belongs to a lazy module, whose sizes are not known when the model is divided among workers",
+                "give the layer its sizes, e.g. `nn.Linear` in place of `nn.LazyLinear`",
+            )
     first = dict[int, str]()
     named = list(model.named_parameters(remove_duplicate=False))
     shared = {name: found for name, each in named if (found := first.setdefault(id(each), name)) != name}

@@ -7,7 +7,8 @@ from pydantic import create_model
 
 from quorate.core.errors import RecipeError
 from quorate.core.settings import TrainingSettings
-from quorate.runs import _component_trial, _preparation
+from quorate.runs import _preparation
+from quorate.runs._preparation import component_trial
 from quorate.runs._preparation.setting_checks import refuse_unused
 from quorate.runs.engines import create_engine
 from quorate.runs.forecast import summary
@@ -198,6 +199,6 @@ def test_users_program_may_apply_tables_in_any_way(way, settings, tmp_path):
 
 @pytest.mark.integration
 def test_trial_that_is_given_up_only_warns(tmp_path, monkeypatch):
-    monkeypatch.setattr(_component_trial, "_MOST_COMMITS", 40)
+    monkeypatch.setattr(component_trial, "_MOST_COMMITS", 40)
     (note,) = list_notes(build_own_recipe(tmp_path, "calls", MEDIAN | {"program.first": 19}))
     assert "in its first 10 steps" in note
