@@ -88,7 +88,7 @@ def plan(
     if f < 1:
         raise RecipeError(
             "the recipe has f = 0 Byzantine workers, so there is no attack to try",
-            'f = 2 in [aggregator], with e.g. name = "trimmed_mean", or [adversary]\nf = 2',
+            'name = "median" and f = 1 in [aggregator]; or name = "sign_flip" in [attack] and f = 1 in [adversary]',
         )
     own = defence_label(whole)
     columns: dict[str, dict[str, Any]] = {

@@ -29,7 +29,7 @@ def check(
     track: Track = None,
     as_json: Json = False,
 ) -> None:
-    """Check a recipe without running it: what is sent, who can read it, its time and memory, or why it can't work."""
+    """Try a recipe's first step: what is sent, who can read it, its time and memory, or why it can't work."""
     from quorate.runs import forecast, workloads
     from quorate.runs import run as runs
     from quorate.runs.recipe.summary import collective_name, essential_lines, summary

@@ -1,9 +1,13 @@
-"""Remembers why clients have failed, for the error that ends a run without enough replies."""
+"""Remembers why clients have failed, for the result of a run or the error that ends it."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from quorate.core.errors import Diverged, RunError
+from quorate.core.terminal import escape_line
 from quorate.federated import ClientFailure, NoClientsLeft
+from quorate.federated.round_log import read_rounds
 
 _LISTED = 3  # reasons that an error lists
 _RESUME = "`quorate resume` continues from the last checkpoint"
@@ -70,6 +74,20 @@ class FailureLog:
         if any(each.diverged for each in self._errors.values()):
             return _ClientsDiverged(problem, hint)
         return NoClientsLeft(problem, hint)
+
+
+def describe_errors(folder: Path) -> str | None:
+    """Return a sentence on the clients' errors that a run has survived; None if there were none."""
+    rounds = read_rounds(folder)
+    errors = [(line["round"], each) for line in rounds for each in line["gone"] if each.get("error")]
+    if not errors:
+        return None
+    clients = list(dict.fromkeys(each["client"] for _, each in errors))
+    affected = len({round for round, _ in errors})
+    first = escape_line(errors[0][1]["why"])
+    return (
+        f"in {affected} of {len(rounds)} rounds, {_name_clients(clients)} sent an error instead of an update: {first}"
+    )
 
 
 def _name_clients(clients: list[int]) -> str:

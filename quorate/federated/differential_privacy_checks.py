@@ -177,7 +177,7 @@ def _check_clipping(exchange: Exchange, settings: RoundSettings, chosen: Privacy
     if exchange.needs_individual_updates:
         raise RecipeError(
             "`clip_norm` bounds a client's influence on a mean, but not on the result of other aggregators",
-            'name = "mean" in [aggregator]',
+            'name = "mean" in [aggregator], without [[pre_aggregator]]',
         )
     if not guarantees(settings.algorithm, "sends_one_update"):
         algorithm = _algorithm_name(settings.algorithm)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import torch
 
-from quorate.core.errors import RecipeError
+from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.settings import PrivacySettings
 from quorate.privacy.differential.example_level import PrivateGradient, check_model, take_examples
 from quorate.privacy.differential.randomness import system_randomness
 from quorate.tasks.data.repeats import has_repeats
-from quorate.training.gradient import Batch
+from quorate.training.gradient import Batch, TaskError, describe_exception
 from quorate.training.training import Training
 
 _ONCE = "DP-SGD protects an example only if it appears at most once in a step"
@@ -57,7 +57,15 @@ def try_private_step(training: Training, settings: PrivacySettings) -> None:
     private = PrivateGradient(training.gradient, settings.example_clip_norm, 0.0, 1, system_randomness())
     (marked,) = private.prepend_placeholder([torch.zeros(1, dtype=torch.int64)])
     with training.gradient.isolate(training.initial(), training.rand.seed):
-        private(training.initial(), Batch(marked, len(marked), ("trial",), training.rand))
+        try:
+            private(training.initial(), Batch(marked, len(marked), ("trial",), training.rand))
+        except QuorateError:
+            raise
+        except Exception as error:
+            raise TaskError(
+                f"DP-SGD can't compute the gradient of one example: {describe_exception(error)}",
+                "a model that takes single examples, and changes no buffer in `forward`",
+            ) from error
 
 
 def _require_unique_examples(training: Training, batch: int | str) -> None:

@@ -8,7 +8,8 @@ Keys:
     unused: if there are any, those whose reply was accepted, but could not be part of the secure sum: `client`, `why`.
     refused: those whose reply was rejected: `client`, `why`, `hostile`, true for a message that no correct client
         sends, and `final`, true if the client was excluded from the rest of the run.
-    gone: those that disconnected or failed: `client`, `why`, `hostile`.
+    gone: those that disconnected or failed: `client`, `why`, `hostile`, and `error`, true if the client has reported
+        an error of its own.
     late: stragglers, selected in this round or before, whose replies were no longer needed.
     bytes_up, bytes_down: received from clients, and sent to them.
 
@@ -124,9 +125,12 @@ class RoundLog:
         for client in sorted(excluded.keys() - known):
             self.record_refused(client, excluded[client], malicious=True, final=True)
 
-    def record_failure(self, client: int, why: str, malicious: bool = False) -> None:
-        """Record that a client has disconnected or failed, and will not reply."""
-        self._failed.append({"client": client, "why": why, "hostile": malicious})
+    def record_failure(self, client: int, why: str, malicious: bool = False, *, is_error: bool = False) -> None:
+        """Record that a client has disconnected or failed, and will not reply; `is_error`: it has reported an error."""
+        entry = {"client": client, "why": why, "hostile": malicious}
+        if is_error:
+            entry["error"] = True
+        self._failed.append(entry)
 
     def record_stragglers(self, clients: Sequence[int]) -> None:
         """Record stragglers: clients whose requests were cancelled."""

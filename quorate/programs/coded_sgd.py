@@ -54,7 +54,7 @@ def _plan(
     """Validate the exchange, and return a `Plan` that summarises the code's redundant work and messages."""
     held = len(code.batches(size, 0))
     if exchange is not None:
-        robust = 'leave out [aggregator], or name = "detox" in [code]'
+        robust = 'leave out [aggregator] and [[pre_aggregator]], or name = "detox" in [code]'
         require_plain(exchange, excludes=exclude, without="exclude = false in [program]", instead=robust)
     votes = digests and isinstance(code, VotingCode) and code.by_digest
     idle: dict[str, str] = {}

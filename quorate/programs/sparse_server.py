@@ -65,7 +65,9 @@ def _plan(size: int, *, optimizer: Optimizer, exchange: Exchange | None = None, 
     if exchange is not None and not isinstance(exchange.codec, Identity):
         raise RecipeError("`sparse_server` sends uncompressed rows and supports no codec", "leave out [[codec]]")
     if exchange is not None and not is_mean(exchange.aggregator):
-        raise RecipeError("`sparse_server` sums gradients row by row", 'name = "mean" in [aggregator]')
+        raise RecipeError(
+            "`sparse_server` sums gradients row by row", 'name = "mean" in [aggregator], without [[pre_aggregator]]'
+        )
     return replace(
         plan,
         evaluates_at_barriers=True,

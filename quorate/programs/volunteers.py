@@ -442,6 +442,7 @@ class _GradientCollector:
         """Reject a forged reply, and exclude its client along with all other clients of the same volunteer."""
         self._excluded |= clients_of_same_participant(self._server, reply.client)
         self._server.refuse(reply, forgery, malicious=True, final=True)
+        self._failures.record(ClientFailure(reply.client, reply.round, "it failed an audit", malicious=True))
 
     def _no_clients_left(self, step: int) -> NoClientsLeft:
         """Build the error for a run that has had no working client for `patience` seconds."""

@@ -300,6 +300,7 @@ class RunRecorder:
         if evaluated or is_joined or is_due(self._settings.metrics, step):
             self._write_metrics_line(step, commits.now, commits.bytes, {**self._last_metrics, **evaluated})
         if evaluated and self._best is not None and commits.parameters is not None:
+            self._require_stopping_metric(evaluated)
             try:
                 self._best.evaluated(step, commits.parameters, evaluated)
             except TrainingEnded:
@@ -388,6 +389,15 @@ class RunRecorder:
         values, self.not_measured = self._training.measure(parameters)
         return values
 
+    def _require_stopping_metric(self, measures: Mapping[str, float]) -> None:
+        """Raise the cause of a failed evaluation if early stopping needs its result."""
+        if self._best is None or self._best.validate is not None or not self.not_measured:
+            return
+        metric = self._best.settings.metric
+        if metric not in measures and f"test_{metric}" not in measures:
+            causes = "; ".join(self.not_measured.values())
+            raise QuorateError(f"[early_stopping] needs `{metric}`, but the evaluation failed: {causes}")
+
     def best(self, parameters: Any) -> Any:
         """Return the parameters that are the run's result: the best evaluated ones with early stopping, else the given.
 
@@ -398,6 +408,7 @@ class RunRecorder:
             return parameters
         if parameters is not None:
             measures = self._best.measure(parameters) or self._evaluate_parameters(parameters)
+            self._require_stopping_metric(measures)
             self._best.evaluated(self.steps, parameters, measures, last=True)
         self.has_selected = self._best.parameters is not None
         if self.has_selected:

@@ -122,5 +122,5 @@ def test_lazy_module_is_refused_with_a_hint(program, tmp_path):
         return nn.Sequential(nn.LazyLinear(8), nn.ReLU(), nn.Linear(8, 2))
 
     task = quorate.Task(build, nn.functional.cross_entropy, DATA, DATA)
-    with pytest.raises(RecipeError, match="in place of `nn.LazyLinear`"):
+    with pytest.raises(RecipeError, match="belongs to a lazy module"):
         quorate.run(task, program=program, steps=2, batch=4, simulate=2, out=tmp_path / "run")

@@ -139,7 +139,7 @@ def test_check_forecasts_the_rounds(monkeypatch, capsys):
     ("changes", "says"),
     [
         ({"optimizer": {"name": "sgd", "lr": 0.1}}, "no use for [optimizer]"),
-        ({"aggregator": {"name": "median"}}, "no use for [aggregator]"),
+        ({"aggregator": {"name": "median", "f": 1}}, "no use for [aggregator]"),
         ({"early_stopping": {"metric": "loss"}}, "no use for [early_stopping]"),
         ({"privacy": {"secure_aggregation": True, "bits": 16}}, "no use for `bits`"),
         ({"task": {"model": "mlp"}}, "no use for `model`"),

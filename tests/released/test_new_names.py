@@ -16,6 +16,9 @@ ADDED = {
     "quorate.programs.Messages",
     "quorate.programs.Traits",
     "quorate.programs.with_traits",
+    "quorate.runs.recipe.recipe.ProcessSettings",
+    "quorate.runs.recipe.recipe.RecordSettings",
+    "quorate.runs.recipe.recipe.SimulatorSettings",
     "quorate.tasks.TaskProperties",
     "quorate.tasks.partitions.divides",
 }

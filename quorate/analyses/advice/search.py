@@ -262,8 +262,6 @@ class Search:
         ready = []
         for strategy in listed:
             try:
-                if strategy.refused:
-                    raise RunError(strategy.refused)
                 made = prepare_candidate(strategy, self._trainings, self._steps)
                 costs = forecast_step_costs(made.recipe, made.training)
             except QuorateError as error:

@@ -93,7 +93,8 @@ def prepare_candidate(strategy: Strategy, trainings: Trainings, steps: int) -> C
     Raises:
         QuorateError: if the strategy can't run, or needs more memory than the machines have.
     """
-    assert strategy.recipe is not None
+    if strategy.recipe is None:
+        raise RunError(strategy.refused)
     recipe = strategy.recipe
     every = max(1, steps // _EVALUATIONS)
     if recipe.plan(recipe.workers).divided:

@@ -203,7 +203,7 @@ class FederationSimulator:
             if isinstance(pending.result, QuorateError) and pending.phase != Phase.LOST:
                 hint = f"; {pending.result.hint}" if pending.result.hint else ""
                 why = f"it failed: {pending.result.problem}{hint}"
-            self._rounds.record_failure(client, why)
+            self._rounds.record_failure(client, why, is_error=pending.phase != Phase.LOST)
             has_error = pending.phase != Phase.LOST
             diverged = has_error and isinstance(pending.result, Diverged)
             return ClientFailure(client, round, why, sent_nothing=has_error, diverged=diverged)

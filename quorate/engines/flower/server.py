@@ -164,7 +164,7 @@ class FlowerServer(StoredRounds):
         self.nodes.requests.pop(reply.client, None)
         if isinstance(reply, ClientFailure):
             self._store.close_requests([reply.client], reply.round, None, "gone")
-            self._round_log.record_failure(reply.client, reply.why, reply.malicious)
+            self._round_log.record_failure(reply.client, reply.why, reply.malicious, is_error=reply.sent_nothing)
         else:
             now = self.now()
             self._trace.record_send(reply.client, self.size, reply.bytes, now, now)

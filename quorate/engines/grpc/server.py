@@ -285,7 +285,7 @@ class FederationServer(StoredRounds):
         reply: StoredReply | ClientFailure | None = await Await(lambda: self._next_reply(until))
         if isinstance(reply, ClientFailure):
             self._store.close_requests([reply.client], reply.round, None, "gone")
-            self._round_log.record_failure(reply.client, reply.why, reply.malicious)
+            self._round_log.record_failure(reply.client, reply.why, reply.malicious, is_error=reply.sent_nothing)
         elif reply is not None:
             now = self.now()
             self._trace.record_send(reply.client, self.size, reply.bytes, now, now)

@@ -167,7 +167,8 @@ def _attack_inputs(target: _Target, x: Tensor, y: Tensor) -> Iterator[Finding]:
         found = target.make_finding(attack, what, quality_metric(prior), float(quality[0]), guessing)
         return replace(found, samples=(pairs[0], pairs[1]))
 
-    layer = _first_linear(target, target.x[:1])
+    smallest = _find_smallest_batch(target)
+    layer = _first_linear(target, target.x[:smallest])
     if layer is not None:
         attack, recovered = _recover_in_closed_form(target, prior, count, *layer)
         if len(recovered):
@@ -181,8 +182,9 @@ def _attack_inputs(target: _Target, x: Tensor, y: Tensor) -> Iterator[Finding]:
     if len(x) > count or seen.steps * _ITERATIONS > target.steps:
         seen = seen.with_average_gradient()
     iterations = target.steps // (seen.steps if seen.simulated else 1)
-    few = target.x[: target.model.fewest], target.y[: target.model.fewest]
-    if count < target.model.fewest or not _is_twice_differentiable(target.model, *few):
+    fewest = max(smallest, target.model.fewest)
+    few = target.x[:fewest], target.y[:fewest]
+    if count < fewest or not _is_twice_differentiable(target.model, *few):
         return
     seen = seen.infer_sent_mask(target.model, *few)
     if count <= _FEW and not any(isinstance(each, _KINKED) for each in target.model.objective.modules()):
@@ -195,13 +197,23 @@ def _attack_inputs(target: _Target, x: Tensor, y: Tensor) -> Iterator[Finding]:
     yield score_reconstruction("inverting gradients", recovered)
 
 
+def _find_smallest_batch(target: _Target) -> int:
+    """Return 2 if the model refuses a single sample, as batch normalisation of vectors does; otherwise 1."""
+    if target.model.has_batch_norm:
+        try:
+            target.model.outputs(target.x[:1])
+        except ValueError:
+            return 2
+    return 1
+
+
 def _first_linear(target: _Target, x: Tensor) -> tuple[str, str, bool] | None:
     """Find the first visible linear layer with a bias and one input row per sample.
 
     Return the names of its weight and bias and whether its input is the raw sample, or None if there is no such layer.
     """
     for call in target.model.calls(nn.Linear, x):
-        if call.bias is not None and call.given.dim() == 2 and len(call.given) == 1 and target.sees(call.weight):
+        if call.bias is not None and call.given.dim() == 2 and len(call.given) == len(x) and target.sees(call.weight):
             return call.weight, call.bias, torch.equal(call.given.flatten(), x.flatten())
     return None
 

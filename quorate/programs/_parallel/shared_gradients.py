@@ -30,7 +30,7 @@ def require_shareable(program: str, exchange: Exchange) -> None:
     if exchange.needs_individual_updates:
         raise RecipeError(
             f"`{program}` averages gradients shard by shard, but the aggregator or the attack needs whole updates",
-            'name = "mean" in [aggregator]; or name = "synchronous_sgd" in [program]',
+            'leave out [aggregator], [[pre_aggregator]] and [attack]; or name = "synchronous_sgd" in [program]',
         )
     if exchange.collective is not backend:
         raise RecipeError(

@@ -50,7 +50,8 @@ def require_activations_only(program: str, optimizer: Optimizer, exchange: Excha
                 else f"the aggregator `{aggregator_name(exchange.aggregator)}`"
             )
             raise RecipeError(
-                f"{what} can't be used with `{program}`, which sends no updates", "leave out [aggregator] and [attack]"
+                f"{what} can't be used with `{program}`, which sends no updates",
+                "leave out [aggregator], [[pre_aggregator]] and [attack]",
             )
 
 

@@ -29,7 +29,9 @@ Piece = tuple[int, int]
 """A group, and the number of a piece of its result."""
 
 
-def require_plain(exchange: Exchange, *, excludes: bool, without: str, instead: str = "leave out [aggregator]") -> None:
+def require_plain(
+    exchange: Exchange, *, excludes: bool, without: str, instead: str = "leave out [aggregator] and [[pre_aggregator]]"
+) -> None:
     """Raise if the exchange would compress, aggregate or sum the results before they are compared.
 
     Args:

@@ -95,7 +95,10 @@ def _shorten(recipe: Recipe) -> Recipe:
     if key is None:
         return recipe
     program = recipe.tables["program"]
+    plan = recipe.plan(recipe.workers)
     length = 1
+    if plan.takes_turns:  # so that each trainer computes a batch
+        length = plan.trainers
     while length < program[key]:
         short = replace(recipe, tables={**recipe.tables, "program": {**program, key: length}})
         try:

@@ -17,6 +17,7 @@ from quorate.runs.recipe._used_settings import UnusedSetting
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.prepared import PreparedTask
 
+_MOST_FACTORS = 100_000  # of a schedule, that are computed before a run
 _CALLS = {
     "codec": "`exchange(...)` or `exchange.encode`",
     "aggregator": "`exchange(...)` or `exchange.combine`",
@@ -43,10 +44,21 @@ def find_idle(recipe: Recipe, size: int, training: PreparedTask) -> list[UnusedS
     """Return the settings that have no effect with this model, this number of ranks, and the other settings."""
     idle = {setting.name: setting for setting in recipe._find_unused_settings(size)}
     reasons = workloads.workload_for_recipe(recipe, size)._explain_idle_settings(recipe, training)
+    if "learning_rate" in recipe._changed_settings and _keeps_learning_rate(recipe, size):
+        reasons = {**reasons, "learning_rate": "its factor is 1 until the run ends"}
     for name in recipe._changed_settings:
         if name in reasons:
             idle.setdefault(name, UnusedSetting(name, reasons[name]))
     return list(idle.values())
+
+
+def _keeps_learning_rate(recipe: Recipe, size: int) -> bool:
+    """Return whether the schedule's factor is 1 in all steps or rounds, even if each worker's steps count singly."""
+    schedule = recipe.program.keywords.get("learning_rate")
+    length = recipe.steps or recipe.tables["program"].get("rounds")
+    if schedule is None or not length or length * size > _MOST_FACTORS:
+        return False
+    return all(schedule(step, size) == 1 for step in range(length * size))
 
 
 def try_own_program(

@@ -15,6 +15,7 @@ from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import quote_path
 from quorate.core.torchrun import under_torchrun
 from quorate.engines import Recorder
+from quorate.federated._failures import describe_errors
 from quorate.federated.client import make_client
 from quorate.runs.federation import live_table
 from quorate.runs.federation.checks import description
@@ -27,9 +28,11 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.replicated import Replicated
-from quorate.training._trial_pass import isolate
+from quorate.training.gradient import Batch
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
+
+_TRIED_SIZES = 32  # of batches, the smallest first
 
 
 class Federated(Replicated):
@@ -100,7 +103,7 @@ class Federated(Replicated):
         ShortFederations(recipe, size, training, trains=True).run(1)
 
     def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> list[str]:
-        """Try the shortest last batch of any client, since that client may not be in the first round."""
+        """Try one batch of each size that any client has, since not all clients are in the first round."""
         assert isinstance(training, Training)
         plan = recipe.plan(recipe.workers)
         if training.own_code is not None or plan.replicated_data or not plan.trains:
@@ -111,24 +114,28 @@ class Federated(Replicated):
             recipe.program, training, recipe.attacked(recipe.exchange, recipe.workers), recipe.workers
         )
         one_of_each_size = {len(shard): client for client, shard in enumerate(training.shards)}
-        last_batches = {}
+        batches: dict[int, tuple[int, Batch]] = {}
         for client in one_of_each_size.values():
             local = clients.local(client, 0, training.shards[client], {})
             for batch in local.work(training.initial(), epochs=1).batches:
-                last_batches[client] = batch
-        if not last_batches:
-            return []
-        client, batch = min(last_batches.items(), key=lambda each: each[1].size)
-        try:
-            with isolate(training.gradient.objective, recipe.seed):
-                training.gradient(training.initial().clone(), batch)
-        except QuorateError as error:
-            return [f"client {client} will fail in its last batch, of size {batch.size}: {error.problem}"]
+                batches.setdefault(batch.size, (client, batch))
+        for size in sorted(batches)[:_TRIED_SIZES]:
+            client, batch = batches[size]
+            try:
+                with training.gradient.isolate(training.initial()):
+                    training.gradient(training.initial(), batch)
+            except QuorateError as error:
+                return [f"client {client} will fail in its batch of size {size}: {error.problem}"]
         return []
 
     def _explain_idle_settings(self, recipe: Recipe, training: PreparedTask) -> dict[str, str]:
         """Add the settings for messages that the algorithm does not send, and those that it declares idle."""
         idle = super()._explain_idle_settings(recipe, training)
+        if not recipe.comparison.clients:
+            keys = [f"comparison.{key}" for key in ("times", "samples")]
+            idle |= dict.fromkeys(keys, "with `clients = 0`, no baseline is trained")
+        if recipe.program.keywords.get("cohort") == recipe.workers:
+            idle["program.over_selection"] = "the cohort has all clients already"
         algorithm = recipe.program.keywords.get("algorithm")
         if algorithm is None:
             return idle
@@ -176,6 +183,9 @@ class Federated(Replicated):
             named = ", ".join(f"client {each['client']} in round {each['round']}" for each in out)
             check = "proof" if all(each["why"] == FORGED for each in out) else "audit"
             lines.append(f"excluded after a failed {check}: {named}")
+        errors = describe_errors(where)
+        if errors is not None:
+            lines.append(f"warning: {errors}")
         return lines + scope_of_result((facts.get("result") or {}).get("metrics") or {})
 
     def latest_parameters(self, run: Path) -> tuple[int, Tensor] | None:

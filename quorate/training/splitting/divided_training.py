@@ -9,7 +9,7 @@ it has shapes, but no memory.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cached_property
 from typing import Any, ClassVar, NoReturn, cast
 
@@ -160,7 +160,8 @@ class DividedTraining(Training):
         x, found = self._meta_inputs(1), dict[str, float]()
         self._whole.eval()
         for name, unit in self.units.items():
-            x, found[name] = multiplications(unit, x)
+            with _blame_unit(name):
+                x, found[name] = multiplications(unit, x)
         return found
 
     @cached_property
@@ -171,7 +172,8 @@ class DividedTraining(Training):
         for name, unit in self.units.items():
             if found:  # no leaves, which a layer that works in place would refuse
                 x = map_activations(lambda each: each.detach().requires_grad_(each.is_floating_point()).clone(), x)
-            x, held = saved_bytes(unit, x)
+            with _blame_unit(name):
+                x, held = saved_bytes(unit, x)
             found[name] = held / 2
         return found
 
@@ -183,10 +185,8 @@ class DividedTraining(Training):
             self._whole.eval()
             with isolate(self._whole), torch.no_grad():
                 for name, unit in self.units.items():
-                    try:
+                    with _blame_unit(name):
                         x = apply(unit, x)
-                    except Exception as error:
-                        raise RecipeError(f"unit `{name}` of the model failed: {describe_exception(error)}") from error
                     several = x if isinstance(x, tuple) and self._graph is not None else (x,)
                     if not all(isinstance(each, Tensor) for each in several):
                         raise RecipeError(
@@ -295,6 +295,19 @@ class DividedTraining(Training):
     def initial(self) -> NoReturn:
         """Always raise `RecipeError`, since no worker holds the initial parameters of the whole model."""
         raise RecipeError("the model is divided among workers, and none has all parameters")
+
+
+@contextmanager
+def _blame_unit(name: str) -> Iterator[None]:
+    """Turn an exception in a unit's pass on the "meta" device into a `RecipeError`."""
+    try:
+        yield
+    except Exception as error:
+        raise RecipeError(
+            f"unit `{name}` of the model failed: {describe_exception(error)}",
+            "a model that is divided must run in training and evaluation mode without reading the values of tensors;"
+            ' or name = "synchronous_sgd" in [program]',
+        ) from error
 
 
 def _move_to_meta(model: nn.Module) -> nn.Module:

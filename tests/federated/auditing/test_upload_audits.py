@@ -123,7 +123,6 @@ def test_a_message_may_have_fewer_entries_than_the_model_has_running_statistics(
     plain, _ = simulate(tmp_path / "plain", make_recipe(False, codec=codec, program={"audits": 0}))
     assert excluded == []
     torch.testing.assert_close(secure, plain)
-    assert any("running statistics" in each for each in collect_notes(recipe))
 
 
 @pytest.mark.parametrize(

@@ -43,6 +43,13 @@ def test_an_image_and_its_label_are_recovered(layers, attack):
     assert torch.equal(image.samples[1], images(1, 5))
 
 
+@pytest.mark.integration
+def test_images_are_recovered_from_a_model_that_refuses_single_samples():
+    task = classify(lambda: [nn.Flatten(), nn.Linear(64, 32), nn.ReLU(), nn.BatchNorm1d(32), nn.Linear(32, 4)])
+    found = findings(task, images(3, 5), torch.tensor([0, 1, 2]), 10)["closed form"]
+    assert found.value > found.chance
+
+
 def test_rows_of_a_table_are_compared_by_their_atypical_values():
     x = torch.cat([randn(50, 3), (randn(50, 6, seed=1) > 1).float()], dim=1)
     task = classify(lambda: [nn.Linear(9, 32), nn.ReLU(), nn.Linear(32, 4)], x)

@@ -14,10 +14,16 @@ from torch.utils.data import DataLoader
 import quorate
 from quorate.analyses.privacy_audit import run_views
 from quorate.core.errors import QuorateError, RecipeError
+from quorate.federated.algorithms.fed_prox import FedProx
 from quorate.runs import forecast, run
 from quorate.runs.recipe import recipe
 from quorate.runs.recipe.given import build_recipe
 from tests.commands import call, refusal, stop_at
+
+
+class UndeclaredProx(FedProx):
+    controls_local_steps = False
+
 
 SCRIPT = """
 import torch
@@ -143,7 +149,7 @@ def test_other_parts_of_a_recipe_are_checked_and_run(write, tmp_path, text):
         (HEAD + "audits = 1", "audits recompute"),
         (HEAD + '[record]\ncommitments = "replies"', "is for audits"),
         (HEAD + '[algorithm]\nname = "scaffold"', "`scaffold` has to control"),
-        (HEAD + '[algorithm]\nname = "quorate.federated.algorithms.fed_prox:FedProx"', "a proximal term"),
+        (HEAD + f'[algorithm]\nname = "{__name__}:UndeclaredProx"', "a proximal term"),
         (HEAD + '[attack]\nname = "fewer_steps"', "a limited number of steps"),
         (HEAD + "partial = true", "`partial` can't"),
         (HEAD + "batch = 10", "`batch` in [program] would be ignored"),

@@ -6,12 +6,13 @@ import pytest
 import torch
 
 import quorate
+from quorate.analyses.advice.search import advise
 from quorate.analyses.advice.simulations import Trainings, prepare_candidate
-from quorate.analyses.advice.strategies import list_strategies
+from quorate.analyses.advice.strategies import list_strategies, single_machine_strategy
 from quorate.analyses.advice.trial import simulate
 from quorate.analyses.attack_matrix import simulate_cell
 from quorate.analyses.privacy_audit import audit as audits
-from quorate.core.errors import QuorateWarning, RecipeError
+from quorate.core.errors import QuorateWarning, RecipeError, RunError
 from quorate.runs import run_folder
 from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import resolve
@@ -149,8 +150,6 @@ def test_analyses_compute_on_the_device_of_the_recipe(train, tmp_path, monkeypat
 
 
 def test_advice_says_that_its_target_replaces_early_stopping(tmp_path):
-    from quorate.analyses.advice.search import advise
-
     with pytest.warns(QuorateWarning, match=r"\[early_stopping\] is not used"):
         advise(resolve(CASES["early stopping"], "recipe", tmp_path), "steps=2")
 
@@ -159,3 +158,14 @@ def test_a_program_is_not_built_from_unresolved_epochs(tmp_path):
     recipe = resolve(BASE, "recipe", tmp_path)
     with pytest.raises(RecipeError, match="`epochs` have not been converted"):
         build_program(recipe, 2, recipe.training(2, None))
+
+
+def test_strategy_that_the_aggregator_rules_out_is_refused(tmp_path):
+    tables = {
+        "workers": 4,
+        "program": {"name": "synchronous_sgd", "steps": 2},
+        "aggregator": {"name": "median", "f": 1},
+    }
+    alone = single_machine_strategy(resolve(BASE | tables, "recipe", tmp_path))
+    with pytest.raises(RunError, match="median"):
+        prepare_candidate(alone, Trainings(None), 2)

@@ -10,6 +10,7 @@ from quorate.core.errors import QuorateError
 from quorate.runs.forecast import summary
 from quorate.runs.recipe.recipe import resolve
 from quorate.runs.run import simulate
+from quorate.runs.workloads.federated import Federated
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("without_reports")]
 
@@ -19,6 +20,10 @@ class NeedsThreeSamples(torch.nn.Linear):
         if self.training and len(x) < 3:
             raise ValueError("too few samples")
         return super().forward(x)
+
+
+def build_model():
+    return torch.nn.Sequential(NeedsThreeSamples(4, 4), torch.nn.Linear(4, 1))
 
 
 def failing_metric(output, y):
@@ -33,7 +38,7 @@ def task(samples: int = 40, flaw: str = ""):
     metrics = {"score": failing_metric} if flaw == "metric" else {}
     train = (x[:samples], y[:samples])
     test = (x[samples:], y[samples:])
-    return quorate.Task(lambda: NeedsThreeSamples(4, 1), torch.nn.functional.mse_loss, train, test, metrics=metrics)
+    return quorate.Task(build_model, torch.nn.functional.mse_loss, train, test, metrics=metrics)
 
 
 def make_recipe(folder, program, settings, **tables):
@@ -46,21 +51,28 @@ ROUNDS = {"name": "federated", "rounds": 3, "batch": 10}
 
 
 @pytest.mark.parametrize(
-    ("program", "settings", "cause"),
-    [(ROUNDS, {"samples": 48}, "too few samples"), (STEPS, {"flaw": "test loss"}, "test data is not finite")],
-    ids=["short last batch", "final evaluation"],
+    ("program", "settings", "tables", "cause"),
+    [
+        (ROUNDS, {"samples": 48}, {}, "too few samples"),
+        (STEPS, {"flaw": "test loss"}, {}, "test data is not finite"),
+        (STEPS, {"flaw": "metric"}, {"early_stopping": {"metric": "score", "mode": "max"}}, "failed.*no such class"),
+        (STEPS | {"name": "split_learning", "cut": 1}, {"samples": 8}, {}, "too few samples"),
+        (STEPS | {"name": "pipeline"}, {}, {"workers": 2}, "unit `0` of the model failed.*too few samples"),
+        (ROUNDS, {}, {"privacy": {"example_clip_norm": 1.0}}, "one example.*too few samples"),
+    ],
+    ids=["short last batch", "final evaluation", "early stopping", "last turn", "pipeline", "DP-SGD"],
 )
-def test_check_raises_the_error_of_the_run(program, settings, cause, tmp_path):
-    recipe = make_recipe(tmp_path, program, settings)
+def test_check_raises_the_error_of_the_run(program, settings, tables, cause, tmp_path):
+    recipe = make_recipe(tmp_path, program, settings, **tables)
     with pytest.raises(QuorateError, match=cause):
-        simulate(recipe, 4, tmp_path / "run")
+        simulate(recipe, recipe.workers, tmp_path / "run")
     with pytest.raises(QuorateError, match=cause):
         summary(recipe)
 
 
 @pytest.mark.parametrize(
     ("program", "settings", "warning"),
-    [(ROUNDS, {"samples": 41}, "will fail in its last batch, of size 1"), (STEPS, {"flaw": "metric"}, "no such class")],
+    [(ROUNDS, {"samples": 41}, "will fail in its batch of size 1"), (STEPS, {"flaw": "metric"}, "no such class")],
     ids=["one client", "one metric"],
 )
 def test_check_warns_of_a_failure_that_the_run_survives(program, settings, warning, tmp_path):
@@ -78,3 +90,23 @@ def test_check_writes_no_file_and_spends_no_privacy_budget(tmp_path, monkeypatch
 def test_check_warns_that_early_stopping_selects_no_personal_model(tmp_path):
     recipe = make_recipe(tmp_path, ROUNDS, {}, algorithm={"name": "ditto"}, early_stopping={"metric": "loss"})
     assert [label for label, text in summary(recipe) if "global model only" in text] == ["warning"]
+
+
+def test_result_names_the_error_of_a_client_that_the_run_has_survived(tmp_path):
+    simulate(make_recipe(tmp_path, ROUNDS, {"samples": 41}, comparison={"clients": 0}), 4, tmp_path / "run")
+    (line,) = Federated().outcome(tmp_path / "run", {})
+    assert line.startswith("warning: in 3 of 3 rounds, client 0 sent an error")
+    assert "too few samples" in line
+
+
+@pytest.mark.parametrize(
+    ("program", "tables", "setting"),
+    [
+        (ROUNDS | {"over_selection": 0.5}, {}, "`over_selection` in [program]"),
+        (ROUNDS, {"comparison": {"clients": 0, "times": 3}}, "`times` in [comparison]"),
+        (STEPS, {"learning_rate": {"name": "steps", "at": [500]}}, "[learning_rate]"),
+    ],
+)
+def test_check_warns_of_a_setting_that_another_makes_idle(program, tables, setting, tmp_path):
+    lines = summary(make_recipe(tmp_path, program, {}, **tables))
+    assert [label for label, text in lines if text.startswith(f"{setting} has no effect")] == ["warning"]
