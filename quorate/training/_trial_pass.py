@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from quorate.core import global_generators
-from quorate.core.memory import scale_size
+from quorate.core.memory import is_large, scale_size
 from quorate.training._saved_state import (
     Saved,
     SavedAttributes,
@@ -99,7 +99,8 @@ def _preserve_registration(modules: Sequence[nn.Module], parameters: Sequence[nn
 def _preserve_values(tensors: Sequence[Tensor], written: Sequence[Tensor]) -> Iterator[None]:
     """Restore the values of tensors on exit; if they are large together, only `written` are copied in advance."""
     watched = {id(each): each for each in tensors if has_values(each)}
-    if scale_size(sum(each.nbytes for each in watched.values())) <= _MOST_COPIED:
+    size = sum(each.nbytes for each in watched.values())
+    if scale_size(size) <= _MOST_COPIED and not is_large(size):
         written = [*written, *watched.values()]
     copied = {id(each): each for each in written if _is_dense(each)}
     watched = {key: each for key, each in watched.items() if key not in copied}

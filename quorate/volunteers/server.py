@@ -125,8 +125,9 @@ def _adapt_for_volunteers(recipe: Recipe) -> Recipe:
     program = dict(recipe.tables["program"])
     program |= {key: other for key, (default, other) in _WAITING.items() if program.get(key) == default}
     tables = {key: table for key, table in recipe.tables.items() if key != "availability"} | {"program": program}
-    alike = recipe.comparison == ComparisonSettings()
-    comparison = recipe.comparison.model_copy(update={"clients": 0}) if alike else recipe.comparison
+    comparison = recipe.comparison
+    if recipe.compares_clients and comparison == ComparisonSettings():
+        comparison = comparison.model_copy(update={"clients": 0})
     return replace(recipe, tables=tables, comparison=comparison)
 
 

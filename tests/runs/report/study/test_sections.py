@@ -114,7 +114,9 @@ def test_many_sites_are_divided_among_tables_that_fit_a_page(tmp_path):
 
 @pytest.mark.integration
 def test_a_trained_model_keeps_its_curves(tmp_path):
-    page = report(tmp_path, make_study().model_copy(update={"regression": None}), program="federated")
+    page = report(
+        tmp_path, make_study().model_copy(update={"regression": None}), program="federated", workload="federated"
+    )
     assert page.index("<h2>Cohort") < page.index("<h2>Learning curves")
 
 
