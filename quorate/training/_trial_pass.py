@@ -55,8 +55,8 @@ def isolate(
             tensors += attributes.large_tensors
         stack.enter_context(_preserve_registration(modules, parameters))
         stack.enter_context(_preserve_values(tensors, _list_written(module, changing)))
-        stack.callback(global_generators.restore, global_generators.states())
         stack.enter_context(global_generators.seed_temporarily(seed, device))
+        stack.callback(global_generators.restore, global_generators.states())
         np.random.seed(seed % 2**32)
         random.seed(seed)
         yield

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from quorate.core import global_generators
 from quorate.engines.grpc.relay.server import RelayServer
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation.relayed import ranks
@@ -19,17 +20,24 @@ from quorate.runs.federation.relayed.relayed_client import run_rank
 from quorate.runs.federation.relayed.relayed_server import run_server
 from quorate.runs.recipe.recipe import Recipe
 
-_BUILDING = threading.Lock()
+_SEEDING = threading.RLock()
 
 
 def one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Build one model at a time: here all ranks share torch's global generator."""
+    """Let one thread at a time build a model or seed a pass: here all ranks share torch's global generator."""
+    preserve = global_generators.preserve_rng_state
     training = ranks.Training
 
     def build(*arguments: Any) -> Any:
-        with _BUILDING:
+        with _SEEDING:
             return training(*arguments)
 
+    @contextmanager
+    def preserve_alone(device: Any) -> Iterator[None]:
+        with _SEEDING, preserve(device):
+            yield
+
+    monkeypatch.setattr(global_generators, "preserve_rng_state", preserve_alone)
     monkeypatch.setattr(ranks, "Training", build)
 
 
