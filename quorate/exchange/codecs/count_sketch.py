@@ -62,6 +62,12 @@ class CountSketch(CollectiveCodecBase):
         rows, columns = self.shape(d)
         return rows * columns < d
 
+    def explain_idle(self, d: int) -> str | None:
+        """Return why the codec has no effect on updates of length d; None if it has one."""
+        if self.sketches(d):
+            return None
+        return f"an update of {d:,} entries is no longer than its sketch, and is sent whole; lower `ratio` or `cells`"
+
     def init(self, like: Tensor) -> State:
         """Return a residual of zeros."""
         if not self.error_feedback or not self.sketches(len(like)):

@@ -41,10 +41,19 @@ class Replicated(Workload):
         ShortSimulations(recipe, size, training, trains=True).run(1)
 
     def _explain_idle_settings(self, recipe: Recipe, training: PreparedTask) -> dict[str, str]:
-        """Return the rule for buffers if the model has none."""
-        if isinstance(training, Training) and not training.layout.buffers:
-            return {"buffers.name": "the model has no buffers that training changes, such as BatchNorm's statistics"}
-        return {}
+        """Return the rule for buffers if the model has none, and a codec that declares itself idle for its size."""
+        idle: dict[str, str] = {}
+        if not isinstance(training, Training):
+            return idle
+        if not training.layout.buffers:
+            idle["buffers.name"] = "the model has no buffers that training changes, such as BatchNorm's statistics"
+        codec = recipe.exchange.codec
+        if hasattr(codec, "explain_idle"):
+            entries = training.layout.parameters.numel // recipe.tables["program"].get("fragments", 1)
+            reason = codec.explain_idle(max(1, entries))
+            if reason is not None:
+                idle["codec"] = reason
+        return idle
 
     def _simulate(self, recipe: Recipe, size: int, training: PreparedTask, recorder: Recorder) -> None:
         """Simulate all ranks with real training."""

@@ -104,6 +104,7 @@ def test_result_names_the_error_of_a_client_that_the_run_has_survived(tmp_path):
     [
         (ROUNDS | {"over_selection": 0.5}, {}, "`over_selection` in [program]"),
         (ROUNDS, {"comparison": {"clients": 0, "times": 3}}, "`times` in [comparison]"),
+        (STEPS, {"codec": [{"name": "count_sketch"}]}, "[[codec]]"),
         (STEPS, {"learning_rate": {"name": "steps", "at": [500]}}, "[learning_rate]"),
     ],
 )
