@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import torch
 
+from quorate.core._thread_count import initialize_thread_count
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc._reconnection import ReconnectingClient
@@ -67,7 +68,7 @@ class AuditorClient(ReconnectingClient[None]):
     ) -> None:
         super().__init__(identity, settings, log)
         self._load = load
-        self._pool = ThreadPoolExecutor(1, "auditor", torch.set_num_threads, (1,))
+        self._pool = ThreadPoolExecutor(1, "auditor", initialize_thread_count, (1,))
         self._has_connected = False
 
     async def run(self, give_up: float | None = None) -> None:

@@ -19,6 +19,7 @@ import grpc
 import torch
 from torch import Tensor
 
+from quorate.core._thread_count import initialize_thread_count
 from quorate.core.errors import Forbidden, QuorateError, RunError
 from quorate.core.hours import Hours
 from quorate.core.log import Problem
@@ -107,7 +108,7 @@ class FederationClient(ReconnectingClient[dict[str, float | None]]):
         self._problem = runtime.problem
         self._ended = False
         self._failures = 0
-        self._pool = ThreadPoolExecutor(1, "client", torch.set_num_threads, (1,))
+        self._pool = ThreadPoolExecutor(1, "client", initialize_thread_count, (1,))
         self._peers = PeerExchange(identity, settings, log, self._send_soon, self._start_if_complete)
 
     async def run(self, give_up: float | None = None) -> dict[str, float | None]:

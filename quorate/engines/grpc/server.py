@@ -19,8 +19,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-import torch
-
+from quorate.core._thread_count import initialize_thread_count
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.errors import Stopped as Stopped
 from quorate.core.log import Problem
@@ -104,7 +103,7 @@ def _drive(
     result: Future[T],
 ) -> None:
     """Step a program's coroutine to its end, running each `Await` on the event loop, and set `result`."""
-    torch.set_num_threads(1)
+    initialize_thread_count(1)
     step: Callable[[], Any] = partial(program.send, None)
     try:
         while True:

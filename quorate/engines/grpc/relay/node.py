@@ -13,8 +13,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-import torch
-
+from quorate.core._thread_count import initialize_thread_count
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import members, tag_offset
 from quorate.core.node import Node
@@ -119,7 +118,7 @@ def in_thread(function: Callable[[], T]) -> Future[T]:
 
     def run() -> None:
         """Call the function with one torch thread, and set its result or exception on the future."""
-        torch.set_num_threads(1)
+        initialize_thread_count(1)
         try:
             result.set_result(function())
         except BaseException as error:
