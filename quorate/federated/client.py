@@ -119,6 +119,7 @@ class Client:
         program: The settings of the recipe's program by name, which decide its statistics; None: there are none.
         study: The recipe's [study].
         disclosure: Returns the limits of a site's own rules on its statistics; the recipe's `min_cell` holds as well.
+        complete_site: Adds to a client's records what only its gates know, such as the person of each row.
         on_contribution: Is called with each answer to a query, before it is encoded.
         own_models: The parameters (d,) that clients have trained alone, by client. A query compares the federated model
             with them; they are lost if the client is started again.
@@ -143,6 +144,7 @@ class Client:
     disclosure: Callable[[], Disclosure] = lambda: Disclosure(min_cell=1)
     on_contribution: OnContribution = lambda statistic, contribution: None
     own_models: dict[int, Tensor] = field(default_factory=dict, compare=False)
+    complete_site: Callable[[Site], Site] = lambda site: site
 
     def __post_init__(self) -> None:
         """Adapt the algorithm and the exchanges to the model, as the server does."""
@@ -178,7 +180,8 @@ class Client:
         trained_on, tested = self._training_indices(client, shard), self.evaluator.find_test_data(client, shard)
         personal = partial(self.personal, memory=memory)
         alone = self.own_models.get(client)
-        return build_site(self.training, self.schema, client, shard, trained_on, tested, personal, disclosure, alone)
+        site = build_site(self.training, self.schema, client, shard, trained_on, tested, personal, disclosure, alone)
+        return self.complete_site(site)
 
     @cached_property
     def fold_rows(self) -> FoldRows:

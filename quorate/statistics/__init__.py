@@ -29,10 +29,19 @@ class Disclosure:
     Args:
         min_cell: The smallest count, other than 0, that may be read or derived for this site alone.
         min_people: The smallest number of people that a number about this site alone may rest on.
+        has_rules: Whether the site has rules. The limits then hold for all that the server receives, not only for
+            what it publishes.
+        min_sites: The smallest number of sites with people in a category; 1 if the server may derive a site's sums.
+        min_pair: The smallest number of people, other than 0, who share two categories of different predictors.
+        max_leverage: The largest share that one person may have in any combination of a model's columns.
     """
 
     min_cell: int = 5
     min_people: int = 10
+    has_rules: bool = False
+    min_sites: int = 1
+    min_pair: int = 1
+    max_leverage: float = 1.0
 
 
 @dataclass(frozen=True)

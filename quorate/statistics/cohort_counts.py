@@ -76,11 +76,12 @@ class Layout:
 
 def join_records(site: Site, schema: Schema) -> Records:
     """Return all of a site's rows: those for the fit and the held-out ones. People are numbered from 0."""
-    both = Records(
+    both = replace(
+        site.train,
         **{
             each.name: np.concatenate([getattr(site.train, each.name), getattr(site.test, each.name)])
-            for each in fields(Records)
-        }
+            for each in fields(site.train)
+        },
     )
     person = np.unique(both.person, return_inverse=True)[1] if schema.has_groups else np.arange(len(both))
     return replace(both, person=person)

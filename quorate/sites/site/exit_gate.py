@@ -33,6 +33,7 @@ from quorate.runs.federation.common_task import is_counting
 from quorate.runs.federation.exit_gate import Compute, Describe, ExitGate
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site import costs, study_rules, violations
+from quorate.sites.site._study_rows import identify_people
 from quorate.sites.site.account import Account, Entries, Entry, today
 from quorate.sites.site.limits import describe_excess
 from quorate.sites.site.redaction import redact
@@ -157,13 +158,26 @@ class SiteGate(ExitGate):
         study_rules.require_allowed(clients, number, shard, rules)
         self._admitted(self._usage)
         self._bound = cache(partial(study_rules.bound_people, clients, number, shard))
-        clients = replace(clients, disclosure=self._find_disclosure, on_contribution=self._note_contribution)
+        clients = replace(
+            clients,
+            disclosure=self._find_disclosure,
+            on_contribution=self._note_contribution,
+            complete_site=partial(identify_people, clients, shard),
+        )
         self._clients = clients = self._withhold_measures(clients, number, shard)
         return clients
 
     def _find_disclosure(self) -> Disclosure:
         """Return the minimum cell size and minimum group count that the rules require of released statistics."""
-        return Disclosure(self._rules.min_cell, self._bound().count_groups(self._rules.min_people))
+        rules = self._rules
+        return Disclosure(
+            min_cell=rules.min_cell,
+            min_people=self._bound().count_groups(rules.min_people),
+            has_rules=True,
+            min_sites=1 if rules.site_sums else rules.min_sites,
+            min_pair=min(rules.min_pair, rules.min_cell),
+            max_leverage=rules.max_leverage,
+        )
 
     def _note_contribution(self, statistic: Statistic, contribution: Contribution) -> None:
         """Record a computed statistic and the site's contribution as part of the answer in preparation."""

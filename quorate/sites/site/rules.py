@@ -78,7 +78,12 @@ class Rules(BaseModel):
         person: the column that tells people apart.
         min_sites: minimum number of sites whose updates are added up before anybody can read the sum; without secure
             aggregation, of sites in a round.
-        min_cell: the smallest count, other than 0, that statistics about this site alone may show.
+        min_cell: the smallest number of people, other than 0, behind a count, a category, a model's input, or the
+            difference of two studies.
+        min_pair: the smallest number of people at all sites, other than 0, who share two categories of different
+            predictors in a regression; a lower `min_cell` lowers it, too.
+        max_leverage: the largest share that one person may have in any combination of a model's columns; 1: any.
+        people_per_term: the smallest number of people with complete rows for each term of a regression.
         site_sums: whether the server may read or derive this site's own sums of statistics, whatever `min_cell` is, as
             it can with `site_effects`, with `leave_one_site_out`, and without secure aggregation.
         secure_aggregation: whether the server must not be able to read this site's updates.
@@ -117,6 +122,9 @@ class Rules(BaseModel):
     person: str = ""
     min_sites: int = Field(default=3, ge=2)
     min_cell: int = Field(default=5, ge=1)
+    min_pair: int = Field(default=3, ge=1)
+    max_leverage: float = Field(default=0.95, ge=0.5, le=1)
+    people_per_term: int = Field(default=3, ge=0)
     site_sums: bool = False
     secure_aggregation: bool = True
     auditors: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] = ()

@@ -1,0 +1,72 @@
+"""Finds combinations of columns that single out a few people.
+
+If a combination v = X c of a matrix's columns is 0 for everybody but one person, then sums of products with the columns
+give that person's values. The largest share that a person can have in the sum of squares of any v is their leverage.
+
+Source: Hoaglin and Welsch, "The hat matrix in regression and ANOVA", The American Statistician 32(1), 1978.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from quorate.tasks.records import Floats, Integers
+
+ISOLATED = 0.9999
+"""The share of a combination above which several people count as singled out."""
+
+_NEGLIGIBLE = 1e-9  # a singular value whose square is lost in sums of float64 products
+_INVOLVED = 0.1  # the weight of a column in a combination, relative to the largest one
+_MAX_STARTS = 50  # people from whom the search for a group begins
+
+
+def find_isolating_columns(matrix: Floats, people: Integers, min_cell: int, max_leverage: float) -> list[int]:
+    """Return the columns of a combination that singles out a few people; empty if none is found.
+
+    One person is singled out above `max_leverage`, and fewer than `min_cell` people above `ISOLATED`. The first test is
+    exact. The second is a greedy search, since finding the sparsest combination is NP-hard.
+
+    Args:
+        matrix: Finite numbers (n, d). A constant column is implied.
+        people: The id (n,) of each row's person.
+    """
+    if min_cell < 2 or max_leverage >= 1 or not matrix.size:
+        return []
+    basis, to_columns = _orthonormalize(matrix)
+    person = np.unique(people, return_inverse=True)[1]
+    traces = np.bincount(person, np.square(basis).sum(axis=1))
+    least_trace = min(max_leverage, ISOLATED / (min_cell - 1))
+    for rank, first in enumerate(np.argsort(-traces, kind="stable")):
+        if traces[first] < least_trace:
+            break
+        largest_group = min_cell - 1 if rank < _MAX_STARTS else 1
+        direction = _grow_group(basis, person, int(first), largest_group, max_leverage)
+        if direction is not None:
+            weights = np.abs(to_columns @ direction)[1:]
+            return [int(each) for each in np.flatnonzero(weights >= _INVOLVED * weights.max())]
+    return []
+
+
+def _orthonormalize(matrix: Floats) -> tuple[Floats, Floats]:
+    """Return an orthonormal basis (n, r) of a constant and the columns, and its weights (d + 1, r) of unit columns."""
+    columns = np.column_stack([np.ones(len(matrix)), matrix - np.median(matrix, axis=0)])
+    largest = np.abs(columns).max(axis=0)
+    columns /= np.where(largest > 0, largest, 1.0)
+    columns /= np.maximum(np.linalg.norm(columns, axis=0), 1.0)
+    left, values, right = np.linalg.svd(columns, full_matrices=False)
+    kept = values > _NEGLIGIBLE * values[0]
+    return left[:, kept], right[kept].T / values[kept]
+
+
+def _grow_group(basis: Floats, person: Integers, first: int, size: int, max_leverage: float) -> Floats | None:
+    """Add people to a group until a combination singles it out, and return that combination (r,); None if none does."""
+    in_group = person == first
+    limit = max_leverage
+    for _ in range(size):
+        _, values, directions = np.linalg.svd(basis[in_group], full_matrices=False)
+        if values[0] ** 2 > limit:
+            return np.asarray(directions[0])
+        outside = np.square(basis @ directions[0]) * ~in_group
+        in_group |= person == np.bincount(person, outside).argmax()
+        limit = ISOLATED
+    return None

@@ -1,0 +1,63 @@
+"""The people behind the entries of an answer, by which a site's exit gate judges it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, fields
+from typing import NamedTuple, Protocol, runtime_checkable
+
+import numpy as np
+
+from quorate.statistics import Arrays, Site
+from quorate.tasks.records import Integers, Records
+
+
+@dataclass(frozen=True)
+class IdentifiedRecords(Records):
+    """The records of a site with rules.
+
+    Args:
+        origin: The person (n,) of each row by the site's data gate, whichever `group` the recipe has.
+    """
+
+    origin: Integers
+
+
+def identify_records(records: Records, origin: Integers) -> IdentifiedRecords:
+    """Return the records together with the person (n,) of each row."""
+    arrays = {each.name: getattr(records, each.name) for each in fields(Records)}
+    return IdentifiedRecords(**arrays, origin=origin)
+
+
+def get_people(records: Records) -> Integers:
+    """Return the id (n,) of each row's person: by the site's rules if it has some, or else by the recipe."""
+    if isinstance(records, IdentifiedRecords):
+        return records.origin
+    return records.person
+
+
+def count_people_by_cell(people: Integers, cells: Integers, size: int) -> Integers:
+    """Return the number of different people (size,) in each cell, given the person and the cell (n,) of each row."""
+    return np.bincount(np.unique(people * size + cells) % size, minlength=size)
+
+
+class Support(NamedTuple):
+    """What the entries of an answer rest on.
+
+    Args:
+        people: The number of people behind each entry, or combination of entries, that the site protects on its own.
+            The gate withholds the answer if one of them is above 0 and below `min_cell`.
+        sums_by_term: Whether the answer has exact sums for categories and terms. The gate then requires that the
+            columns have passed the screening of `quorate.statistics._screening`.
+    """
+
+    people: Sequence[int] = ()
+    sums_by_term: bool = False
+
+
+@runtime_checkable
+class Supported(Protocol):
+    """A statistic that can tell what its answer rests on. No other statistic leaves a site with rules."""
+
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        """Count, from the site's rows, the people behind the answer that `compute` gives for these arguments."""
