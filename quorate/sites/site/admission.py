@@ -21,6 +21,7 @@ from quorate.runs.federation.handshake import load_federated_training
 from quorate.runs.recipe.readers import MEASURES, readers
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.sites.site import violations
+from quorate.sites.site._refusals import FIXED_TEXT
 from quorate.sites.site.account import compute_spent
 from quorate.sites.site.limits import Forecast
 from quorate.sites.site.place import Place
@@ -74,6 +75,8 @@ class Attempt(ExitStack):
         training.why = (error.problem if self._gate is None else redact(error, self._recipe))[:LONGEST_REASON]
         whole = f"{error.problem}; {error.hint}" if error.hint else error.problem
         training.details = "" if training.why == error.problem[:LONGEST_REASON] else whole[:LONGEST_REASON]
+        if error.problem == FIXED_TEXT:
+            training.details = str(error.hint)[:LONGEST_REASON]
         if isinstance(error, Forbidden | DataRefused):
             training.state, training.decided_by = "refused", "rules"
         else:
