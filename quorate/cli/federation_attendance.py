@@ -105,7 +105,7 @@ def _log(text: str) -> None:
 
 def approve(
     home: Home,
-    training: Annotated[str, typer.Argument(help="Name of the training run.", show_default=False)],
+    training: Annotated[str, typer.Argument(help="Name or id of the training run.", show_default=False)],
     refuse: Annotated[bool, typer.Option("--refuse", help="Refuse to take part.")] = False,
     why: Annotated[str, typer.Option(help="Reason for the decision; shown to the federation's operator.")] = "",
     by: Annotated[
@@ -125,21 +125,16 @@ def log(
     problems: Annotated[bool, typer.Option("--problems", help="Show only events that need attention.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Show this site's event log."""
+    """Show this site's event log, with what each training run asks of the site."""
+    from quorate.sites.site._event_log import format_event, select_events
     from quorate.sites.site.site import Site
 
-    site = Site(home)
-    names = {each.id: each.name for each in site.trainings()}
-    lines = [each for each in site.events() if each["problem"] or not problems][-last:]
-    for line in lines:
-        name = names.get(line["training"], "")
+    for event in select_events(Site(home), last, problems):
         if as_json:
-            print(to_json(line | {"training": name}))
-        else:
-            mark = "! " if line["problem"] else "  "
-            out_console.print(
-                escape_line(f"{line['time'][:19].replace('T', ' ')} {mark}{name}{': ' * bool(name)}{line['text']}")
-            )
+            print(to_json(event))
+            continue
+        for line in format_event(event):
+            out_console.print(escape_line(line))
 
 
 def report(

@@ -34,6 +34,7 @@ from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation._run_rules import ask_for_other_rules, format_rules, infer_rules, parse_rules, read_columns
+from quorate.runs.federation._settled_features import require_requested_columns
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
 from quorate.runs.federation.private_counts import count_noise_std, count_privacy_charges, describe_shared_columns
 from quorate.runs.privacy_ledger import LEDGER, charge_before, ledger_path
@@ -428,6 +429,7 @@ async def agree_as_client(
             allowed = {key for key in _SETTLED if key != "class_weights" or key in recipe.tables["task"]}
             if others := sorted(answer.task.keys() - allowed):  # such as other files, or code
                 raise Forbidden(f"the server has changed `{others[0][:40]}` of [task] after the recipe was checked")
+            require_requested_columns(recipe.tables["task"], target, answer.task["features"])
             rules = parse_rules(answer) or infer_rules(recipe, data, columns, _read_features(columns, answer), log)
             reads_otherwise = rules.old_reading != recipe.rules.old_reading
             recipe = replace(recipe, run_rules=rules)

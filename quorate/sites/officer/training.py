@@ -13,6 +13,7 @@ from quorate.sites.officer import page
 from quorate.sites.officer.page import number
 from quorate.sites.officer.processing import AUDIT, Processing
 from quorate.sites.officer.site_sections import Subject, describe_message_kind, render_message_summary, who_refused
+from quorate.sites.site._request import read_request
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.exit_gate import DERIVABLE, ENCRYPTED_ROWS, OWN_NOISE, SERVER_NOISE
 from quorate.tasks._properties import find_properties
@@ -31,6 +32,8 @@ def training_page(subject: Subject, found: Processing, reference: str) -> str:
     training = found.training
     parts = [page.section("In short", page.paragraph(_outcome(found)), page.paragraph(_summary(found)))]
     parts += [subject.gaps(), subject.responsibility(training.purpose or "none is stated")]
+    request = list(read_request(subject.site, training).items())
+    parts.append(page.section("What was requested", page.table((), request, "facts")))
     if found.took_part:
         parts += [
             _data_section(found),

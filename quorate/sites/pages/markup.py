@@ -59,10 +59,15 @@ def alert(text: str) -> Markup:
     return Markup('<h1>Quorate</h1><p role="alert">{}</p>').format(text)
 
 
-def short(text: str) -> Markup:
-    """Escape a text for HTML, truncating it, blanking unprintable characters, and turning backticks into `<code>`."""
-    shown = "".join(sign if sign.isprintable() else " " for sign in str(text)[: _LONGEST + 1])
-    shown = shown if len(shown) <= _LONGEST else f"{shown[:_LONGEST]} ..."
+def short(text: str, longest: int | None = _LONGEST) -> Markup:
+    """Escape a text for HTML, blanking unprintable characters, and turning backticks into `<code>`.
+
+    Args:
+        longest: The number of characters after which "..." replaces the rest; None for no limit.
+    """
+    shown = "".join(sign if sign.isprintable() else " " for sign in str(text)[:longest])
+    if len(shown) < len(str(text)):
+        shown += " ..."
     return Markup(_CODE.sub(r"<code>\1</code>", str(escape(shown))))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from quorate.sites.pages.alerts import expiry, is_recent, recent_problems
 from quorate.sites.pages.followed import Events, Followed
 from quorate.sites.pages.server import Page, require_field
 from quorate.sites.site import rules as rule_files
+from quorate.sites.site._request import read_request
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.rules_in_words import sentences
 from quorate.sites.site.site import HAS_SENT, MASKS, STATISTICS, Site, Training
@@ -128,6 +130,7 @@ class _View:
             connected=self.connected(),
             alerts=alerts,
             asked=asked,
+            read_request=partial(read_request, self.site),
             running=[each for each in trainings if each.state == "training"],
             accepted=[each for each in trainings if each.state == "accepted"][::-1],
             trainings=trainings[:_TRAININGS],

@@ -5,6 +5,7 @@ No data are read, no code is imported and no model is loaded before the rules, o
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -21,6 +22,7 @@ from quorate.runs.federation.handshake import load_federated_training
 from quorate.runs.recipe.readers import MEASURES, readers
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.sites.site import violations
+from quorate.sites.site._planned_messages import describe_request
 from quorate.sites.site._refusals import FIXED_TEXT
 from quorate.sites.site.account import compute_spent
 from quorate.sites.site.limits import Forecast
@@ -93,9 +95,14 @@ def _check_text(place: Place, rules: Rules, training: Training) -> dict[str, Any
     if rules.until is not None and date.today() > rules.until:
         raise RuleBroken(violations.describe_expiry(rules))
     try:
-        whole = parse_toml(place.site.recipe(training.id).read_text(encoding="utf-8"))
+        text = place.site.recipe(training.id).read_text(encoding="utf-8")
+        whole = parse_toml(text)
     except (OSError, ValueError) as error:
         raise DataError("its copy of the recipe is missing or damaged", "ask the operator to repeat it") from error
+    digest = hashlib.sha256(text.encode()).hexdigest()
+    if training.approver and training.recipe_sha256 not in ("", digest):
+        raise RuleBroken("`approve`: the recipe is not the one that was approved", "ask the operator to repeat it")
+    training.recipe_sha256 = digest
     task, federation = (each if isinstance(each, dict) else {} for each in map(whole.get, ("task", "federation")))
     training.task, training.purpose = str(task.get("name", "")), str(federation.get("purpose", ""))
     _raise_if_broken(list(violations.find_text_violations(whole, rules, place.code)))
@@ -118,6 +125,7 @@ def _check_recipe(place: Place, rules: Rules, training: Training, whole: Mapping
     training.epsilon, training.readers = violations.epsilon_limit(recipe), readers(recipe, recipe.workers)
     if rules.limits_epsilon:  # then the exit gate withholds measures
         training.readers = {who: what.replace(MEASURES, "") for who, what in training.readers.items()}
+    training.request = describe_request(whole, recipe, rules)
     training.reads_table = recipe.task_properties.reads_table
     training.has_sequences = recipe.task_properties.has_sequences
     models = list_pretrained_models(task, recipe.folder)

@@ -11,7 +11,7 @@ from pathlib import Path
 from quorate.core import locks
 from quorate.core.devices import check_options, describe_unused_gpu, resolve_device
 from quorate.core.errors import QuorateError, RunError
-from quorate.core.files import quote_path, write_atomically
+from quorate.core.files import write_atomically
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.core.version import VERSION
@@ -25,6 +25,7 @@ from quorate.runs.federation.home import private_home
 from quorate.sites.protocol import Connection, Decision, Notice, Rejected, Report, _Unreachable
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site import violations, work
+from quorate.sites.site._request import format_approval
 from quorate.sites.site.account_copies import AccountCopies
 from quorate.sites.site.processes import Processes
 from quorate.sites.site.rules import DELTA, Rules
@@ -406,7 +407,7 @@ class Attendant:
 
     def _log_question(self, training: Training) -> None:
         """Log that a training run is waiting for manual approval, with the command that approves it."""
-        command = f"quorate federation approve {quote_path(self.site.home)} {quote_path(training.name)}"
+        command = format_approval(self.site, training)
         self._log(Problem(f"waits for you: {command}"), training)
 
     async def _train(self, training: Training, rules: Rules) -> None:

@@ -29,6 +29,8 @@ class Training(BaseModel):
             `quorate.tasks.TaskProperties`. Versions before 0.5 did not record them.
         named: the files, columns and pretrained models that the recipe names, under the keys "files", "columns" and
             "models".
+        request: what the recipe asks of the site, as texts by title; empty unless a version from 0.5 has resolved it.
+        recipe_sha256: the SHA-256 of the recipe that was checked and shown, to which an approval is bound.
         columns: the columns of tables that the task has received.
         withheld: the columns of these tables that it has not received.
         models: the pretrained models that it has loaded.
@@ -62,6 +64,8 @@ class Training(BaseModel):
     reads_table: bool = False
     has_sequences: bool = False
     named: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    request: dict[str, str] = Field(default_factory=dict)
+    recipe_sha256: str = ""
     columns: tuple[str, ...] = ()
     withheld: tuple[str, ...] = ()
     models: tuple[str, ...] = ()

@@ -150,6 +150,8 @@ class Site:
             RecipeError: if the training run is not open to a person's decision.
         """
         training = self.find_training(name)
+        if not refuse and name != training.id:
+            self._require_unique_name(training)
         if training.state not in ("asked", "accepted") and not (training.state == "refused" and training.decided_by):
             raise RecipeError(f"the training `{training.name}` is not waiting for a decision: it is {training.state}")
         if training.state == "refused" and training.decided_by == "rules":
@@ -161,6 +163,17 @@ class Site:
         self.save(training)
         self.note(f"{'refused' if refuse else 'approved'} by {training.decided_by}", training.id)
         return training
+
+    def _require_unique_name(self, training: Training) -> None:
+        """Refuse an approval by name if the person may have been shown another recipe under that name."""
+        for other in self.trainings():
+            if other.name != training.name or other.recipe_sha256 == training.recipe_sha256:
+                continue
+            if other.state != "ended" and other.decided_by != "rules":
+                raise RecipeError(
+                    f"the server has offered different recipes under the name `{training.name}`",
+                    f"read the request in `quorate federation log`, and approve it by its id, such as {training.id}",
+                )
 
     def note(self, text: str, training: str = "") -> None:
         """Append an event to `events.jsonl`."""

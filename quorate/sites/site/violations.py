@@ -152,6 +152,12 @@ def find_protocol_violations(protocol: Any, clients: int, rules: Rules) -> Itera
             yield f"`min_sites = {rules.min_sites}`, and the server could read updates with the help of {chosen}"
 
 
+def _sends_rows(recipe: Recipe) -> bool:
+    """Return whether the recipe's protocol uploads a site's rows, encrypted."""
+    private = find_privacy(recipe.exchange)
+    return private is not None and isinstance(private.protocol, EncryptedProofs)
+
+
 def epsilon_limit(recipe: Recipe) -> float | None:
     """Return the epsilon at which a recipe's training run ends; None if it has no noise or no limit."""
     privacy = recipe.privacy

@@ -1,0 +1,58 @@
+"""The lines of `quorate federation log`: a site's events, with the requests of its trainings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from quorate.sites.site._request import format_approval, read_request
+from quorate.sites.site.site import Site, Training
+
+
+def select_events(site: Site, last: int, only_problems: bool) -> list[dict[str, Any]]:
+    """Return the `last` events (0: all), and the latest one of each training that waits for a decision.
+
+    A training's request is attached to that event, or else to the event of its offer.
+    """
+    trainings = {each.id: each for each in site.trainings()}
+    events = [each for each in site.events() if each["problem"] or not only_problems]
+    latest = {each["training"]: place for place, each in enumerate(events)}
+    selected = []
+    for place, event in enumerate(events):
+        is_shown = not last or place >= len(events) - last
+        line = event | {"training": ""}
+        training = trainings.get(event["training"])
+        if training is not None:
+            line["training"] = training.name
+            has_request = is_shown and event["text"] == "offered"
+            if training.state == "asked":
+                has_request = place == latest[training.id]
+            if has_request:
+                line |= _describe_training(site, training)
+        if is_shown or "request" in line:
+            selected.append(line)
+    return selected
+
+
+def _describe_training(site: Site, training: Training) -> dict[str, Any]:
+    """Return the keys that an event gets about its training."""
+    found: dict[str, Any] = {"id": training.id, "request": read_request(site, training), "readers": training.readers}
+    if training.state == "asked":
+        found["notes"] = [each for each in (training.details, training.warning) if each]
+        found["approve"] = format_approval(site, training)
+    return found
+
+
+def format_event(event: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the lines of an event of `select_events`; they still have to be escaped."""
+    mark = "!" if event["problem"] else " "
+    text = ": ".join(filter(None, (event["training"], event["text"])))
+    yield f"{event['time'][:19].replace('T', ' ')} {mark} {text}"
+    for title, value in event.get("request", {}).items():
+        yield f"    {title}: {value}"
+    for who, what in event.get("readers", {}).items():
+        yield f"    Readable by {who}: {what}"
+    for note in event.get("notes", ()):
+        yield f"    Note: {note}"
+    if "approve" in event:
+        yield f"    To approve: {event['approve']}"
