@@ -8,7 +8,10 @@ Source: Hoaglin and Welsch, "The hat matrix in regression and ANOVA", The Americ
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import numpy as np
+from numpy.typing import NDArray
 
 from quorate.tasks.records import Floats, Integers
 
@@ -16,7 +19,7 @@ ISOLATED = 0.9999
 """The share of a combination above which several people count as singled out."""
 
 _NEGLIGIBLE = 1e-9  # a singular value whose square is lost in sums of float64 products
-_INVOLVED = 0.1  # the weight of a column in a combination, relative to the largest one
+_INVOLVED = 0.1  # the weight of a column or a person in a combination, relative to the largest one
 _MAX_STARTS = 50  # people from whom the search for a group begins
 
 
@@ -30,8 +33,25 @@ def find_isolating_columns(matrix: Floats, people: Integers, min_cell: int, max_
         matrix: Finite numbers (n, d). A constant column is implied.
         people: The id (n,) of each row's person.
     """
+    for _, weights in _search_groups(matrix, people, min_cell, max_leverage):
+        return [int(each) for each in np.flatnonzero(weights >= _INVOLVED * weights.max())]
+    return []
+
+
+def find_isolated_rows(matrix: Floats, people: Integers, min_cell: int, max_leverage: float) -> Integers:
+    """Return the indices of the rows of the people who are found to be singled out; see `find_isolating_columns`."""
+    is_isolated = np.zeros(len(people), dtype=bool)
+    for in_group, _ in _search_groups(matrix, people, min_cell, max_leverage):
+        is_isolated |= in_group
+    return np.flatnonzero(is_isolated)
+
+
+def _search_groups(
+    matrix: Floats, people: Integers, min_cell: int, max_leverage: float
+) -> Iterator[tuple[NDArray[np.bool_], Floats]]:
+    """Yield a mask (n,) of each group that is singled out, and the columns' weights (d,) in its combination."""
     if min_cell < 2 or max_leverage >= 1 or not matrix.size:
-        return []
+        return
     basis, to_columns = _orthonormalize(matrix)
     person = np.unique(people, return_inverse=True)[1]
     traces = np.bincount(person, np.square(basis).sum(axis=1))
@@ -42,9 +62,9 @@ def find_isolating_columns(matrix: Floats, people: Integers, min_cell: int, max_
         largest_group = min_cell - 1 if rank < _MAX_STARTS else 1
         direction = _grow_group(basis, person, int(first), largest_group, max_leverage)
         if direction is not None:
-            weights = np.abs(to_columns @ direction)[1:]
-            return [int(each) for each in np.flatnonzero(weights >= _INVOLVED * weights.max())]
-    return []
+            shares = np.bincount(person, np.square(basis @ direction))
+            in_group = shares >= _INVOLVED * shares.max()
+            yield in_group[person], np.abs(to_columns @ direction)[1:]
 
 
 def _orthonormalize(matrix: Floats) -> tuple[Floats, Floats]:
