@@ -26,6 +26,8 @@ class TaskProperties:
         has_sequences: Whether the samples are sequences of text, and not rows or files.
         reads_table: Whether the task has the settings of `table`, and its module the function `shares`. Sites then
             agree on the columns, `regression` accepts the task, and a trained model predicts without the table.
+        has_category_weights: Whether the model has weights for categories, ids or sparse features that a single person
+            may have, and the task is not `reads_table`. A site with rules then requires noise, or `min_cell = 1`.
         reads_images: Whether the task has the settings `preprocessing` and `pixel_range` of `images`, and a pretrained
             model needs an image processor.
         generates_text: Whether the task has the settings and the model of `language_model`, as `generate` needs.
@@ -40,6 +42,7 @@ class TaskProperties:
     sample: str | Callable[[Mapping[str, Any], int], str] = "one sample of the training data"
     has_sequences: bool = False
     reads_table: bool = False
+    has_category_weights: bool = False
     reads_images: bool = False
     generates_text: bool = False
     streams_clicks: bool = False

@@ -29,7 +29,7 @@ SENSITIVE = ("marital-status", "race", "sex")
 """Attributes that an audit tries to guess."""
 
 
-@TaskProperties(sample="one row of the table")
+@TaskProperties(sample="one row of the table", has_category_weights=True)
 def adult(
     *,
     data: Path | None = None,

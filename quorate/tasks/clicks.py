@@ -55,7 +55,11 @@ class FactorizationMachine(nn.Module):
         return output + (v.sum(dim=-2).square() - v.square().sum(dim=-2)).sum(dim=-1) / 2
 
 
-@TaskProperties(sample="one row of the log, not a user", model_settings={"factors": "factorisation_machine"})
+@TaskProperties(
+    sample="one row of the log, not a user",
+    has_category_weights=True,
+    model_settings={"factors": "factorisation_machine"},
+)
 def clicks(
     *,
     data: Path | None = None,

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
-from quorate.tasks import Task
+from quorate.tasks import Task, TaskProperties
 from quorate.tasks.readers.linear_rows import Precision, load_rows, require_l2
 
 
@@ -29,6 +29,7 @@ class Centroids(nn.Module):
         return (x.unsqueeze(-2) - self.centroids).square().sum(dim=-1)
 
 
+@TaskProperties(has_category_weights=True)
 def k_means(
     *,
     data: Path | None = None,

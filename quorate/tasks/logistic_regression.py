@@ -7,10 +7,11 @@ from pathlib import Path
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.tasks import Task
+from quorate.tasks import Task, TaskProperties
 from quorate.tasks.readers.linear_rows import Precision, binary_linear_task
 
 
+@TaskProperties(has_category_weights=True)
 def logistic_regression(
     *,
     data: Path | None = None,

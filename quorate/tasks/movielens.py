@@ -47,7 +47,7 @@ class MatrixFactorization(nn.Module):
         return self.mean + biases.squeeze(-1) + fit
 
 
-@TaskProperties(sample="one rating, not a user")
+@TaskProperties(sample="one rating, not a user", has_category_weights=True)
 def movielens(
     *,
     data: Path | None = None,

@@ -39,7 +39,7 @@ class SingleUserFactorization(nn.Module):
         return self.mean + self.user_bias + bias + fit
 
 
-@TaskProperties(sample="one rating, not a user")
+@TaskProperties(sample="one rating, not a user", has_category_weights=True)
 def movielens_user(
     *,
     data: Path | None = None,

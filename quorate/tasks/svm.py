@@ -10,10 +10,11 @@ from pathlib import Path
 
 from torch import Tensor
 
-from quorate.tasks import Task
+from quorate.tasks import Task, TaskProperties
 from quorate.tasks.readers.linear_rows import Precision, binary_linear_task
 
 
+@TaskProperties(has_category_weights=True)
 def svm(
     *,
     data: Path | None = None,
