@@ -154,6 +154,7 @@ def train_privately(
         check_model(gradient.objective.model)
         if settings.example_noise_multiplier:
             _require_distinct(shard)
+            _require_steps(work)
         charge(privacy, client, round, example_charge(privacy, client, len(shard), batch, steps))
         batches = poisson_batches(shard, steps, batch, random)
         noise = settings.example_noise_multiplier
@@ -162,9 +163,21 @@ def train_privately(
         # An example shifts the dropout masks of those after it, so the masks must be as secret as the sampling.
         seed = privacy.randomness("forward", client, round, *work.stream)(8)
         with gradient.seed_temporarily(int.from_bytes(seed, "big")):
-            return train(private, gradient.layout, work, find_gpu(gradient))
+            trained = train(private, gradient.layout, work, find_gpu(gradient))
+        if noise:  # the loss has none, and an algorithm could put it into its update
+            return replace(trained, loss=0.0)
+        return trained
     except QuorateError as error:
         return error
+
+
+def _require_steps(work: LocalWork) -> None:
+    """Raise `RecipeError` for an accumulated gradient, whose weights would be the secret sizes of the batches."""
+    if work.accumulates:
+        raise RecipeError(
+            "DP-SGD protects local steps, but the algorithm accumulates a gradient",
+            'use `local.work(parameters, batch="full")` in place of `local.accumulation`',
+        )
 
 
 def _require_distinct(shard: Tensor) -> None:
