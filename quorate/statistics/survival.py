@@ -21,6 +21,9 @@ import numpy as np
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic
+from quorate.statistics._coarse_exits import Exits, coarsen_exits
+from quorate.statistics._coarsening import find_group_size
+from quorate.statistics._support import Support, get_people
 from quorate.statistics.cohort_counts import join_records, weigh_people
 from quorate.statistics.results import Estimate, SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask
@@ -119,6 +122,20 @@ def _build_grid(times: Sequence[float], choice: float) -> Floats:
     return np.array([float(f"{step * count:.12g}") for count in range(1, _INTERVALS + 1)])
 
 
+def _list_exits(site: Site, schema: Schema, group: int | None) -> Exits:
+    """Return a site's events and censorings by the categories of the predictor `group`; coarsened if it has rules."""
+    records = join_records(site, schema)
+    part = (records.target == schema.event).astype(np.int64)
+    if group is not None:
+        missing = len(schema.predictors[group].categories) + 1
+        part += 2 * np.nan_to_num(records.values[:, group], nan=missing).astype(np.int64)
+    size = find_group_size(site.disclosure)
+    if size > 1:
+        return coarsen_exits(part, records.time, get_people(records), size)
+    person_in_part = np.unique(records.person * (part.max(initial=0) + 1) + part, return_inverse=True)[1]
+    return Exits(part, records.time, np.ones(len(records)), weigh_people(person_in_part), support=(1,))
+
+
 @dataclass(frozen=True)
 class _FollowUp:
     """Counts the people who are followed beyond the end of each possible grid."""
@@ -147,10 +164,20 @@ class _FollowUp:
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         """Count a site's people whose longest follow-up exceeds the end of each candidate time grid."""
         records = join_records(site, self.schema)
-        longest = np.zeros(records.count_people())
-        np.fmax.at(longest, records.person, records.time)
-        beyond = np.array([(longest > step * _INTERVALS).sum() for step in _STEPS], dtype=np.float64)
-        return Contribution({"beyond": beyond}, {}, len(longest))
+        if find_group_size(site.disclosure) > 1:
+            exits = _list_exits(site, self.schema, None)
+            longest = exits.time
+            people = exits.people
+        else:
+            longest = np.zeros(records.count_people())
+            np.fmax.at(longest, records.person, records.time)
+            people = np.ones_like(longest)
+        beyond = np.array([people[longest > step * _INTERVALS].sum() for step in _STEPS])
+        return Contribution({"beyond": beyond}, {}, records.count_people())
+
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        """Count the people who share each time."""
+        return Support(_list_exits(site, self.schema, None).support)
 
 
 @dataclass(frozen=True)
@@ -188,20 +215,23 @@ class _ExitCounts:
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         """Count a site's events and censorings by group and by slot of the time grid."""
-        records, shape = join_records(site, self.schema), self.summed_shapes["rows"]
+        exits = _list_exits(site, self.schema, self.group)
+        shape = self.summed_shapes["rows"]
         grid = _build_grid(self.times, 0 if self.times else arguments["step"][0])
-        slot = np.searchsorted(grid, records.time, "left") + np.searchsorted(grid, records.time, "right")
-        slot = np.where(records.time >= 0, slot, shape[2] - 1)
-        group = np.zeros(len(records)) if self.group is None else records.values[:, self.group]
-        part = 2 * np.nan_to_num(group, nan=shape[0] - 1).astype(np.int64) + (records.target == self.schema.event)
-        weights = {"rows": np.ones(len(records))}
+        slot = np.searchsorted(grid, exits.time, "left") + np.searchsorted(grid, exits.time, "right")
+        slot = np.where(exits.time >= 0, slot, shape[2] - 1)
+        weights = {"rows": exits.rows}
         if self.schema.has_groups:
-            weights["people"] = weigh_people(np.unique(records.person * 2 * shape[0] + part, return_inverse=True)[1])
+            weights["people"] = exits.people
         summed = {
-            name: np.bincount(part * shape[2] + slot, each, math.prod(shape)).astype(np.float64).reshape(shape)
+            name: np.bincount(exits.part * shape[2] + slot, each, math.prod(shape)).astype(np.float64).reshape(shape)
             for name, each in weights.items()
         }
-        return Contribution(summed, {}, records.count_people())
+        return Contribution(summed, {}, join_records(site, self.schema).count_people())
+
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        """Count the people who share each time."""
+        return Support(_list_exits(site, self.schema, self.group).support)
 
 
 @dataclass(frozen=True)
@@ -224,10 +254,15 @@ class _Released:
 
 
 def estimate_curves(
-    schema: Schema, settings: StudySettings, shown: ShownCounts
+    schema: Schema, settings: StudySettings, shown: ShownCounts, *, has_rules: bool = False
 ) -> Procedure[tuple[SurvivalCurve, ...]]:
-    """Return the curve of all rows, and then that of each category of `curves_by`."""
-    rule, choice = CellRule(settings.min_cell), 0
+    """Return the curve of all rows, and then that of each category of `curves_by`.
+
+    Args:
+        has_rules: Whether a site has rules, and so coarsens its times and counts.
+    """
+    rule = CellRule(settings.min_cell)
+    choice = 0
     if not settings.times:
         beyond = (yield Query(_FollowUp.name, {})).total["beyond"].round()
         choice = int(np.argmax(np.append(beyond[:-1] < rule.min_cell, True)))
@@ -252,6 +287,12 @@ def estimate_curves(
         rest_people = people[rest].sum(axis=0) / (max(len(rest), 1) if schema.has_groups else 1)
         parts.append(_coarsen_counts(rows[rest].sum(axis=0), rest_people, rule, is_open, is_round))
     notes = [_describe_method(rule.min_cell, bool(rows[:, :, :-2:2].any()), schema.has_groups)]
+    if has_rules and rule.min_cell > 1:
+        notes.append(
+            "Sites with rules rounded their events and censorings in each curve to groups of `min_cell` people with one"
+            " time each, and left out rows without a valid time. Numbers at risk and the log-rank test are therefore"
+            " approximate, and intervals don't include this error."
+        )
     if len(parts) > 1 and rule.min_cell > 1:
         notes.append("The curve of all rows has only the times that the curves of all groups have.")
     if len(drawn) > 1 and (test := compute_log_rank(rows[drawn, :, :-1])) is not None:

@@ -15,12 +15,13 @@ from quorate.statistics import Answers, Arrays, Procedure, Statistic
 from quorate.statistics.evaluation.binary import BinaryMeasures, Ranks, evaluate_binary
 from quorate.statistics.evaluation.classes import ClassMeasures, evaluate_classes
 from quorate.statistics.evaluation.concordance import Concordance, evaluate_concordance
+from quorate.statistics.evaluation.disclosure import find_strictest_limits
 from quorate.statistics.evaluation.findings import Findings
 from quorate.statistics.evaluation.gain import PairedDifference, evaluate_gains
 from quorate.statistics.evaluation.methods import Design, summarize
 from quorate.statistics.evaluation.numbers import NumberMeasures, Spread, evaluate_numbers
 from quorate.statistics.evaluation.predictions import Outcome, Predictor, Source, infer_outcome
-from quorate.statistics.evaluation.statistic import Screening
+from quorate.statistics.evaluation.statistic import Screening, _decline_sums
 from quorate.statistics.results import Performance, Validation
 from quorate.tasks.records import Schema
 
@@ -88,14 +89,27 @@ def evaluate(
 def _allow_missing_sums(procedure: Procedure[Findings]) -> Procedure[Findings]:
     """Run a procedure even if its totals are NaN, keeping only the per-site metrics.
 
-    The totals are NaN if there are too few sites for a secure sum.
+    The totals are NaN if there are too few sites for a secure sum. If fewer sites have rows than their rules require,
+    the first totals are discarded, and no further ones are asked for.
     """
-    has_sums, query = True, next(procedure)
+    note = ""
+    lacks_sites = False
+    query = next(procedure)
     try:
         while True:
             total, by_site = yield query
-            has_sums &= not any(np.isnan(each).any() for each in total.values())
-            query = procedure.send(Answers({name: np.nan_to_num(each) for name, each in total.items()}, by_site))
+            min_sites = find_strictest_limits(*by_site.values()).min_sites
+            with_rows = sum(bool(own.get("people") != 0) for own in by_site.values())
+            if any(np.isnan(each).any() for each in total.values()):
+                note = "too few sites for a secure sum"
+            elif 0 < with_rows < min_sites:
+                note = f"fewer sites have rows to evaluate than the rule `min_sites = {min_sites}` requires"
+                lacks_sites = True
+            if note:
+                total = {name: np.zeros_like(each) for name, each in total.items()}
+            query = procedure.send(Answers(total, by_site))
+            if lacks_sites:
+                query = _decline_sums(query)
     except StopIteration as end:
         found: Findings = end.value
-    return found if has_sums else found._replace(pooled=Performance(note="too few sites for a secure sum"))
+    return found._replace(pooled=Performance(note=note)) if note else found

@@ -18,10 +18,7 @@ from quorate.tasks.records import Floats
 
 def compute_brier_scores(rows: Rows) -> Floats:
     """Return each row's squared error (n,), summed over the classes: from 0 to 2."""
-    is_target = rows.target[:, None] == np.arange(rows.predicted.shape[1])
-    is_unknown = ~is_target.any(axis=1)  # a class that the model lacks has the probability 0
-    scores: Floats = ((rows.predicted - is_target) ** 2).sum(axis=1) + is_unknown
-    return scores
+    return rows._score_classes()[1]
 
 
 class ClassMeasures(EvaluationStatistic):
@@ -35,12 +32,12 @@ class ClassMeasures(EvaluationStatistic):
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         """Return a site's sums for the pooled accuracy and Brier score, and its own report."""
-        rows, settings = self.source.read(site, arguments), self.read_settings(arguments)
-        is_correct = rows.predicted.argmax(axis=1) == rows.target
-        moments = Moments.from_rows([np.ones_like(rows.target), is_correct, compute_brier_scores(rows)], rows.person)
+        rows = self._read_rows(site, arguments)
+        settings = self.read_settings(arguments)
+        moments = Moments.from_rows([np.ones_like(rows.target), *rows._score_classes()], rows._clusters)
         counts = disclosure.count_people(rows, self.source.outcome)
         summed, own = disclosure.encode_report(site, rows, counts, _estimate_metrics(moments), settings["covers"])
-        return Contribution(summed | {"moments": moments.gram}, own, rows.people)
+        return self._contribute(summed | {"moments": moments.gram}, own, rows, settings["covers"])
 
 
 def _estimate_metrics(moments: Moments) -> dict[str, Estimate | None]:

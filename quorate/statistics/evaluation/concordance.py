@@ -68,11 +68,12 @@ class Concordance(EvaluationStatistic):
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         """Return a site's sums of concordant and comparable pairs, and its own report."""
-        rows, settings = self.source.read(site, arguments), self.read_settings(arguments)
-        moments = Moments.from_rows([rows.target, *count_pairs(rows)], rows.person)
+        rows = self._read_rows(site, arguments)
+        settings = self.read_settings(arguments)
+        moments = Moments.from_rows([rows.target, *count_pairs(rows)], rows._clusters)
         counts = disclosure.count_people(rows, self.source.outcome)
         summed, own = disclosure.encode_report(site, rows, counts, _estimate_concordance(moments), settings["covers"])
-        return Contribution(summed | {"moments": moments.gram}, own, rows.people)
+        return self._contribute(summed | {"moments": moments.gram}, own, rows, settings["covers"])
 
 
 def _estimate_concordance(moments: Moments) -> dict[str, Estimate | None]:

@@ -14,10 +14,12 @@ from typing import NamedTuple
 import numpy as np
 
 from quorate.statistics import Answers, Arrays, Disclosure, Shapes, Site
+from quorate.statistics._coarsening import find_group_size
 from quorate.statistics.evaluation.predictions import Outcome, Rows
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats
 
+_MIN_GROUPS = 3  # of each outcome, for the metrics of a site that coarsens its rows
 _CONFUSION = ("true_positives", "false_negatives", "false_positives", "true_negatives")
 COUNTS = ("rows", "event_rows", "people", "events", "non_events", "correct", "wrong", *_CONFUSION)
 """The counts of a report. All but the first two count people."""
@@ -83,8 +85,11 @@ def count_people(rows: Rows, outcome: Outcome, threshold: float = 0.5) -> dict[s
         masks |= {"events": is_event, "non_events": ~is_event}
         counts["event_rows"] = float(is_event.sum())
     if outcome in ("binary", "classes"):
-        decided = rows.predicted >= threshold if outcome == "binary" else rows.predicted.argmax(axis=1)
-        masks |= {"correct": decided == rows.target, "wrong": decided != rows.target}
+        if outcome == "binary":
+            is_correct = (rows.predicted >= threshold) == rows.target
+        else:
+            is_correct = rows._score_classes()[0] == 1
+        masks |= {"correct": is_correct, "wrong": ~is_correct}
     if outcome == "binary":
         cells = [masks[side] & masks[result] for side in EVENTS.counts for result in ERRORS.counts]
         masks |= zip(("true_positives", "false_negatives", "true_negatives", "false_positives"), cells, strict=True)
@@ -162,6 +167,8 @@ def encode_report(
     site: Site, rows: Rows, counts: Mapping[str, float], measures: Mapping[str, Estimate | None], covers: Floats
 ) -> tuple[dict[str, Floats], Arrays]:
     """Return a site's parts of `REPORT_SUMMED` and `REPORT_OWN`."""
+    if _has_few_groups(counts, find_group_size(site.disclosure)):
+        measures = {}
     report = withhold(counts, measures, site.disclosure)
     for tier, chosen in zip(TIERS, covers, strict=True):
         if site.number in chosen:
@@ -175,6 +182,14 @@ def encode_report(
         "measures": np.stack([encode_estimate(report.measures.get(name)) for name in MEASURES]),
         "limits": _encode_limits(site.disclosure),
     }
+
+
+def _has_few_groups(counts: Mapping[str, float], size: int) -> bool:
+    """Return whether groups of `size` people are too coarse for metrics of rows with these counts."""
+    names = ["people", "events"]
+    if "correct" in counts:  # a concordance needs no censored rows
+        names.append("non_events")
+    return size > 1 and any(counts.get(name, math.inf) < _MIN_GROUPS * size for name in names)
 
 
 def decode_report(own: Arrays) -> Report:
@@ -203,11 +218,17 @@ def decode_estimate(numbers: Floats) -> Estimate | None:
 
 
 def _encode_limits(limits: Disclosure) -> Floats:
-    """Return the disclosure limits as the float64 array `[min_cell, min_people]`."""
-    return np.array([limits.min_cell, limits.min_people], dtype=np.float64)
+    """Return the disclosure limits as the float64 array `[min_cell, min_people]`.
+
+    A site with rules adds `1 / (1 + min_sites)` to `min_cell`. Servers of 0.4 expect this shape, and drop the fraction.
+    """
+    fraction = 1 / (1 + max(limits.min_sites, 1)) if limits.has_rules else 0.0
+    return np.array([limits.min_cell + fraction, limits.min_people], dtype=np.float64)
 
 
 def find_strictest_limits(*sent: Arrays) -> Disclosure:
     """Return the highest disclosure limits that the sites have sent, which the server applies to pooled figures."""
-    min_cell, min_people = np.nan_to_num([each["limits"] for each in sent]).clip(1, 1e9).max(axis=0)
-    return Disclosure(int(min_cell), int(min_people))
+    limits = np.nan_to_num([each["limits"] for each in sent]).clip(1, 1e9)
+    min_cell, min_people = limits.max(axis=0)
+    min_sites = [round(1 / fraction) - 1 for fraction in limits[:, 0] % 1 if fraction]
+    return Disclosure(int(min_cell), int(min_people), has_rules=bool(min_sites), min_sites=max(min_sites, default=1))

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from quorate.statistics import Answers, Disclosure
+from quorate.statistics._coarsening import find_group_size
 from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation.disclosure import CELLS, ERRORS, EVENTS, MEASURES, PEOPLE, TIERS, Report, Tier
 from quorate.statistics.results import CalibrationBin, Estimate, Performance
@@ -18,14 +19,23 @@ SUBJECTS = {
     CELLS: "sensitivity and specificity are withheld",
 }
 """What a note says about each tier that is withheld."""
+_ROUGH = (
+    "Most evaluated rows are at sites with only a few groups of `min_cell` people, so the pooled measures are rough,"
+    " and their intervals too narrow. Evaluate more rows, for example with `folds = 5` in [study]."
+)
 
 
 class Findings(NamedTuple):
-    """The publishable results of an evaluation: pooled, by site, and warnings."""
+    """The publishable results of an evaluation: pooled, by site, and warnings.
+
+    Args:
+        group_size: The largest `min_cell` of the sites that have coarsened their rows; 1 if none has.
+    """
 
     pooled: Performance
     by_site: dict[int, Performance]
     warnings: tuple[str, ...] = ()
+    group_size: int = 1
 
 
 def _explain_withheld(
@@ -75,15 +85,27 @@ def publish(
     """Build the `Findings` from the pooled metrics and curves and the sites' reports, withholding small counts."""
     limits = disclosure.find_strictest_limits(*answers.by_site.values())
     total = disclosure.decode_counts(answers.total["counts"])
-    pooled, by_site = disclosure.withhold(total, measures, limits), {}
+    pooled = disclosure.withhold(total, measures, limits)
+    by_site = {}
+    group_size = 1
+    rough_rows = 0.0
     for site, own in sorted(answers.by_site.items()):
         report = disclosure.decode_report(own)
         covered = [tier for tier, chosen in zip(TIERS, covers, strict=True) if site in chosen]
-        note = _explain_withheld(report, total, disclosure.find_strictest_limits(own), covered)
-        by_site[site] = _to_performance(report, has_events, note)
+        own_limits = disclosure.find_strictest_limits(own)
+        note = _explain_withheld(report, total, own_limits, covered)
+        size = find_group_size(own_limits)
+        group_size = max(group_size, size)
+        if size > 1 and not report.measures and not note:
+            least = disclosure._MIN_GROUPS * size
+            note = f"{SUBJECTS[PEOPLE]}: groups of {size} need about {least} people, and as many with each outcome"
+            rough_rows += report.counts.get("rows", 0)
+        by_site[site] = _to_performance(report, has_events and size == 1, note)
+    if 0 < total.get("rows", 0) < 2 * rough_rows:
+        warnings = (*warnings, _ROUGH)
     curves = {"roc": roc, "calibration": calibration} if disclosure.allows_measures(total, limits) else {}
     if answers.total["incomplete"] > 0.5:
         warnings = (*warnings, "Rows without a finite prediction are left out of this evaluation.")
-    return Findings(
-        _to_performance(pooled, has_events, _explain_withheld(pooled, total, limits), **curves), by_site, warnings
-    )
+    note = _explain_withheld(pooled, total, limits)
+    performance = _to_performance(pooled, has_events and group_size == 1, note, **curves)
+    return Findings(performance, by_site, warnings, group_size)

@@ -13,7 +13,9 @@ from typing import ClassVar
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes, Site
+from quorate.statistics._coarsening import coarsen_values, find_group_size
 from quorate.statistics.evaluation import disclosure
+from quorate.statistics.evaluation._coarse_rows import coarsen_rows
 from quorate.statistics.evaluation.classes import compute_brier_scores
 from quorate.statistics.evaluation.concordance import count_pairs
 from quorate.statistics.evaluation.histogram import rank_rows
@@ -21,6 +23,7 @@ from quorate.statistics.evaluation.intervals import Moments, make_interval, sum_
 from quorate.statistics.evaluation.predictions import Outcome, Predictor, Rows
 from quorate.statistics.evaluation.statistic import EvaluationStatistic
 from quorate.statistics.results import Estimate, Gain, Validation
+from quorate.tasks.records import Floats
 
 MEASURES: dict[Outcome, str] = {
     "binary": "auc",
@@ -76,13 +79,37 @@ class PairedDifference(EvaluationStatistic):
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         """Return a site's difference between the two models with its interval; NaN if it has too few people."""
         outcome = self.source.outcome
-        records, predicted = self.source.predictor.predict(site, arguments)
-        federated, own = self.source.align(records, predicted, self.baseline.predict(site, arguments)[1])
+        federated, own = self._read_pair(site, arguments)
+        size = find_group_size(site.disclosure)
+        if size > 1:
+            return Contribution({}, {"difference": self._compare_coarsely(site, federated, own)}, own.people)
         is_allowed = disclosure.allows_measures(disclosure.count_people(own, outcome), site.disclosure)
         difference = estimate_difference(federated, own, outcome) if is_allowed else None
         numbers = disclosure.encode_estimate(difference)
         # The exact fraction of a difference of AUCs would reveal the number of events, which the site may withhold.
         return Contribution({}, {"difference": numbers.round(3) if outcome == "binary" else numbers}, own.people)
+
+    def _read_pair(self, site: Site, arguments: Arrays) -> list[Rows]:
+        """Return the exact rows with the federated model's predictions, and with those of the site's own model."""
+        records, predicted = self.source.predictor.predict(site, arguments)
+        return self.source.align(records, predicted, self.baseline.predict(site, arguments)[1])
+
+    def _compare_coarsely(self, site: Site, federated: Rows, own: Rows) -> Floats:
+        """Return the rounded difference and its bounds (3,) at a site with rules; NaN if it has too few groups."""
+        outcome = self.source.outcome
+        size = site.disclosure.min_cell
+        models = [coarsen_rows(each, outcome, size) for each in (federated, own)]
+        counts = disclosure.count_people(models[1], outcome)
+        if disclosure._has_few_groups(counts, size) or not disclosure.allows_measures(counts, site.disclosure):
+            return disclosure.encode_estimate(None)
+        if outcome in ("binary", "survival"):  # a paired comparison needs the same outcomes for both models
+            models = [
+                each._replace(predicted=coarsen_values(each.predicted, each._people, size)) for each in (federated, own)
+            ]
+        numbers = disclosure.encode_estimate(estimate_difference(models[0], models[1], outcome))
+        if outcome in ("number", "count"):
+            return np.array([float(f"{each:.2g}") for each in numbers])
+        return numbers.round(2)
 
 
 def judge(measure: str, difference: Estimate | None) -> Gain:

@@ -92,6 +92,26 @@ def _allow_for_overlap(performance: Performance, share: float) -> Performance:
     return performance.model_copy(update={"measures": measures})
 
 
+def _describe_coarsening(outcome: Outcome, size: int, has_groups: bool) -> str:
+    """Return the sentences on what sites with rules have done to their rows."""
+    sentences = [
+        f"This applies to coarsened rows: sites with rules first gave groups of at least {size} people (`min_cell`) one"
+        " value each. Measures and curves therefore approximate those of the true rows, and intervals don't include"
+        " this error."
+    ]
+    if outcome in ("binary", "survival"):
+        sentences.append("The sites' numbers of events were rounded to whole groups, and are not shown.")
+    elif outcome == "classes":
+        sentences.append("The sites' numbers of wrong predictions were rounded to whole groups.")
+    else:
+        sentences.append("A site's few largest errors count as smaller ones, which flatters RMSE and R2.")
+    if has_groups and outcome != "survival":
+        sentences.append(
+            "These sites replaced people by equally large clusters of similar rows, which widens intervals."
+        )
+    return " ".join(sentences)
+
+
 def summarize(
     found: Findings, outcome: Outcome, design: Design, has_groups: bool, threshold: float, folds: int | None
 ) -> Validation:
@@ -101,13 +121,17 @@ def summarize(
         pooled = _allow_for_overlap(pooled, 1.0)
     if design == "cross_validation" and pooled.rows:
         by_site = {site: _allow_for_overlap(each, (each.rows or 0) / pooled.rows) for site, each in by_site.items()}
-    clusters = " All rows of a person count as one cluster." if has_groups else ""
+    sentences = [_DESIGNS[design], _MEASURES[outcome]]
+    if has_groups:
+        sentences.append("All rows of a person count as one cluster.")
+    if found.group_size > 1:
+        sentences.append(_describe_coarsening(outcome, found.group_size, has_groups))
     return Validation(
         design=design,
         folds=folds,
         threshold=threshold if outcome == "binary" else None,
         pooled=pooled,
         by_site=by_site,
-        method=f"{_DESIGNS[design]} {_MEASURES[outcome]}{clusters}",
+        method=" ".join(sentences),
         warnings=found.warnings,
     )

@@ -47,7 +47,7 @@ class Spread(EvaluationStatistic):
 
         The site's screening is also returned.
         """
-        rows = self.source.read(site, arguments)
+        rows = self._read_rows(site, arguments)
         values = np.stack(_standardize(rows, self.read_settings(arguments)["unit"]))
         summed, own = disclosure.screen(disclosure.count_people(rows, self.source.outcome), site.disclosure)
         return Contribution(summed | {"powers": (values[:, :, None] ** np.arange(3)).sum(axis=1)}, own, rows.people)
@@ -69,7 +69,8 @@ class NumberMeasures(EvaluationStatistic):
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         """Return a site's sums for the pooled regression metrics and calibration curve, and its own report."""
-        rows, settings = self.source.read(site, arguments), self.read_settings(arguments)
+        rows = self._read_rows(site, arguments)
+        settings = self.read_settings(arguments)
         outcome, has_rows = self.source.outcome, len(rows.target) > 0
         counts = disclosure.count_people(rows, outcome)
         unit = np.array([rows.target.mean(), rows.target.std() or 1.0] if has_rows else [0.0, 1.0])
@@ -77,15 +78,15 @@ class NumberMeasures(EvaluationStatistic):
         summed, own = disclosure.encode_report(site, rows, counts, measures, settings["covers"])
         summed |= {
             "moments": _sum_moments(rows, settings["unit"]).gram,
-            "curve": curves.sum_curve(*_standardize(rows, settings["unit"]), rows.person, settings["edges"]),
+            "curve": curves.sum_curve(*_standardize(rows, settings["unit"]), rows._clusters, settings["edges"]),
         }
-        return Contribution(summed, own, rows.people)
+        return self._contribute(summed, own, rows, settings["covers"])
 
 
 def _sum_moments(rows: Rows, unit: Floats) -> Moments:
     """Sum the standardized targets, predictions, their products and errors for the regression metrics."""
     y, p = _standardize(rows, unit)
-    return Moments.from_rows([np.ones_like(y), y, p, y * y, p * p, y * p, (y - p) ** 2, np.abs(y - p)], rows.person)
+    return Moments.from_rows([np.ones_like(y), y, p, y * y, p * p, y * p, (y - p) ** 2, np.abs(y - p)], rows._clusters)
 
 
 def _estimate_metrics(moments: Moments, unit: Floats, outcome: Outcome) -> dict[str, Estimate | None]:

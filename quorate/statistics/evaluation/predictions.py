@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple, Protocol, TypeAlias
 import numpy as np
 
 from quorate.statistics import Arrays, Shapes, Site
+from quorate.statistics._support import get_people
 from quorate.tasks.records import Floats, Integers, Records, Schema
 
 Outcome: TypeAlias = Literal["binary", "classes", "number", "count", "survival"]
@@ -45,6 +46,9 @@ class Rows(NamedTuple):
         person: The number (n,) of each row's person, from 0 and without gaps.
         time: The times (n,) until the event or censoring.
         is_complete: Whether every row had a finite prediction, so that none was left out.
+        origin: The id (n,) of each row's person by the site's rules; None: `person`.
+        cluster: The clusters (n,) for intervals, numbered like `person`; None: `person`.
+        scores: For more than two classes, the coarsened correctness (n,) and squared errors (n,); None: the exact ones.
     """
 
     target: Floats
@@ -52,11 +56,33 @@ class Rows(NamedTuple):
     person: Integers
     time: Floats
     is_complete: bool = True
+    origin: Integers | None = None
+    cluster: Integers | None = None
+    scores: tuple[Floats, Floats] | None = None
 
     @property
     def people(self) -> int:
         """The number of different people."""
         return int(self.person.max(initial=-1)) + 1
+
+    @property
+    def _people(self) -> Integers:
+        """The id (n,) of the person who is protected in each row."""
+        return self.person if self.origin is None else self.origin
+
+    @property
+    def _clusters(self) -> Integers:
+        """The number (n,) of each row's cluster."""
+        return self.person if self.cluster is None else self.cluster
+
+    def _score_classes(self) -> tuple[Floats, Floats]:
+        """Return 1 for each correct prediction (n,) of a class, and the squared errors (n,) summed over the classes."""
+        if self.scores is not None:
+            return self.scores
+        is_target = self.target[:, None] == np.arange(self.predicted.shape[1])
+        is_unknown = ~is_target.any(axis=1)  # a class that the model lacks has the probability 0
+        is_correct = self.predicted.argmax(axis=1) == self.target
+        return is_correct.astype(np.float64), ((self.predicted - is_target) ** 2).sum(axis=1) + is_unknown
 
 
 @dataclass(frozen=True)
@@ -82,7 +108,9 @@ class Source:
             target = (target == (1 if self.schema.event is None else self.schema.event)).astype(np.float64)
         person = np.unique(kept.person, return_inverse=True)[1]
         limits = (0.0, 1.0) if self.outcome in ("binary", "classes") else (-np.inf, np.inf)
+        is_complete = bool(is_finite.all())
+        origin = get_people(kept)
         return [
-            Rows(target, each[is_kept].astype(np.float64).clip(*limits), person, kept.time, bool(is_finite.all()))
+            Rows(target, each[is_kept].astype(np.float64).clip(*limits), person, kept.time, is_complete, origin)
             for each in predictions
         ]

@@ -8,11 +8,15 @@ from typing import ClassVar
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Query, Shapes, Site
+from quorate.statistics._coarsening import find_group_size
+from quorate.statistics._support import Support
 from quorate.statistics.evaluation import disclosure
-from quorate.statistics.evaluation.predictions import Source
+from quorate.statistics.evaluation._coarse_rows import coarsen_rows, count_support
+from quorate.statistics.evaluation.predictions import Rows, Source
 from quorate.tasks.records import Floats
 
 _PREFIX = "evaluation_"  # keeps the arguments of an evaluation apart from those of its predictor
+_NO_SUMS = -2.0  # in place of the covering sites, of which none is needed without sums
 
 
 @dataclass(frozen=True)
@@ -75,6 +79,29 @@ class EvaluationStatistic:
         """Return the statistic's own arguments of a query."""
         return {name: arguments[_PREFIX + name] for name in self.settings}
 
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        """Count the people in each set of rows that no query can divide."""
+        return Support(count_support(self._read_rows(site, arguments), self.source.outcome))
+
+    def _read_rows(self, site: Site, arguments: Arrays) -> Rows:
+        """Return the rows from which a site answers, which are coarsened if it has rules."""
+        rows = self.source.read(site, arguments)
+        return coarsen_rows(rows, self.source.outcome, find_group_size(site.disclosure))
+
+    def _contribute(self, summed: Arrays, own: Arrays, rows: Rows, covers: Floats) -> Contribution:
+        """Return the answer with a site's report; its sums are 0 if the server has found too few sites with rows."""
+        if (covers == _NO_SUMS).all():
+            summed = {name: np.zeros_like(each) for name, each in summed.items()}
+        return Contribution(summed, own, rows.people)
+
+
+def _decline_sums(query: Query) -> Query:
+    """Return a query that asks only for the sites' own reports."""
+    name = _PREFIX + "covers"
+    if name not in query.arguments:
+        return query
+    return query._replace(arguments={**query.arguments, name: np.full(disclosure.COVERS_SHAPE, _NO_SUMS)})
+
 
 class Screening(EvaluationStatistic):
     """The query for which counts a site will withhold; outcomes with another first query include it there."""
@@ -86,7 +113,7 @@ class Screening(EvaluationStatistic):
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         """Return a site's number of people, and flags for the counts that it will withhold."""
-        rows = self.source.read(site, arguments)
+        rows = self._read_rows(site, arguments)
         summed, own = disclosure.screen(disclosure.count_people(rows, self.source.outcome), site.disclosure)
         return Contribution(summed, own, rows.people)
 

@@ -1,0 +1,150 @@
+"""Microaggregation: a site with rules replaces its people's values by those of groups before it counts them.
+
+The groups don't depend on a query. Any two bins, thresholds or grids therefore differ by whole groups. There are two
+steps:
+
+1. `coarsen_values` ignores the outcome. Afterwards, each value is shared by `min_cell` people.
+2. `coarsen_by_class` describes each class by a few quantiles of these values. It doesn't tell who is in a group: a
+   person with any value can have either outcome.
+
+Groups get medians. A mean would reveal an extreme member, and the exact counts of a model with few distinct values.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from quorate.statistics import Disclosure
+from quorate.statistics._support import count_people_by_cell
+from quorate.tasks.records import Floats, Integers
+
+_MAX_VALUES = 2000  # that a large site keeps apart
+
+
+def find_group_size(limits: Disclosure) -> int:
+    """Return the smallest number of people in a group; 1 if the site's answers are exact."""
+    return limits.min_cell if limits.has_rules else 1
+
+
+def count_distinct(people: Integers) -> int:
+    """Return the number of different ids (n,)."""
+    return len(np.unique(people))
+
+
+def number_cells(*columns: Floats) -> Integers:
+    """Return a number (n,) from 0 for each row, which is the same for rows that agree in all columns (n,)."""
+    return np.unique(np.column_stack(columns), axis=0, return_inverse=True)[1].reshape(-1)
+
+
+def count_sharing(people: Integers, *columns: Floats) -> list[int]:
+    """Return the number of people who share each combination of values that occurs in the columns (n,)."""
+    if not len(people):
+        return []
+    cells = number_cells(*columns)
+    counts: list[int] = count_people_by_cell(people, cells, int(cells.max()) + 1).tolist()
+    return counts
+
+
+def coarsen_values(values: Floats, people: Integers, size: int) -> Floats:
+    """Replace finite values (n,) by the rounded median of at least `size` neighbours; equal values stay together.
+
+    Args:
+        people: The id (n,) of each row's person. There must be at least `size` different ones.
+    """
+    order = np.argsort(values, kind="stable")
+    bounds = _cut_groups(people[order], max(size, count_distinct(people) // _MAX_VALUES), values[order])
+    groups = np.split(order, bounds[1:-1])
+    medians = np.array([_find_median(values[rows], people[rows]) for rows in groups])
+    gaps = np.diff(medians, prepend=-np.inf, append=np.inf)
+    coarse = np.empty(len(values))
+    for rows, median, gap in zip(groups, medians, np.minimum(gaps[:-1], gaps[1:]), strict=True):
+        distances = np.abs(values[rows] - median)
+        if count_distinct(people[rows][distances == 0]) >= size:
+            coarse[rows] = median
+            continue
+        others = np.sort(distances[distances > 0])
+        width = min(others[(len(others) - 1) // 2], gap)
+        step = 2.0 ** math.floor(math.log2(width))
+        coarse[rows] = (median // step + 0.5) * step
+    return coarse
+
+
+def coarsen_by_class(classes: Floats, values: Floats, people: Integers, size: int) -> tuple[Floats, Floats]:
+    """Return classes and values (n,) of which each combination is shared by at least `size` people.
+
+    The size of each class is rounded to whole groups, so a class that one person has vanishes. The arguments are like
+    those of `coarsen_values`.
+    """
+    values = coarsen_values(values, people, size)
+    order = np.lexsort((values, classes))
+    bounds = _cut_groups(people[order], size)
+    lengths = np.diff(bounds)
+    group_classes = classes[order[bounds[:-1]]]
+    for mixed in np.flatnonzero(group_classes != classes[order[bounds[1:] - 1]]):
+        rows = order[bounds[mixed] : bounds[mixed + 1]]
+        group_classes[mixed] = _find_median(classes[rows], people[rows])
+    group_values = np.empty(len(lengths))
+    for each in np.unique(group_classes):
+        chosen = group_classes == each
+        group_values[chosen] = find_quantiles(values, people, classes == each, lengths[chosen], size)
+    group = np.repeat(np.arange(len(lengths)), lengths)[np.argsort(order)]
+    return group_classes[group], group_values[group]
+
+
+def find_quantiles(values: Floats, people: Integers, is_member: np.ndarray, lengths: Integers, size: int) -> Floats:
+    """Return the medians (g,) of consecutive parts of the members' sorted values.
+
+    If the members are fewer than `size` people, all values (n,) stand in for theirs.
+
+    Args:
+        is_member: The mask (n,) of the members' rows.
+        lengths: The relative sizes (g,) of the parts.
+    """
+    if count_distinct(people[is_member]) >= size:
+        values = values[is_member]
+        people = people[is_member]
+    order = np.argsort(values, kind="stable")
+    shares = (np.cumsum(lengths) - lengths / 2) / lengths.sum()
+    # The ends are counted in people, of whom one may have many extreme rows.
+    lowest = _skip_people(people[order], (size - 1) // 2)
+    highest = len(order) - 1 - _skip_people(people[order[::-1]], (size - 1) // 2)
+    ranks = np.rint(shares * len(order) - 0.5).astype(np.int64)
+    return np.asarray(values[order[ranks.clip(lowest, highest)]])
+
+
+def _skip_people(people: Integers, count: int) -> int:
+    """Return the first position whose person is none of the first `count` people."""
+    return int(np.sort(np.unique(people, return_index=True)[1])[count])
+
+
+def _find_median(ascending: Floats, people: Integers) -> float:
+    """Return the middle one of some values, where all rows of a person together count once."""
+    _, person, rows = np.unique(people, return_inverse=True, return_counts=True)
+    below = np.cumsum(1 / rows[person])
+    return float(ascending[np.searchsorted(below, below[-1] / 2)])
+
+
+def _cut_groups(people: Integers, size: int, ascending: Floats | None = None) -> Integers:
+    """Return the bounds (g + 1,) of consecutive groups of rows with at least `size` people each.
+
+    Args:
+        ascending: The rows' values (n,), if equal ones must stay together.
+    """
+    rows = len(people)
+    may_end = np.ones(rows, dtype=bool)
+    if ascending is not None:
+        may_end[:-1] = np.diff(ascending) > 0
+    if may_end.all() and count_distinct(people) == rows:
+        count = rows // size
+        return (np.arange(count + 1) * rows + count // 2) // count
+    bounds = [0]
+    members = set[int]()
+    for row, person in enumerate(people.tolist()):
+        members.add(person)
+        if len(members) >= size and may_end[row]:
+            bounds.append(row + 1)
+            members.clear()
+    bounds[-1] = rows
+    return np.array(bounds)
