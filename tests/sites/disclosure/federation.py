@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 import pytest
+import tomli_w
 from safetensors.torch import save_file
 
 from quorate.core.errors import QuorateError
@@ -83,6 +84,7 @@ class Federation:
         self._folder = folder
         self._real_masks = real_masks
         self._studies = 0
+        self._parsed = {}
         self._identity, _ = _provision(len(tables))
         self.rules = [Rules(**{"tasks": ("table",), "approve": "rules"} | rules)] * len(tables)
         self.places = []
@@ -136,6 +138,7 @@ class Federation:
         patch.setattr(gate, "_gates", _SeparateGates([None]))
         _record_queries(patch, network.transcript)
         shortcuts.skip_slow_work(patch)
+        shortcuts.cache_parsing(patch, self._parsed)
         if not self._real_masks:
             shortcuts.skip_masks(patch)
 
@@ -241,6 +244,12 @@ class _SeparateGates(list):
 
     def append(self, opened):
         self.insert(0, opened)
+
+
+def format_recipe(task, program, **tables):
+    """Return the text of a recipe with secure aggregation for the sites' tables."""
+    task = {"name": "table", "file": FILE, **task}
+    return tomli_w.dumps({"task": task, "program": program, "privacy": {"secure_aggregation": True}, **tables})
 
 
 def write_table(path, table):

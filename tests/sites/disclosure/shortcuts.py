@@ -1,14 +1,22 @@
 """Replacements for work that takes time, but decides nothing about what a server receives."""
 
+import functools
 import os
+import typing
 
 import torch
 
+from quorate.core import registry
 from quorate.privacy.secure_aggregation import Phase
 from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, SURVIVED
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
-from quorate.runs.federation import client, common_task
+from quorate.runs.federation import agreement, client, common_task
+from quorate.runs.recipe import builders, schema
 from quorate.sites.site import work
+from quorate.tasks.columns import files, kinds
+from quorate.tasks.readers.old_reading import is_old_reading
+
+_get_type_hints = functools.cache(typing.get_type_hints)
 
 
 def skip_slow_work(patch):
@@ -21,6 +29,33 @@ def skip_slow_work(patch):
     patch.setattr(client, "check_client", _do_nothing)
     patch.setattr(client, "save_model", _do_nothing)
     patch.setattr(client, "warn_of_shortage", lambda *arguments: ())
+    patch.setattr(agreement, "_read_task_code", lambda folder: [])
+    for module in (registry, builders, schema):
+        patch.setattr(module, "get_type_hints", _get_type_hints)
+
+
+def cache_parsing(patch, cache):
+    """Parse equal cells only once. Each reading still opens the file through the data gate."""
+
+    def memoize(owner, name, make_key):
+        function = getattr(owner, name)
+
+        def call(*arguments):
+            key = (name, is_old_reading(), make_key(*arguments))
+            if key not in cache:
+                cache[key] = function(*arguments)
+            return cache[key]
+
+        patch.setattr(owner, name, call)
+
+    memoize(files, "_clean_cells", lambda cells, is_code: (_freeze(cells), is_code))
+    memoize(kinds, "_decimal_mark", lambda table: (table.point, *map(_freeze, table.columns.values())))
+    memoize(kinds._Reader, "read", lambda own, cells: (own.name, repr(own.settings), own.usual, _freeze(cells)))
+
+
+def _freeze(cells):
+    parts = (cells.text, cells.numbers, cells.dates, cells.markers)
+    return tuple(None if each is None else tuple(each.to_list()) for each in parts)
 
 
 def skip_masks(patch):
@@ -44,7 +79,7 @@ def _recover_from_survivors(self, uploads, words, size):
     sites = [each.client for each in uploads]
     stages = torch.full((size,), ABSENT, dtype=torch.uint8)
     stages[sites] = SURVIVED
-    yield Phase("survivors", dict.fromkeys(sites, {"stages": (stages,)}))
+    yield Phase("survivors", {site: {"stages": (stages,)} for site in sites})
     return (yield from _recover(self, uploads, words, size))
 
 
