@@ -25,7 +25,7 @@ def key(
     ] = False,
     home: Home = None,
 ) -> None:
-    """Print a client's public key (for its auditor), or an auditor's public key (for `auditors` in the recipe)."""
+    """Print a client's public key (for `members` and for its auditor), or an auditor's (for `auditors`)."""
     require_installed()
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.privacy.secure_aggregation._vaults import identity

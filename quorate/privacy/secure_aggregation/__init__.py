@@ -102,6 +102,7 @@ class Participant:
         members: public keys of the clients that may take part, by number; None: each client's first key is accepted,
             and later ones that its certificate signs.
         certificate: the client's certificate; None in simulations, where keys never change.
+        pinned: the only public keys that other clients may have, by the site's rule `members`; None: any.
     """
 
     number: int
@@ -113,6 +114,7 @@ class Participant:
     random: Callable[[int], bytes]
     members: Sequence[bytes] | None = None
     certificate: Certificate | None = None
+    pinned: frozenset[bytes] | None = None
 
 
 Participants = Callable[[int, int], Participant]

@@ -2,7 +2,8 @@
 
 A client that has lost its folder gets a new key. Its certificate signs the new key on a card, which the server relays.
 So a server can't substitute its own key for a client's unless it can issue certificates. A client that colludes with a
-malicious server can impersonate one other client in this way; `members` in [privacy] prevents that.
+malicious server can impersonate one other client in this way; `members` in [privacy] prevents that. A site that
+gets its recipes from the server needs the rule `members` instead.
 """
 
 from __future__ import annotations
@@ -16,14 +17,18 @@ from quorate.privacy.secure_aggregation import Participant, Refused
 CARD = 4096
 """Size in bytes of a card, which is JSON padded with spaces."""
 _FILE, _EARLIER, _NAMES = "members", "earlier members", "names of members"
+_PINNED = "numbers of pinned members"
 
 
 def require_member(own: Participant, number: int, identity: bytes) -> None:
     """Verify a client's public key against the recipe's `members`, or else its first seen or certificate-signed key.
 
+    If the site's rules pin keys, it must also be one of them.
+
     Raises:
         Refused: naming the client.
     """
+    _require_pinned(own, number, identity)
     if own.members is not None:
         if number >= len(own.members) or own.members[number] != identity:
             raise Refused(
@@ -44,6 +49,28 @@ def require_member(own: Participant, number: int, identity: bytes) -> None:
     if identity.hex() in known.values():
         raise Refused(f"client {number} has the public key of another client")
     own.vault.write(_FILE, json.dumps(known | {str(number): identity.hex()}).encode())
+
+
+def _require_pinned(own: Participant, number: int, identity: bytes) -> None:
+    """Refuse a key that the site's rules don't list, or that has had another number in this run."""
+    if own.pinned is None:
+        return
+    is_own = identity == own.signer.public
+    if is_own != (number == own.number):
+        raise Refused(f"`members`: the server confuses this site's public key with another, as client {number}")
+    if is_own:
+        return
+    if identity not in own.pinned:
+        raise Refused(
+            f"the site's rule `members` does not list the public key {identity.hex()} of client {number}",
+            "ask that site, not the server, for the output of `quorate federation key BUNDLE`",
+        )
+    numbers = _read_json_entry(own, _PINNED)
+    earlier = numbers.get(identity.hex())
+    if earlier is None:
+        own.vault.write(_PINNED, json.dumps(numbers | {identity.hex(): number}).encode())
+    elif earlier != number:
+        raise Refused(f"`members`: clients {earlier} and {number} have the same public key, so they are one site")
 
 
 def make_card(own: Participant) -> bytes:

@@ -114,15 +114,24 @@ class ClientSecrets:
         clients: number of all clients.
         settings: the recipe's [privacy] settings.
         certificate: the certificate that signs a changed identity; None: other clients accept no new identity.
+        pinned: the only public keys that other clients may have; None: any.
     """
 
     def __init__(
-        self, home: Path, clients: int, settings: PrivacySettings, certificate: Certificate | None = None
+        self,
+        home: Path,
+        clients: int,
+        settings: PrivacySettings,
+        certificate: Certificate | None = None,
+        pinned: frozenset[bytes] | None = None,
     ) -> None:
         """Load or create the client's signing key in `home`, and start with a vault in memory."""
         home.mkdir(parents=True, exist_ok=True)
         self.signer = identity(home)
-        self._clients, self._settings, self._certificate = clients, settings, certificate
+        self._clients = clients
+        self._settings = settings
+        self._certificate = certificate
+        self._pinned = pinned
         self._vault: Vault = MemoryVault()
         self._members = None if settings.members is None else tuple(map(bytes.fromhex, settings.members))
 
@@ -134,7 +143,7 @@ class ClientSecrets:
         """Return this client's `Participant` for a round."""
         least = self._settings.min_clients
         own = self._vault, self.signer, os.urandom, self._members, self._certificate
-        return Participant(number, self._clients, round, least, *own)
+        return Participant(number, self._clients, round, least, *own, pinned=self._pinned)
 
 
 def identity(home: Path) -> Signer:

@@ -147,6 +147,7 @@ async def run_client(
     saves_model: bool = True,
     sends: Sends = lambda reply: None,
     gate: ExitGate = OPEN_GATE,
+    key_home: Path | None = None,
     device: str | None = None,
     threads: int | None = None,
 ) -> dict[str, float | None]:
@@ -162,6 +163,7 @@ async def run_client(
         saves_model: whether to also save the trained model in `home`.
         sends: callback that receives each reply before it is sent; see `COUNTS`.
         gate: the filter that decides what may leave the client.
+        key_home: the folder of the client's key for secure aggregation; None: `home`.
         device: where this client's model computes, as `--device`; None: on the CPU.
         threads: the number of PyTorch threads; None: 1, which gives results bit-identical to a simulation.
 
@@ -184,7 +186,7 @@ async def run_client(
             """Pass a reply of the row-counting runs to `sends`, relabelled from "train" to `COUNTS`."""
             sends(reply.model_copy(update={"what": COUNTS}) if reply.what == "train" else reply)
 
-        run_short = partial(run_client, sends=sends_counts, gate=gate)
+        run_short = partial(run_client, sends=sends_counts, gate=gate, key_home=key_home or home)
         recipe = await agree_as_client(run_short, recipe, identity, home, data, log, give_up, gate)
         torch.set_num_threads(threads)  # the counting has used one
 
@@ -217,6 +219,7 @@ async def run_client(
             compares=part is None,
             sends=sends,
             gate=gate,
+            key_home=key_home,
             threads=threads,
         )
 
@@ -260,6 +263,7 @@ async def run_with_task(
     compares: bool = False,
     sends: Sends = lambda reply: None,
     gate: ExitGate = OPEN_GATE,
+    key_home: Path | None = None,
     threads: int = 1,
 ) -> dict[str, float | None]:
     """Run a client whose task is loaded, which several clients of a process may share; see `run_client`.
@@ -273,11 +277,12 @@ async def run_with_task(
         compares: whether the client compares its data with the server's before taking part, because it has its own.
         sends: callback that receives each reply before it is sent.
         gate: the filter that decides what may leave the client.
+        key_home: the folder of the client's key for secure aggregation; None: `home`.
         threads: the number of PyTorch's threads with which requests are processed.
     """
     require_common_scale(training.task, recipe)
     shard = training.shards[part]
-    secrets = load_client_secrets(recipe, home, identity)
+    secrets = load_client_secrets(recipe, key_home or home, identity, gate.pinned_keys)
     exchange = recipe.attacked(recipe.exchange, recipe.workers)
     participants = None if secrets is None else secrets.participant
     clients = make_client(recipe.program, training, exchange, recipe.workers, participants, recipe.study)
@@ -338,17 +343,20 @@ async def run_with_task(
         return await FederationClient(identity, runtime, home, recipe.federation, log).run(give_up)
 
 
-def load_client_secrets(recipe: Recipe, home: Path, identity: ClientIdentity | None = None) -> ClientSecrets | None:
+def load_client_secrets(
+    recipe: Recipe, home: Path, identity: ClientIdentity | None = None, pinned: frozenset[bytes] | None = None
+) -> ClientSecrets | None:
     """Return a client's identity and vaults for secure aggregation; None if the recipe has none.
 
     Args:
         identity: the client's certificate, which signs its public key when that has changed.
+        pinned: the only public keys that other clients may have; None: any.
     """
     if not recipe.privacy.secure_aggregation:
         return None
     from quorate.privacy.secure_aggregation._vaults import ClientSecrets
 
-    return ClientSecrets(home, recipe.workers, recipe.privacy, identity)
+    return ClientSecrets(home, recipe.workers, recipe.privacy, identity, pinned)
 
 
 def _too_few_samples_error(samples: int, recipe: Recipe) -> QuorateError | None:

@@ -32,6 +32,9 @@ Describe = Callable[[int], "list[SharedColumn]"]
 class ExitGate:
     """Decides what leaves a client. Each method may raise a `QuorateError`, and then nothing is sent."""
 
+    pinned_keys: frozenset[bytes] | None = None
+    """The only public keys that other clients may have in secure aggregation; None: any."""
+
     def release_columns(self, columns: ByName[Column], target: str, describe: Describe) -> list[SharedColumn]:
         """Return the description of the client's columns that may be sent to the server before training.
 

@@ -104,6 +104,10 @@ class SiteGate(ExitGate):
         self._log, self._admitted, self._sends_columns = log, admitted, sends_columns
         self.last = Passage()
         """The message that has passed last."""
+        self.task_settings = recipe.tables["task"]
+        """The [task] that was admitted, with what the server has settled."""
+        if rules.members is not None:
+            self.pinned_keys = frozenset(map(bytes.fromhex, rules.members))
         self._noise = list[Charge]()  # that has been added to the message in preparation
         self._clients: Client | None = None
         self._rows = Usage(0, 0, 1)  # that the counts before the training rest on
@@ -156,6 +160,7 @@ class SiteGate(ExitGate):
         if separating := next(violations.find_study_violations(recipe, rules), ""):
             raise RuleBroken(separating)
         study_rules.require_allowed(clients, number, shard, rules)
+        self.task_settings = recipe.tables["task"]
         self._admitted(self._usage)
         self._bound = cache(partial(study_rules.bound_people, clients, number, shard))
         clients = replace(

@@ -87,6 +87,8 @@ class Rules(BaseModel):
         site_sums: whether the server may read or derive this site's own sums of statistics, whatever `min_cell` is, as
             it can with `site_effects`, with `leave_one_site_out`, and without secure aggregation.
         secure_aggregation: whether the server must not be able to read this site's updates.
+        members: public keys of the sites with which this site takes part in secure aggregation, in any order, as
+            `quorate federation key` prints them; None: the server is trusted to name them.
         auditors: public keys of the auditors that may read this site's masked updates, and tell the server whether they
             follow from its data; (): none.
         encrypted_rows: whether this site's rows may leave it encrypted, as encrypted proofs need. The server can read
@@ -127,6 +129,7 @@ class Rules(BaseModel):
     people_per_term: int = Field(default=3, ge=0)
     site_sums: bool = False
     secure_aggregation: bool = True
+    members: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] | None = Field(default=None, min_length=1)
     auditors: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] = ()
     encrypted_rows: bool = False
     epsilon_total: float | None = Field(default=None, gt=0, allow_inf_nan=False)

@@ -54,6 +54,10 @@ def sentences(rules: Rules) -> Iterator[str]:
             if rules.site_sums
             else "The server must not be able to work out this site's own part of a sum of statistics."
         )
+    if rules.members is None:
+        yield "The server is trusted to name the other sites: their public keys are not pinned."
+    else:
+        yield f"Secure aggregation accepts only sites with these public keys: {_join_names(rules.members)}."
     if rules.auditors:
         yield f"Auditors with these public keys may read this site's own updates: {_join_names(rules.auditors)}."
     if rules.encrypted_rows:

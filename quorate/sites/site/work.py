@@ -20,10 +20,12 @@ from quorate.federated.statistics import is_query, is_study_request
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs.federation.client import run_client
+from quorate.runs.federation.common_task import is_settled
 from quorate.runs.federation.home import private_home
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.officer import report as officer_report
 from quorate.sites.site import violations
+from quorate.sites.site._request import describe_features
 from quorate.sites.site.account import Account
 from quorate.sites.site.admission import LONGEST_REASON, Attempt, check_data, record_data
 from quorate.sites.site.exit_gate import SiteGate
@@ -141,6 +143,8 @@ class _Recorder:
         def note_data(usage: Usage) -> None:
             """Add the usage of the site's data to the training's record, and save the record."""
             record_data(self._training, self._rules, data, usage)
+            if self._gate is not None and not is_settled(recipe):
+                self._training.request |= describe_features(self._gate.task_settings["features"], "Settled encoding")
             self._site.save(self._training)
 
         id, queries = self._training.id, self._site.queries(self._training.id)
