@@ -34,6 +34,16 @@ TorchDispatchMode = _python_dispatch.TorchDispatchMode
 tree_leaves = _pytree.tree_leaves
 tree_map_only = _pytree.tree_map_only
 
+TWISTER_WORDS = 624
+_TWISTER_OFFSET = 24  # bytes before the words in `CPUGeneratorImplStateLegacy`, which stores each in 8 bytes
+
+
+def set_twister_words(generator: torch.Generator, words: Tensor) -> None:
+    """Replace the Mersenne Twister's state in a CPU generator by words (624,) of 32 bits, given as int64."""
+    state = generator.get_state()
+    state[_TWISTER_OFFSET : _TWISTER_OFFSET + 8 * TWISTER_WORDS] = words.view(torch.uint8)
+    generator.set_state(state)
+
 
 def get_storage_id(tensor: Tensor) -> int:
     """Return a number that all views of a storage share; unlike its address, it exists on the device "meta"."""

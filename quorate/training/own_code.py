@@ -1,12 +1,14 @@
 """Runs the user's own functions that train and evaluate, as pure functions of flat parameters.
 
 Each call gets a new copy of the model, a new loader and seeded global generators. So the clients of a simulation share
-nothing, and compute what real clients do.
+nothing. Real clients compute the same, but with secret random numbers, which their code may use as privacy noise.
 """
 
 from __future__ import annotations
 
 import copy
+import os
+import secrets
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -22,10 +24,12 @@ from quorate.core._torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, suggestion
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.layout import Layout
+from quorate.core.log import Problem
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.tasks import RECORDED, Data, Task
 from quorate.tasks.own_training import FIT_ARGUMENTS, OwnTrainingTask, list_arguments
+from quorate.training._secret_randomness import REPEATABLE, randomize_generators
 from quorate.training.gradient import Gradient, TaskError, _TaskDiverged, describe_exception, require_finite
 from quorate.training.metrics.measurement import LOSS
 from quorate.training.optimizer import Optimizer
@@ -100,6 +104,16 @@ class OwnCodeRunner:
         assert isinstance(task, OwnTrainingTask)
         self._task, self._code, self._gradient, self._rand = task, task.code, gradient, rand
         self._warned = set[str]()
+        self._is_secret = False
+
+    def use_secret_randomness(self, log: Callable[[str], None]) -> None:
+        """Ignore all seeds from now on, unless this process's environment asks for repeatable runs.
+
+        A repeated round gets new numbers, too: the same noise on two different updates would cancel out.
+        """
+        self._is_secret = os.environ.get(REPEATABLE) != "1"
+        if not self._is_secret:
+            log(Problem(f"{REPEATABLE}=1: whoever has the recipe can compute any noise that the task's own code adds"))
 
     def fit(
         self, start: Tensor, positions: Tensor, state: Tree, client: int, round: int, seed: int
@@ -114,8 +128,11 @@ class OwnCodeRunner:
         """
         code, test, kept = self._code, self._task.test, unpack_state(state)
         model, names = self._copy_model(start), list_arguments(code.fit, FIT_ARGUMENTS)
+        if self._is_secret:
+            seed = secrets.randbits(32)
         offered: dict[str, Any] = {"round": round, "client": client, "seed": seed, "state": kept, "test": None}
-        with _guard_user_code(f"the training function failed in round {round + 1}", seed), torch.enable_grad():
+        failure = f"the training function failed in round {round + 1}"
+        with _guard_user_code(failure, seed, self._is_secret), torch.enable_grad():
             if "test" in names and len(test):
                 offered["test"] = code.test_form.select(test, torch.arange(len(test)))
             data = code.train_form.select(self._gradient.data, positions)
@@ -141,7 +158,8 @@ class OwnCodeRunner:
         if code.evaluate is None:
             raise TaskError("the task has no way to evaluate the model", "give `evaluate=` or `loss=`")
         model = self._copy_model(parameters).eval()
-        with _guard_user_code("the evaluation function failed", self._rand.fold("evaluation").seed >> 31):
+        seed = self._rand.fold("evaluation").seed >> 31
+        with _guard_user_code("the evaluation function failed", seed, self._is_secret):
             chosen = code.test_form.select(data, torch.arange(len(data)) if positions is None else positions)
             returned = code.evaluate(model, chosen)
         values = dict[str, float]()
@@ -221,14 +239,15 @@ class OwnCodeRunner:
 
 
 @contextmanager
-def _guard_user_code(failure: str, seed: int) -> Iterator[None]:
+def _guard_user_code(failure: str, seed: int, is_secret: bool) -> Iterator[None]:
     """Wrap a call of user code: seed the generators, restore torch's settings, and turn exceptions into `TaskError`."""
     settings: list[tuple[Callable[[Any], None], Any]] = [
         (torch.set_default_dtype, torch.get_default_dtype()),
         (torch.set_num_threads, torch.get_num_threads()),
     ]
+    generators = randomize_generators() if is_secret else seed_all_temporarily(seed)
     try:
-        with seed_all_temporarily(seed), torch.set_grad_enabled(torch.is_grad_enabled()):
+        with generators, torch.set_grad_enabled(torch.is_grad_enabled()):
             yield
     except QuorateError:
         raise

@@ -1,5 +1,7 @@
 """What Quorate needs of PyTorch's private interfaces; run this file first after an upgrade of PyTorch."""
 
+import random
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -122,3 +124,11 @@ def test_registered_hooks_can_be_detected(kind, method, attribute):
     assert not getattr(owner, attribute)
     getattr(owner, method)(lambda *_: None)
     assert getattr(owner, attribute)
+
+
+def test_a_generator_with_given_words_draws_like_pythons_mersenne_twister():
+    reference = random.Random(1)
+    generator = torch.Generator().manual_seed(0)
+    internals.set_twister_words(generator, torch.tensor(reference.getstate()[1][:-1]))
+    expected = [reference.getrandbits(32) % 2**16 for _ in range(700)]
+    assert torch.randint(2**16, (700,), generator=generator).tolist() == expected

@@ -63,7 +63,7 @@ def test_a_real_federation_with_secure_aggregation_equals_the_simulation_and_a_l
     shutil.copy(EXAMPLE, tmp_path)
     text = EXAMPLE.with_suffix(".toml").read_text().replace("rounds = 5", "rounds = 2")
     (path := tmp_path / "digits.toml").write_text(f"{text}\n[comparison]\nclients = 0\n")
-    code, out, err = output_of("run", path, "--workers", 3, "--out", tmp_path / "real", "--json")
+    code, out, err = output_of("run", path, "--workers", 3, "--out", tmp_path / "real", "--json", QUORATE_REPEATABLE=1)
     assert code == 0, err
     read = recipe.load(path)
     simulated = simulate(read, 3, tmp_path / "simulated")

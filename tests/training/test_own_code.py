@@ -180,3 +180,29 @@ def test_state_keeps_its_types_and_holds_no_objects():
     assert (found, type(found["steps"])) == (state, Counter)
     with pytest.raises(QuorateError, match=r"`state\['a'\]\[0\]` is a `ReLU`"):
         pack_state({"a": [nn.ReLU()]})
+
+
+@pytest.mark.parametrize("repeatable", ["", "1"])
+def test_a_real_client_draws_new_random_numbers_unless_it_chooses_the_simulations(monkeypatch, repeatable):
+    drawn = []
+    logged = []
+
+    def fit(model, data, seed):
+        from_seed = torch.rand(8, generator=torch.Generator().manual_seed(torch.initial_seed())).tolist()
+        drawn.append((torch.rand(8).tolist(), np.random.bytes(16), random.getrandbits(128), seed, from_seed))
+        model.adapter.weight.data += 1
+        return 1.0
+
+    monkeypatch.setenv("QUORATE_REPEATABLE", repeatable)
+    training = Training(own_training(Adapted, fit, (X, Y)), iid, 1, Rand(0))
+    start = training.initial()
+    before = torch.get_rng_state()
+    for _ in range(5):  # the first call is a simulation's
+        training.own_code.fit(start, torch.arange(3), {}, 0, 0, 7)
+        training.own_code.use_secret_randomness(logged.append)
+    assert torch.equal(torch.get_rng_state(), before)
+    assert bool(logged) == bool(repeatable)
+    assert (drawn[0] == drawn[1]) == bool(repeatable)
+    assert (drawn[1][0] == drawn[1][-1]) == bool(repeatable)
+    for values in zip(*drawn[1:], strict=True):
+        assert (values.count(values[0]) == 4) == bool(repeatable)

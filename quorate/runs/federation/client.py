@@ -281,6 +281,8 @@ async def run_with_task(
         threads: the number of PyTorch's threads with which requests are processed.
     """
     require_common_scale(training.task, recipe)
+    if training.own_code is not None:
+        training.own_code.use_secret_randomness(log)
     shard = training.shards[part]
     secrets = load_client_secrets(recipe, key_home or home, identity, gate.pinned_keys)
     exchange = recipe.attacked(recipe.exchange, recipe.workers)

@@ -148,6 +148,8 @@ def build_flower_client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient
     exchange = recipe.attacked(recipe.exchange, recipe.workers)
     home, shard = Path(str(node.get("home") or HOMES)).expanduser(), training.shards[place]
     prepare_party(recipe, training, RemoteClient(shard), log_to_stderr)
+    if training.own_code is not None:
+        training.own_code.use_secret_randomness(log_to_stderr)
     secrets = load_client_secrets(recipe, home / f"client-{number}")
     participants = None if secrets is None else secrets.participant
     clients = make_client(recipe.program, training, exchange, recipe.workers, participants)

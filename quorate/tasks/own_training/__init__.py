@@ -72,7 +72,8 @@ def own_training(
         fit: The function `fit(model, data)` that trains a copy of the model in place, for one round. `data` are the
             client's samples, in the form of `train`. It returns the mean loss, a dict with `loss`, or None. If it has
             arguments of these names, it also receives `round` and `client` (counted from 0), `test` (the test data),
-            `seed` (with which the global generators of torch, NumPy and Python are seeded for the call), and `state`
+            `seed` (32 bits; in a simulation, the seed of torch, NumPy and Python for the call; on a real client,
+            secret and independent of their secret states), and `state`
             (a dict of tensors, numbers, strings, lists and dicts that the client keeps between rounds).
         train: The training data: a `DataLoader`, a data set with a length, or a pair (x, y) of tensors.
         test: The test data, in one of the same forms.

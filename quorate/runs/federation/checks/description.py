@@ -16,6 +16,7 @@ from quorate.runs.federation.encryption_library import describe_fallback
 from quorate.runs.recipe._labels import READERS
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
+from quorate.training._secret_randomness import REPEATABLE
 from quorate.training.training import Training
 
 
@@ -61,6 +62,11 @@ def describe_expected_effects(recipe: Recipe, training: Training) -> list[str]:
     if is_personal and recipe.early_stopping.metric is not None:
         found.append(
             Problem("[early_stopping] selects the global model only: personal models are those of the last round")
+        )
+    if training.own_code is not None:
+        found.append(
+            "random numbers in the task's own code follow from the seed only in a simulation; real clients draw secret"
+            f" ones, as privacy noise needs, so their results vary unless they set {REPEATABLE}=1"
         )
     found += _describe_encoded_statistics(recipe, training) + _describe_idle_attack(recipe)
     return found + describe_fallback(recipe) + collect_privacy_warnings(recipe, training)
