@@ -11,6 +11,7 @@ from markupsafe import Markup
 
 from quorate.core import units
 from quorate.core.errors import QuorateError
+from quorate.core.terminal import escape_controls
 from quorate.core.version import VERSION
 from quorate.runs.report.markup import Styled, macros
 from quorate.runs.report.page import render_page
@@ -23,14 +24,14 @@ _LONG = 20  # characters of a word that may be broken, as it would take the room
 _PARTS = "sites/officer/templates/parts.html"
 MISSING = "missing: please fill in"
 TERMS = {
-    "training": "Several organisations train one model together. Each organisation's data stay with it: a computer"
-    " there learns from them, and sends only what it has learnt.",
+    "training": "Several organisations train one model together. A computer at each one learns from its data, and"
+    " sends messages to a server.",
     "model": "A program that has learnt from examples how to estimate something. It consists of many numbers.",
     "site": "An organisation that takes part in trainings with its own data. Also called client.",
     "server": "The computer that adds up what the sites send, and returns the improved model to them.",
     "round": "One cycle of a training: the sites receive the model, improve it with their own data, and send updates.",
-    "update": "What a site sends in a round: how the numbers of the model should change. An update contains no rows of"
-    " the data, but it can reveal something about them.",
+    "update": "What a site sends in a round: how the numbers of the model should change. It can reveal something"
+    " about the data.",
     "key holder": "A site that helps to reveal the sum of all updates, but no single one.",
     "secure aggregation": "Sites encrypt their updates so that the server can read only the sum of all of them.",
     "differential privacy": "Random numbers (noise) are mixed into what is learnt, so that nobody can be sure whether"
@@ -51,7 +52,7 @@ def escape_html(text: object) -> str:
 
 def _to_markup(text: object) -> Markup:
     """Return a text as escaped `Markup`, with its line breaks kept."""
-    return Markup("<br>").join(str(text).split("\n"))
+    return Markup("<br>").join(escape_controls(str(text)).split("\n"))
 
 
 def require_html(to: Path) -> None:

@@ -13,14 +13,15 @@ from quorate.core.errors import QuorateError
 from quorate.core.files import parse_toml
 from quorate.core.jsonl import read_lines
 from quorate.core.settings import PrivacySettings, validate_settings
-from quorate.sites.site.exit_gate import SECURE_AGGREGATION
+from quorate.sites.site.exit_gate import DERIVABLE, ENCRYPTED_ROWS, OWN_NOISE, SECURE_AGGREGATION, SERVER_NOISE
 from quorate.sites.site.site import MASKS, STATISTICS, Site, Training
+from quorate.sites.site.violations import runs_code
 
 AUDIT = "audit"
 """Subfolder of a run folder in which `quorate audit` stores its results for the report."""
 _PARTS = "parts.jsonl"  # of an audit; see `quorate.analyses.privacy_audit.audit`
 _GOING_ON = ("offered", "asked", "accepted", "training")  # states of a training that has begun, and may go on
-_WITHOUT_DATA = ("keys", "shares", "survivors", "members", MASKS)  # kinds of messages that don't depend on the data
+_WITHOUT_DATA = ("keys", "shares", "survivors", "sum", "verdicts", "members", MASKS)  # kinds of messages
 _NOT_ATTACKS = ("facts", "bounds")  # parts of an audit
 
 
@@ -68,7 +69,7 @@ class Processing:
     @property
     def took_part(self) -> bool:
         """Whether the training run has started at this site, and so may have used its data."""
-        return bool(self.training.started)
+        return bool(self.training.started or self.messages)
 
     @property
     def end(self) -> str:
@@ -78,14 +79,28 @@ class Processing:
         return max([self.training.started, *(str(each.get("time", "")) for each in self.messages)])
 
     @cached_property
-    def privacy(self) -> PrivacySettings | None:
-        """The recipe's [privacy] settings; None if the recipe can't be read."""
+    def _tables(self) -> dict[str, Any] | None:
+        """The recipe's tables; None if the recipe can't be read."""
         try:
-            whole = parse_toml(Site(self.home).recipe(self.training.id).read_text(encoding="utf-8"))
-            settings: PrivacySettings = validate_settings("privacy", PrivacySettings, whole.get("privacy", {}))
-            return settings
+            return parse_toml(Site(self.home).recipe(self.training.id).read_text(encoding="utf-8"))
         except (QuorateError, OSError, ValueError):
             return None
+
+    @cached_property
+    def privacy(self) -> PrivacySettings | None:
+        """The recipe's [privacy] settings; None if the recipe can't be read."""
+        if self._tables is None:
+            return None
+        try:
+            settings: PrivacySettings = validate_settings("privacy", PrivacySettings, self._tables.get("privacy", {}))
+            return settings
+        except (QuorateError, ValueError):
+            return None
+
+    @property
+    def has_custom_code(self) -> bool:
+        """Whether the recipe names code of its own, which decides what messages hold."""
+        return self._tables is not None and runs_code(self._tables)
 
     @cached_property
     def sent(self) -> list[Sent]:
@@ -101,7 +116,29 @@ class Processing:
     @property
     def has_sent_updates(self) -> bool:
         """Whether any message that depends on the site's data has left the site."""
-        return any(each.get("kind") not in _WITHOUT_DATA for each in self.messages)
+        return bool(self._messages_with_data)
+
+    @property
+    def _messages_with_data(self) -> list[Mapping[str, Any]]:
+        """All messages except keys, and notes that an answer stays at the site."""
+        others = [each for each in self.messages if each.get("kind") not in (*_WITHOUT_DATA, "train")]
+        return self.updates + [each for each in others if not each.get("numbers", {}).get("withheld")]
+
+    @property
+    def has_sent_rows(self) -> bool:
+        """Whether the site's rows have left it, encrypted."""
+        return self.count_protected(ENCRYPTED_ROWS) > 0
+
+    @property
+    def has_revealed_sums(self) -> bool:
+        """Whether the server has read this site's own sums of a statistic, or can derive them."""
+        contents = [each.get("content", "") for each in self.statistics]
+        return any(DERIVABLE in each or "reads this site's own sums" in each for each in contents)
+
+    def count_without_noise(self) -> int:
+        """Return the number of messages that the exit gate has recorded as resting on people, and having no noise."""
+        about_people = [each for each in self._messages_with_data if each.get("people")]
+        return sum(not {OWN_NOISE, SERVER_NOISE}.intersection(each.get("protection", ())) for each in about_people)
 
     @property
     def updates(self) -> list[Mapping[str, Any]]:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
+from quorate.core.terminal import escape_line
 from quorate.runs.report.page import write_text_file
 from quorate.runs.report.table_file import as_text
 from quorate.sites.officer.page import require_html
@@ -72,5 +73,6 @@ def _messages_csv(chosen: Sequence[Processing], year: int | None) -> str:
                 numbers = " ".join(f"{name}={value}" for name, value in each.get("numbers", {}).items())
                 gate = [str(each.get("people") or ""), ", ".join(each.get("protection", ()))] * recorded
                 gate += [str(each.get("content", ""))] * described
-                file.writerow(map(as_text, (str(each.get("time", "")), found.training.name, *facts, numbers, *gate)))
+                cells = (str(each.get("time", "")), found.training.name, *facts, numbers, *gate)
+                file.writerow(as_text(escape_line(cell)) for cell in cells)
     return text.getvalue()

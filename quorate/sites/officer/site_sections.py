@@ -15,6 +15,7 @@ from quorate.sites.officer.page import Cell
 from quorate.sites.officer.processing import Processing, total_bytes, unrecorded_runs
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site.account import Entry, compute_spent
+from quorate.sites.site.exit_gate import ENCRYPTED_ROWS
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.site import MASKS, STATISTICS, Site
 
@@ -192,6 +193,8 @@ def render_message_summary(messages: Sequence[Mapping[str, Any]]) -> str:
 def describe_message_kind(message: Mapping[str, Any]) -> str:
     """Describe a message's content as "name: explanation"."""
     kind = str(message.get("kind", ""))
+    if ENCRYPTED_ROWS in message.get("protection", ()):
+        return "Rows and update: this site's rows, encrypted, and what the model has learnt from them"
     if kind == STATISTICS:
         return f"Statistics: {message.get('content', 'not recorded')}"
     return _KINDS.get(kind, f"Others: {kind}")

@@ -10,15 +10,21 @@ from quorate.core import units
 from quorate.core.files import quote_path
 from quorate.runs.federation.checks.expected_privacy import strength
 from quorate.sites.officer import page
+from quorate.sites.officer._exposure import describe_uncovered
 from quorate.sites.officer.page import number
 from quorate.sites.officer.processing import AUDIT, Processing
 from quorate.sites.officer.site_sections import Subject, describe_message_kind, render_message_summary, who_refused
 from quorate.sites.site._request import read_request
 from quorate.sites.site.costs import server_adds_noise
-from quorate.sites.site.exit_gate import DERIVABLE, ENCRYPTED_ROWS, OWN_NOISE, SERVER_NOISE
+from quorate.sites.site.exit_gate import DERIVABLE, OPENED, OWN_NOISE, SECURE_AGGREGATION, SERVER_NOISE
 from quorate.tasks._properties import find_properties
 
 _PARTIES = {"server": "The server", "network": "Whoever watches the network", "other clients": "The other sites"}
+_ROWS_SENT = (
+    "This site's rows were sent to the server, encrypted, so that it could check the training. The server keeps them"
+    " with the run. It can read them, and this site's updates, if the site that holds the keys helps it."
+)
+_NO_NOISE = "No. Nothing limits what the model may reveal about a single row."
 _LISTED = 100  # messages that are printed; the file beside the page holds all
 _GUESSING = 0.5  # share of right answers about membership
 
@@ -60,9 +66,9 @@ def _outcome(found: Processing) -> str:
         }
         return f"This training has not begun at this site. {waits.get(training.state, 'Nobody has decided yet.')}"
     when = page.period(training.started, found.end)
-    sent = (
-        "Until then, it has sent what it learnt." if found.has_sent_updates else "It has sent nothing that it learnt."
-    )
+    sent = "It has sent nothing that it learnt."
+    if found.has_sent_updates:
+        sent = "Until then, it has sent messages that were computed from its data."
     ends = {
         "ended": f"It has ended{': ' if training.why else ''}{training.why}.",
         "failed": f"This site's part failed: {page.strip_recipe_details(training.details or training.why)}. {sent}",
@@ -77,14 +83,28 @@ def _outcome(found: Processing) -> str:
 def _summary(found: Processing) -> str:
     """Return sentences that summarize how the site's data was used."""
     if not found.took_part:
-        return "No training with the data of this site has taken place. The server was told the reason above."
+        told = " The server was told the reason above." if found.training.state == "refused" else ""
+        return f"No training with the data of this site has taken place.{told}"
     rows = found.training.rows
-    learnt = "its data" if rows is None else number(rows, "row")
-    return (
-        f"A computer at this site learnt from {learnt}. The rows themselves were not sent. What was sent, and the"
-        " trained model, can still reveal something about people; this page names the measures against that,"
-        " and their limits."
-    )
+    data = "its data" if rows is None else number(rows, "row")
+    if found.updates:
+        sentences = [f"A computer at this site learnt from {data}."]
+    elif found.has_sent_updates:
+        sentences = [f"A computer at this site sent figures about {data}, and no update of a model."]
+    else:
+        sentences = ["No update and no statistic is recorded as sent."]
+    if found.has_sent_rows:
+        sentences.append(_ROWS_SENT)
+    if found.has_custom_code:
+        sentences.append("The recipe has custom code: only a review of that code shows what it has sent.")
+    elif not found.has_sent_rows:
+        sentences.append("The rows themselves were not sent.")
+    if found.has_sent_updates:
+        sentences.append(
+            "What was sent, and any model made from it, can still reveal something about people; this page names the"
+            " measures against that, and their limits."
+        )
+    return " ".join(sentences)
 
 
 def _data_section(found: Processing) -> str:
@@ -92,14 +112,15 @@ def _data_section(found: Processing) -> str:
     training = found.training
     has_sequences = training.has_sequences or find_properties(training.task, None).has_sequences
     people = "not counted: the rules name no column that tells people apart (person)"
+    use = "trained on" if found.updates else "selected"
     rows = [
         ("Kind of task", training.task),
         (
-            "Sequences of text that were trained on" if has_sequences else "Rows that were trained on",
+            f"Sequences of text that were {use}" if has_sequences else f"Rows that were {use}",
             units.count(training.rows),
         ),
         ("People", people if training.people is None else units.count(training.people)),
-        ("Columns that the task could read", ", ".join(training.columns) or "none: the data are not a table"),
+        ("Columns that the task could read", ", ".join(training.columns) or "none were recorded"),
     ]
     counted = [each["people"] for each in found.messages if each.get("people")]
     if counted:
@@ -123,7 +144,7 @@ def _sent_messages_section(found: Processing, reference: str) -> str:
     if found.training.reads_table or find_properties(found.training.task, None).reads_table:
         told += "; which columns it has, and which of them differ from those of others"
         if not _has_features(found):
-            told += "; of columns with few different values, those that at least five people have"
+            told += "; of columns with few different values, the frequent ones"
     return page.section(
         "What left this site",
         render_message_summary(found.messages),
@@ -134,7 +155,7 @@ def _sent_messages_section(found: Processing, reference: str) -> str:
 
 def _has_features(found: Processing) -> bool:
     """Return whether the recipe specified how columns are encoded, so that the sites sent no counts to agree on it."""
-    return not any(each.get("kind") == "counts" for each in found.messages)
+    return not any(each.get("kind") in ("columns", "counts") for each in found.messages)
 
 
 def _readers_section(found: Processing) -> str:
@@ -143,7 +164,7 @@ def _readers_section(found: Processing) -> str:
         (_PARTIES.get(who, who.capitalize()), page.strip_recipe_details(what))
         for who, what in found.training.readers.items()
     ]
-    note = "Here, a client is a site that takes part, and a sample is a row."
+    note = "This is what the recipe allows. Here, a client is a site that takes part, and a sample is a row."
     return page.section("Who could read what", page.table(("Who", "What"), rows), page.paragraph(note))
 
 
@@ -153,11 +174,7 @@ def _protection_section(subject: Subject, found: Processing) -> str:
     decided = training.approver or "the site's rules"
     rows = [
         ("Encrypted connections", "Yes. Nobody on the way can read or change a message (TLS with certificates)."),
-        *(
-            _update_protection_rows(found, subject.compute_epsilon(training.id))
-            if found.updates or not found.statistics
-            else ()
-        ),
+        *_update_protection_rows(found, subject.compute_epsilon(training.id)),
         *_statistics_protection_rows(found),
         ("Control by this site", f"Accepted by {decided} on {page.day_and_time(training.decided)}."),
         ("Software", f"Quorate {training.quorate}" if training.quorate else "Quorate; the version was not recorded"),
@@ -174,27 +191,26 @@ def _protection_section(subject: Subject, found: Processing) -> str:
 
 def _update_protection_rows(found: Processing, epsilon: float | None) -> Iterator[tuple[str, str]]:
     """Yield table rows on how updates were protected, from the exit gate's records, or for version 0.3 the recipe."""
+    if not found.updates:
+        return
     privacy = found.privacy
     if privacy is None:
         yield "Protection of updates", "unknown: the recipe of this training can't be read"
         return
     yield (
         "Secure aggregation",
-        f"Yes. The server can read only the sum of the updates of at least {privacy.min_clients} sites."
+        f"Yes. The server can read only the sum of the updates of at least {privacy.min_clients} sites, unless other"
+        " sites help it."
         if found.is_masked
         else "No. The server could read this site's updates, and may have reconstructed data from them.",
     )
-    if privacy.auditors:
+    if found.count_protected(OPENED):
         yield "Auditor", "Yes. An auditor with a copy of this site's data can read its updates, and check them."
-    if found.count_protected(ENCRYPTED_ROWS):
-        yield (
-            "Encrypted rows",
-            "This site's rows were sent to the server, encrypted, so that it could check the training. The server keeps"
-            " them with the run. It can read them, and this site's updates, if the site that holds the keys helps it.",
-        )
+    if found.has_sent_rows:
+        yield "Encrypted rows", _ROWS_SENT
     by_server = server_adds_noise(privacy)
     by_site = bool(privacy.example_noise_multiplier or (privacy.noise_multiplier and not by_server))
-    if found.is_recorded and found.updates:
+    if found.is_recorded:
         by_site, by_server = (found.count_protected(each) > 0 for each in (OWN_NOISE, SERVER_NOISE))
     noisy = []
     if by_site:
@@ -205,7 +221,8 @@ def _update_protection_rows(found: Processing, epsilon: float | None) -> Iterato
     if noisy and epsilon is not None:
         noisy.append(f"Epsilon is at most {epsilon:.3g}: {strength(epsilon).partition(';')[0]}.")
         noisy.append(_describe_privacy_unit(found, bool(privacy.example_noise_multiplier)))
-    yield "Differential privacy", " ".join(noisy) or "No. Nothing limits what the model may reveal about a single row."
+        noisy.append(describe_uncovered(found))
+    yield "Differential privacy", " ".join(noisy).strip() or _NO_NOISE
 
 
 def _statistics_protection_rows(found: Processing) -> Iterator[tuple[str, str]]:
@@ -214,16 +231,15 @@ def _statistics_protection_rows(found: Processing) -> Iterator[tuple[str, str]]:
         return
     if any(DERIVABLE in each.get("content", "") for each in found.statistics):
         sums = "Sums were masked, but the server can derive this site's own from them, as the rule site_sums allows."
-    elif found.privacy is not None and found.privacy.secure_aggregation:
-        sums = (
-            f"Sums were masked (secure aggregation): the server can read only the total of at least"
-            f" {found.privacy.min_clients} sites, which are the same in all sums."
-        )
-    else:
+    elif found.has_revealed_sums:
         sums = "The server could read this site's own sums."
-    own = "Figures about this site alone leave out small counts. “What left this site” says what the server reads."
-    yield "Statistics", f"{sums} {own}"
-    yield "Noise on statistics", "No. They are exact, and a server that chooses its questions may learn about a row."
+    elif any(SECURE_AGGREGATION in each.get("protection", ()) for each in found.statistics):
+        sites = "several" if found.privacy is None else f"at least {found.privacy.min_clients}"
+        sums = f"Sums were masked (secure aggregation): the server can read only the total of {sites} sites."
+    else:
+        sums = "No sums were sent."
+    yield "Statistics", f"{sums} “What left this site” says which figures about this site alone the server reads."
+    yield "Noise on statistics", "No. A server that chooses its questions may learn about a row."
 
 
 def _describe_privacy_unit(found: Processing, of_examples: bool) -> str:
@@ -281,18 +297,31 @@ def _percent(share: float, interval: Mapping[str, float] | None = None) -> str:
 def _stored_data_section(found: Processing) -> str:
     """Render the section "What is still stored"."""
     here = f"its folder was not recorded: look for folders with long names in {found.home.absolute()}"
-    has_trained = bool(found.updates or not found.statistics)
-    if found.training.run:
-        folder, kept = found.folder, "the model, and the last update" if has_trained else "keys, and the last query"
-        here = "nothing" if folder is None else f"{folder.absolute()}\n{kept}"
+    kept = ["the state of the run"]
+    at_server = ["the record of the run"]
+    at_others = "nothing that this site has learnt"
+    if found.statistics:
+        kept.append("the last query")
+        at_server.append("the statistics, with any figures about this site")
+        at_others = "the last query, which may hold the model"
+    if found.updates:
+        kept.append("the last update")
+        at_server.append("the model, and its earlier versions")
+        at_others = "the model"
+    if found.model is not None:
+        kept.append("the model")
+    if found.has_sent_rows:
+        at_server.append("this site's rows, encrypted")
+        at_others += "; the site that holds the keys also has the key to the encrypted rows"
+    if found.folder is not None:
+        here = f"{found.folder.absolute()}\n{', '.join(kept)}"
+    elif found.training.run:
+        here = "only the site's records: the folder of the run has been deleted"
     rows = [
         ("At this site", here),
-        ("At the server", f"the model, and its earlier versions (folder runs/{found.training.name} of its queue)"),
-        ("At the other sites", "the model" if has_trained else "the last query, which may hold the model"),
+        ("At the server", f"{'; '.join(at_server)} (folder runs/{found.training.name} of its queue)"),
+        ("At the other sites", at_others),
     ]
-    rows += (
-        [("Statistics", "in that folder at the server, with the figures about this site")] if found.statistics else []
-    )
     note = "Nothing is deleted automatically. People have to carry out the entry “What is kept, and for how long”."
     return page.section("What is still stored", page.table((), rows, "facts"), page.paragraph(note))
 

@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 from datetime import date
 from pathlib import Path
 
-from quorate.core import units
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.files import file_sha256, quote_path
 from quorate.runs.report.page import write_text_file
 from quorate.sites.officer import page
+from quorate.sites.officer._exposure import describe_epsilon
 from quorate.sites.officer.page import number
 from quorate.sites.officer.processing import Processing, list_processings
-from quorate.sites.officer.site_sections import load_subject
+from quorate.sites.officer.site_sections import Subject, load_subject
 from quorate.sites.site.site import Site
 
 _SHOWN = 20  # rows of a file that are named
@@ -58,7 +58,7 @@ def write(home: Path, day: str, person: str = "", to: Path | None = None) -> Pat
         ),
         page.section("2. Stop the use", *_stop_use_section(site, affected, rows, person)),
         page.section("3. Delete", *_deletion_section(site, affected)),
-        page.section("4. What remains", *_remaining_models_section(learnt)),
+        page.section("4. What remains", *_remaining_models_section(subject, learnt)),
         page.section("5. Retrain, if the models must forget the data", *_retraining_section(learnt)),
     ]
     lead = f"For the data of {whose}, at {subject.name}"
@@ -195,22 +195,28 @@ def _deletion_section(site: Site, affected: Sequence[Processing]) -> list[str]:
                 " well the model fits each site's data."
             )
         )
+    with_rows = ", ".join(f"runs/{each.training.name}" for each in affected if each.has_sent_rows)
+    if with_rows:
+        steps.append(
+            page.escape_html(
+                f"The server holds this site's rows, encrypted, in {with_rows}. Ask its operator to delete these"
+                " folders, and the site that holds the keys to delete its folders of these trainings."
+            )
+        )
     return [page.numbered_list(steps)]
 
 
-def _remaining_models_section(learnt: Sequence[Processing]) -> list[str]:
+def _remaining_models_section(subject: Subject, learnt: Sequence[Processing]) -> list[str]:
     """Render the HTML section on the models that have learnt from the data, and their privacy protection."""
     if not learnt:
         return [page.paragraph("No model has learnt from these data.")]
-    rows = [
-        (
-            each.training.name,
-            "nothing limits what it may reveal about a row"
-            if each.training.epsilon is None
-            else f"epsilon is at most {units.plain(each.training.epsilon)}",
-        )
-        for each in learnt
-    ]
+    rows = []
+    for each in learnt:
+        epsilon = subject.compute_epsilon(each.training.id)
+        protection = "nothing limits what it may reveal about a row"
+        if epsilon is not None:
+            protection = f"epsilon is at most {describe_epsilon(each, epsilon)}"
+        rows.append((each.training.name, protection))
     return [
         page.paragraph(
             "The models of these trainings have learnt from the data, and so have their earlier versions and copies: at"

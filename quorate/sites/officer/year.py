@@ -9,6 +9,7 @@ from datetime import datetime
 from quorate.core import units
 from quorate.core.files import quote_path
 from quorate.sites.officer import page
+from quorate.sites.officer._exposure import describe_epsilon, describe_readable
 from quorate.sites.officer.page import Cell, number
 from quorate.sites.officer.processing import Processing, is_sent_in_year, parse_timestamp, total_bytes
 from quorate.sites.officer.site_sections import Subject, render_message_summary, who_refused
@@ -35,6 +36,8 @@ def year_page(subject: Subject, chosen: Sequence[Processing], year: int, referen
         f"In {year}, this site took part in {number(len(took_part), 'training')}, and refused {refused}. It sent"
         f" {number(len(messages), 'message')} with {units.size(total_bytes(messages))}."
     )
+    if any(ENCRYPTED_ROWS in each.get("protection", ()) for each in messages):
+        summary += " Among them were this site's rows, encrypted."
     parts = [
         page.section("In short", page.paragraph(summary)),
         subject.gaps(),
@@ -73,10 +76,9 @@ def _row(found: Processing, epsilon: float | None) -> tuple[Cell, ...]:
         f"{training.name}\npurpose: {training.purpose or 'none is stated'}",
         page.period(training.started, found.end),
         f"{units.count(training.rows)} rows{people}\n{', '.join(training.columns)}",
-        ("only the sum of all sites" if found.is_masked else "what this site has learnt")
-        + ("; it holds this site's rows, encrypted" if found.count_protected(ENCRYPTED_ROWS) else ""),
+        describe_readable(found),
         f"{number(len(found.messages), 'message')}, {units.size(total_bytes(found.messages))}",
-        "no limit" if epsilon is None else f"{epsilon:.3g}",
+        "no limit" if epsilon is None else describe_epsilon(found, epsilon),
         training.state if found.end else "goes on",
     )
 

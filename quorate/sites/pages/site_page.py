@@ -21,6 +21,7 @@ from quorate.sites.pages.followed import Events, Followed
 from quorate.sites.pages.server import Page, require_field
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site._request import read_request
+from quorate.sites.site.exit_gate import ENCRYPTED_ROWS
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.rules_in_words import sentences
 from quorate.sites.site.site import HAS_SENT, MASKS, STATISTICS, Site, Training
@@ -141,6 +142,7 @@ class _View:
             ),
             replies=[each | {"training": names.get(each["training"], each["training"])} for each in replies],
             kinds=KINDS,
+            encrypted_rows=ENCRYPTED_ROWS,
             budgets=budgets,
             rules=[] if rules is None else list(sentences(rules)),
             rules_file=self.rules,

@@ -15,6 +15,8 @@ from hypothesis import strategies as st
 from quorate.core.errors import QuorateError
 from quorate.core.files import to_json
 from quorate.sites.officer import report as reports
+from quorate.sites.officer import withdrawal
+from quorate.sites.site.exit_gate import DERIVABLE, ENCRYPTED_ROWS, OWN_NOISE, SECURE_AGGREGATION
 from quorate.sites.site.rules import Statements
 from tests.sites.officer.homes import RECIPE, REFUSED, RULES, add, site_in
 from tests.sites.officer.page_text import text_of
@@ -188,3 +190,43 @@ def test_a_page_says_that_the_list_of_messages_is_damaged(tmp_path):
     sent = site.home / "sent.jsonl"
     sent.write_bytes(sent.read_bytes()[:-40])
     assert re.search(r"list of sent messages is incomplete: \S+ has 1 damaged line\.", report(site, tmp_path)[0])
+
+
+def send(site, training, kind, *protection, **facts):
+    site.note_sent(training.id, time=training.started, kind=kind, people=400, protection=protection, **facts)
+
+
+def test_all_pages_say_that_encrypted_rows_were_sent(tmp_path):
+    site = site_in(tmp_path)
+    send(site, add(site, messages=0), "train", SECURE_AGGREGATION, ENCRYPTED_ROWS)
+    for text in (
+        report(site, tmp_path, training="readmission")[0],
+        report(site, tmp_path, year=2026)[0],
+        text_of(withdrawal.write(site.home, "2026-06-01", "", tmp_path / "withdrawn.html")),
+    ):
+        assert "this site's rows, encrypted" in text
+        assert not re.search("were not sent|contains no rows|data stay|sends only", text)
+
+
+def test_a_run_that_withheld_its_answers_has_learnt_and_revealed_nothing(tmp_path):
+    site = site_in(tmp_path)
+    send(site, add(site, recipe="", messages=0, state="failed"), "statistics", numbers={"withheld": 1.0})
+    text, _ = report(site, tmp_path, training="readmission")
+    assert "It has sent nothing that it learnt" in text
+    assert not re.search("site learnt from|could read this site's updates|the last update", text)
+
+
+def test_the_register_names_derivable_sums_and_messages_without_noise(tmp_path):
+    site = site_in(tmp_path)
+    training = add(site, messages=0)
+    send(site, training, "train", SECURE_AGGREGATION, OWN_NOISE)
+    send(site, training, "statistics", SECURE_AGGREGATION, content=DERIVABLE)
+    text, _ = report(site, tmp_path, year=2026)
+    assert "the sum of all sites; this site's own sums" in text
+    assert "It does not cover 1 message without noise." in text
+
+
+def test_the_report_does_not_vouch_for_custom_code(tmp_path):
+    site = site_in(tmp_path)
+    add(site, recipe='[task]\nname = "own.py:task"')
+    assert "were not sent" not in report(site, tmp_path, training="readmission")[0]
