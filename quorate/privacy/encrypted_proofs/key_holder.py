@@ -36,8 +36,12 @@ from quorate.privacy.encrypted_proofs.ckks import (
 
 _MAX_ROUNDING = 32.0  # root mean square of the coefficients of a rescaled zero; its expected value is 21.4
 _FLOOD = 2.0**54
-"""The standard deviation in each slot of the noise that hides the secret key in an opening (Li and Micciancio, 2021):
-2^43 times the noise of an encryption, and 2^-6 of the grid of updates."""
+"""The standard deviation in each slot of the noise that hides the secret key in an opening:
+2^43 times the noise of an encryption, and 2^-6 of the grid of updates.
+
+Source: OpenFHE's `src/pke/examples/CKKS_NOISE_FLOODING.md`, section "Solution: Noise Flooding". It describes this
+defence against Li and Micciancio's attack, and refers to doi:10.1007/978-3-031-15802-5_20 for the analysis.
+"""
 
 
 class Query(NamedTuple):
