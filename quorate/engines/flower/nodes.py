@@ -22,6 +22,7 @@ from quorate.engines.flower.messages import (
     to_record,
     validate_tensors,
 )
+from quorate.engines.grpc._table_reading import infer_reading_problem
 from quorate.engines.grpc.admission import UNCHECKED_BASE, base_model_problem, is_base_unchecked, without_fingerprints
 from quorate.engines.grpc.protocol import Failed, ReplyHeader
 from quorate.engines.grpc.server_storage import StoredReply, move_into_place, stored_reply
@@ -41,7 +42,7 @@ class NodeLimits:
         configuration: hashes of the recipe's tables, by key.
         limits: returns the largest tensors that a reply may contain, given the kind of request.
         settings: timeouts.
-        fingerprints: digests of the server's base model, keyed like the facts that nodes report.
+        fingerprints: digests of the server's base model, and its reading of tables, keyed like the nodes' facts.
     """
 
     configuration: Mapping[str, str]
@@ -184,7 +185,9 @@ class Nodes:
         differ = [key for key in sorted({*own, *header.configuration}) if own.get(key) != header.configuration.get(key)]
         if differ:
             return f"its recipe differs in {', '.join(differ)}"
-        if (problem := base_model_problem(header.facts, self._limits.fingerprints)) is not None:
+        fingerprints = self._limits.fingerprints
+        problem = base_model_problem(header.facts, fingerprints) or infer_reading_problem(header.facts, fingerprints)
+        if problem is not None:
             return problem
         if header.number >= self._size:
             return f"its number is {header.number}, but there are {self._size} clients"

@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from quorate.core._release_rules import RULES_OF_0_3, RULES_OF_0_4, ReleaseRules
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.log import Problem
-from quorate.engines.grpc._table_reading import OLD_READING
+from quorate.engines.grpc._table_reading import OLD_READING, UNREPORTED_READING
 from quorate.engines.grpc.protocol import Compared
 from quorate.engines.grpc.questions import Answer, Question, ask
 from quorate.network.identity.credentials import ClientIdentity
+from quorate.runs.federation.agreement import _tables_to_compare
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.readers.old_reading import use_old_reading
 
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
 _RULES = "rules:"  # begins the `why` of a settled answer, which earlier clients ignore
 _RUN_OF_0_3 = "the run began with an earlier version"  # the `why` of a server of version 0.4
+_SINCE_0_4 = {"predictors", "rows", "group", "time", "event", "threshold", "class_weights", "split_seed"}  # of [task]
 _STARTING = 20.0  # seconds that a server may need if it is started together with its clients
 _PAUSE = 0.3  # seconds between two questions
 
@@ -53,6 +55,19 @@ def describe_reading(recipe: Recipe) -> dict[str, float]:
     if not recipe.task_properties.reads_table:
         return {}
     return {OLD_READING: float(recipe.rules.old_reading)}
+
+
+def describe_expected_reading(recipe: Recipe) -> dict[str, float]:
+    """Return `describe_reading` for a server, with the reading of earlier clients if the run or recipe implies it."""
+    found = describe_reading(recipe)
+    if not found:
+        return found
+    task = recipe.tables["task"]
+    if recipe.rules.before_0_5:  # its clients go on as they began
+        found[UNREPORTED_READING] = found[OLD_READING]
+    elif _SINCE_0_4 & task.keys() or "preprocessing" in _tables_to_compare(recipe)["task"]:  # 0.3 can't match these
+        found[UNREPORTED_READING] = 0.0
+    return found
 
 
 def read_columns(recipe: Recipe, data: Path | None) -> tuple[ByName[Column], str]:

@@ -35,6 +35,7 @@ from quorate.federated.validation.remote_evaluation import compare
 from quorate.runs import run_folder
 from quorate.runs._finishing import FINISHING
 from quorate.runs._preparation import RemoteClient, RemoteServer, prepare_party
+from quorate.runs.federation._run_rules import describe_expected_reading, describe_reading
 from quorate.runs.federation.agreement import base_model_fingerprints, require_common_scale
 from quorate.runs.federation.client import load_client_secrets
 from quorate.runs.federation.common_task import require_settled
@@ -160,6 +161,7 @@ def build_flower_client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient
             return replace(clients, uplink=charged)(ClientTask(number, memory, request, shard))
 
     facts = {"samples": float(clients.samples(number, shard)), **base_model_fingerprints(training.base_model)}
+    facts |= describe_reading(recipe)
     runtime = ClientRuntime(handle, request_limits(clients), configuration_hashes(recipe), facts)
     runtime = add_library(runtime, recipe, clients, log_to_stderr)
     return FlowerClient(number, runtime if secrets is None else replace(runtime, enter=secrets.use_run_vault), home)
@@ -236,11 +238,12 @@ def _serve(run: OpenRun, grid: Any, poll: float) -> dict[str, Any]:
         settings = recipe.record.model_copy(update={"checkpoint": 0})  # the store has them
         with open_round_records(run, exchange, trace, resumed, settings=settings) as rounds:
             clients, records = rounds.clients, rounds.records
-            base = base_model_fingerprints(clients.training.base_model, of_server=True)
+            expected = base_model_fingerprints(clients.training.base_model, of_server=True)
+            expected |= describe_expected_reading(recipe)
             server = FlowerServer(
                 grid,
                 store,
-                NodeLimits(configuration_hashes(recipe), reply_limits(clients), recipe.federation, base),
+                NodeLimits(configuration_hashes(recipe), reply_limits(clients), recipe.federation, expected),
                 size,
                 recorder=records.recorder,
                 trace=trace,

@@ -30,7 +30,7 @@ from quorate.network.serialization import Blob
 from quorate.runs import run
 from quorate.runs.flower import apps
 from quorate.runs.flower.project import write_app
-from quorate.runs.recipe.recipe import Recipe, load, parse
+from quorate.runs.recipe.recipe import Recipe, load, parse, resolve
 from tests.engines.federation_lab import RECIPE, recipe
 from tests.engines.flower.grid import Broken, Grid
 
@@ -257,3 +257,17 @@ def test_flower_accepts_the_apps_folder(tmp_path):
     assert held.task(None).train
     with pytest.raises(RunError, match="not empty"):
         write_app(tmp_path / "app", load(chosen), tmp_path / "out")
+
+
+def test_a_node_that_reads_tables_like_version_0_3_is_rejected(tmp_path, monkeypatch):
+    (tmp_path / "t.csv").write_text("pain,sick\n" + "None,no\nMild,yes\nSevere,no\nMild,no\n" * 15)
+    monkeypatch.setenv("QUORATE_DATA", str(tmp_path))
+    task = {"name": "table", "file": "t.csv", "target": "sick"}
+    whole = {"workers": 1, "program": {"name": "federated", "rounds": 1}, "optimizer": {"name": "sgd", "lr": 0.1}}
+    chosen = resolve(whole | {"task": task}, "new", tmp_path)
+    grid = Grid(chosen, tmp_path / "homes")
+    grid.add(7, 0, resolve(whole | {"task": task | {"preprocessing": "0.3"}}, "old", tmp_path))
+    said = []
+    apps.serve(tmp_path / "run", chosen, grid, tmp_path, said.append, poll=0.01)
+    assert any(each.startswith("node 7 is rejected: it reads cells such as `None`") for each in said)
+    assert "node 100 is client 0" in said

@@ -7,9 +7,10 @@ from dataclasses import replace
 import pytest
 
 from quorate.core._release_rules import RULES_OF_0_3, RULES_OF_0_4, ReleaseRules
-from quorate.engines.grpc._table_reading import complete_facts, find_reading_problem
+from quorate.engines.grpc._table_reading import complete_facts, find_reading_problem, infer_reading_problem
+from quorate.engines.grpc.protocol import CLASSES
 from quorate.runs import run_folder
-from quorate.runs.federation._run_rules import describe_reading, infer_rules, read_columns
+from quorate.runs.federation._run_rules import describe_expected_reading, describe_reading, infer_rules, read_columns
 from quorate.runs.federation.agreement import fingerprints
 from quorate.runs.federation.client import run_client
 from quorate.runs.federation.common_task import make_counting_recipe
@@ -105,3 +106,29 @@ def test_counting_with_preprocessing_of_0_3_has_the_fingerprints_of_a_site_witho
 def test_a_run_of_a_later_version_has_no_old_rules():
     for version in ("0.5.0.dev0", "0.10.0", "1.0.0"):
         assert ReleaseRules.from_facts({"quorate": version, "splits": "stratified"}) == ReleaseRules()
+
+
+@pytest.mark.parametrize(
+    ("settings", "rules", "is_accepted"),
+    [
+        ({}, None, False),
+        ({"preprocessing": "0.3"}, None, False),
+        ({"predictors": ["pain"]}, None, True),
+        ({"model": "linear"}, None, True),
+        ({"predictors": ["pain"], "preprocessing": "0.3"}, None, False),
+        ({}, RULES_OF_0_3, True),
+        ({}, RULES_OF_0_4, True),
+    ],
+)
+def test_a_site_that_reports_no_reading_is_refused_unless_the_run_implies_it(tmp_path, settings, rules, is_accepted):
+    recipe = replace(make_recipe(tmp_path, **settings), run_rules=rules)
+    of_server = describe_expected_reading(recipe)
+    assert (infer_reading_problem({}, of_server) is None) == is_accepted
+    assert infer_reading_problem(describe_reading(recipe), of_server) is None
+
+
+@pytest.mark.parametrize("preprocessing", ["auto", "0.3"])
+@pytest.mark.parametrize(("facts", "fits"), [({}, "0.3"), ({CLASSES: 7.0}, "auto")], ids=["0.3", "0.4"])
+def test_reported_classes_tell_the_version_in_a_program_without_rounds(tmp_path, preprocessing, facts, fits):
+    of_server = describe_expected_reading(make_recipe(tmp_path, preprocessing=preprocessing)) | {CLASSES: 7.0}
+    assert (infer_reading_problem(facts, of_server) is None) == (preprocessing == fits)

@@ -8,6 +8,7 @@ from typing import Any
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
+from quorate.engines.grpc._table_reading import infer_reading_problem
 from quorate.engines.grpc.admission import (
     UNCHECKED_BASE,
     client_facts,
@@ -132,12 +133,14 @@ class RelayServicer:
     def _admission_problem(self, number: int, name: str, hello: Hello) -> str | None:
         """Return why a client can't take part in this run; None if it can."""
         ranks = self._server.ranks
-        if (problem := version_problem(hello)) is not None:
+        problem = version_problem(hello)
+        if problem is not None:
             return problem
         if number >= ranks.clients:
             others = f"clients 0 to {ranks.clients - 1}{' and the server' if ranks.hosted else ''}"
             return f"the recipe has {ranks.size} workers, {others}, but `{name}` has number {number}"
-        return recipe_problem(hello, self._rules.configuration, self._rules.fingerprints)
+        problem = recipe_problem(hello, self._rules.configuration, self._rules.fingerprints)
+        return problem or infer_reading_problem(hello.facts, self._rules.fingerprints)
 
     def _rejoin_problem(self, member: Member, name: str, process: str) -> str | None:
         """Return why a client's process can't rejoin, or None if it can; a client that restarted mid-run is dropped."""

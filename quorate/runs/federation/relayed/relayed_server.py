@@ -26,7 +26,7 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs._preparation import RemoteServer, prepare_party
-from quorate.runs.federation._run_rules import describe_reading
+from quorate.runs.federation._run_rules import describe_expected_reading
 from quorate.runs.federation.agreement import (
     base_model_fingerprints,
     column_fingerprints,
@@ -163,7 +163,7 @@ async def run_server(
             | base_model_fingerprints(training.base_model, of_server=True)
         )
         if not recipe.rules.before_0_5:  # the clients of an earlier run take its rules from their own folders
-            agreed |= describe_reading(recipe)
+            agreed |= describe_expected_reading(recipe)
         data_of, settings = describe_test_data(task, recipe), recipe.federation
         rules = SessionRules(name, configuration_hashes(recipe), lambda kind: {}, settings, log, agreed, data_of)
         trace, run = Trace(ranks.size), OpenRun(where, recipe, ranks.size, lambda: training, progress, log)
