@@ -54,6 +54,18 @@ class CompleteSums(Pairwise):
         return signed
 
 
+def list_study_sites(own: Participant) -> list[int]:
+    """Return the numbers of the sites that are in each sum of this run's study.
+
+    Raises:
+        Refused: If there has been no sum yet.
+    """
+    stages = _StudyVault(own.vault).read(_SITES)
+    if stages is None:
+        raise Refused("this site has not been in the study's first sum", "begin a new run")
+    return [site for site, stage in enumerate(stages) if stage == SURVIVED]
+
+
 @dataclass(frozen=True)
 class _StudyVault:
     """A vault wrapper that keeps a study's masks apart from a training run's, which reveals dropouts' secrets."""
