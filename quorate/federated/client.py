@@ -181,6 +181,8 @@ class Client:
         personal = partial(self.personal, memory=memory)
         alone = self.own_models.get(client)
         site = build_site(self.training, self.schema, client, shard, trained_on, tested, personal, disclosure, alone)
+        if self.statistics.sums.protocol is not None:
+            site = replace(site, get_participant=lambda: self._participant(client, 0))
         return self.complete_site(site)
 
     @cached_property

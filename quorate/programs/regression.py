@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Literal, NamedTuple, TypeVar
 
 import torch
@@ -26,7 +27,10 @@ from quorate.federated.statistics.checks import check_statistics
 from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnavailable
 from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.statistics import Procedure
-from quorate.statistics.cohort import Description, describe
+from quorate.statistics._screening.notes import NOT_SCREENED, list_notes
+from quorate.statistics._screening.procedure import Screening, screen
+from quorate.statistics._screening.scope import Scope
+from quorate.statistics.cohort import Description
 from quorate.statistics.regression.fit import Fit, FittedModel, fit_regression
 from quorate.statistics.regression.plan import list_models, plan_regression, read_settings
 from quorate.statistics.regression.validation import list_schemes, validate
@@ -45,6 +49,8 @@ class FittedStudy(NamedTuple):
         parameters: The parameters (d,) of the task's model.
         description: The cohort's table and survival curves; None if there are none.
         notes: Sentences on sites that are left out, and on results that are missing.
+        warnings: Sentences on predictors that were merged or dropped to protect a few people.
+        min_cell: The strictest `min_cell` of the recipe and the sites; None: the recipe's.
     """
 
     parameters: Tensor
@@ -52,6 +58,8 @@ class FittedStudy(NamedTuple):
     description: Description | None
     validations: Sequence[Validation]
     notes: Sequence[str]
+    warnings: Sequence[str] = ()
+    min_cell: int | None = None
 
 
 def _plan(
@@ -148,12 +156,28 @@ async def regression(
 
     missing = list[str]()
     rounds.restore(initial)
-    fit = await rounds.run(fit_regression(design, models, study.min_cell, commit))
-    description = None if study.describe is False else await run_unless_withheld(describe(schema, study, server.size))
+    scope = Scope(schema, server.size, design, models)
+    screening = Screening(scope, warnings=(NOT_SCREENED,) if study.min_cell > 1 else ())
+    if await rounds.can_screen():
+        screening = await rounds.run(screen(scope, study.min_cell))
+    min_cell = screening.tighten(study).min_cell
+    recoding = screening.recoding
+    design = replace(design, recoding=recoding)
+
+    fit = await rounds.run(screening.run(fit_regression(design, models, min_cell, commit)))
+    description = None
+    if study.describe is not False:
+        description = await run_unless_withheld(screening.describe_cohort(study))
+
     schemes = list_schemes(design, models, has_test_rows=fit.count("test_rows") > 0)
-    validations = [await run_unless_withheld(validate(scheme, fit)) for scheme in schemes]
+    if recoding is not None and not recoding.has_folds:
+        schemes = [each for each in schemes if each.kind != "cross_validation"]
+    validations = [await run_unless_withheld(screening.run(validate(scheme, fit))) for scheme in schemes]
     found = [each for each in validations if each is not None]
-    return FittedStudy(to_parameters(fit.model), fit, description, found, [*rounds.notes, *missing])
+    notes = [*rounds.notes, *missing]
+    if recoding is not None:
+        notes += list_notes(schema, recoding)
+    return FittedStudy(to_parameters(fit.model), fit, description, found, notes, screening.warnings, min_cell)
 
 
 regression.given = frozenset({"study"})  # type: ignore[attr-defined]  # no key of [program]

@@ -9,12 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 
 from quorate.core.prng import Rand
 from quorate.tasks.records import Floats, Records
+
+if TYPE_CHECKING:
+    from quorate.privacy.secure_aggregation import Participant
 
 T = TypeVar("T")
 
@@ -58,6 +61,8 @@ class Site:
         without_target: The number of rows that were left out because they have no outcome.
         not_selected: The number of rows that the recipe's conditions have left out.
         predict_alone: Computes the outputs (n, ...) of the model that the site has trained alone, for rows of `test`.
+        get_participant: Returns the site's identity and vault; None without secure aggregation.
+        read_unfiltered: At a site with rules, returns the rows of the table before the recipe's filter, if it has one.
     """
 
     number: int
@@ -69,6 +74,8 @@ class Site:
     without_target: int = 0
     not_selected: int = 0
     predict_alone: Callable[[Records], Floats] | None = None
+    get_participant: Callable[[], Participant] | None = None
+    read_unfiltered: Callable[[], Records] | None = None
 
 
 class Contribution(NamedTuple):

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 
-from quorate.statistics import Arrays, Site
+from quorate.statistics import Arrays, Disclosure, Site
 from quorate.tasks.records import Integers, Records
 
 
@@ -41,18 +41,30 @@ def count_people_by_cell(people: Integers, cells: Integers, size: int) -> Intege
     return np.bincount(np.unique(people * size + cells) % size, minlength=size)
 
 
+def round_down(count: int, limits: Disclosure) -> int:
+    """Return a number of rows that are left out. A site with rules rounds it, so that none and a few look alike."""
+    if not limits.has_rules:
+        return count
+    return count - count % limits.min_cell
+
+
 class Support(NamedTuple):
     """What the entries of an answer rest on.
 
     Args:
         people: The number of people behind each entry, or combination of entries, that the site protects on its own.
             The gate withholds the answer if one of them is above 0 and below `min_cell`.
-        sums_by_term: Whether the answer has exact sums for categories and terms. The gate then requires that the
-            columns have passed the screening of `quorate.statistics._screening`.
+        sums_by_term: Whether the answer has exact sums for categories and terms. The gate then requires `screened`.
+        screened: The rows of these sums, if they have passed `quorate.statistics._screening`.
+        folds: The fold (n,) of each of their training rows.
+        terms: The number of the regression's terms after the screening; 0 without a regression.
     """
 
     people: Sequence[int] = ()
     sums_by_term: bool = False
+    screened: Site | None = None
+    folds: Integers | None = None
+    terms: int = 0
 
 
 @runtime_checkable

@@ -45,8 +45,12 @@ def build_statistics(schema: Schema, settings: StudySettings, sites: int) -> lis
     return table + survival.build_statistics(schema, settings)
 
 
-def describe(schema: Schema, settings: StudySettings, sites: int) -> Procedure[Description]:
-    """Describe all rows of the sites, held-out ones included. The arguments are those of `build_statistics`."""
+def describe(schema: Schema, settings: StudySettings, sites: int, *, has_rules: bool = False) -> Procedure[Description]:
+    """Describe all rows of the sites, held-out ones included. The arguments are those of `build_statistics`.
+
+    Args:
+        has_rules: Whether a site has rules, and so coarsens its part of the curves.
+    """
     layout, rule = Layout(schema), CellRule(settings.min_cell, schema.has_groups)
     sums = yield Query(CohortSums.name, {})
     pooled = _read_sums(layout, rule, sums.total)
@@ -76,7 +80,7 @@ def describe(schema: Schema, settings: StudySettings, sites: int) -> Procedure[D
         group_totals=np.ones(1, dtype=bool) if groups is None else np.isfinite(overall.rows[0, groups]),
         group_events=np.isfinite((overall.totals if groups is None else overall.rows[:, groups]).sum(axis=0)),
     )
-    return Description(cohort, (yield from survival.estimate_curves(schema, settings, shown)))
+    return Description(cohort, (yield from survival.estimate_curves(schema, settings, shown, has_rules=has_rules)))
 
 
 class _Columns(NamedTuple):

@@ -9,6 +9,8 @@ from itertools import accumulate, pairwise
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Shapes, Site
+from quorate.statistics._screening.recoding import RecodedSite
+from quorate.statistics._support import Support, get_people
 from quorate.statistics.suppression import CellRule, Mask, round_coarsely
 from quorate.tasks.records import Floats, Integers, Records, Schema, Variable
 
@@ -113,14 +115,46 @@ def _build_own_column(layout: Layout, site: Site, min_cell: int) -> _OwnColumn:
     for part, count in zip(layout.parts[-len(LEFT_OUT) :], (site.without_target, site.not_selected), strict=True):
         rows[part] = people[part] = count, rule.min_cell
     is_closed = 0 < records.count_people() < least
-    hidden = np.concatenate([rule.withhold(people[part]) for part in layout.parts]) | is_closed
+    judged = people
+    if site.disclosure.has_rules:
+        judged = _count_cautiously(layout, site, records, people, rule)
+    hidden = np.concatenate([rule.withhold(judged[part]) for part in layout.parts]) | is_closed
+    person = np.unique(get_people(records), return_inverse=True)[1]
     values, flags = layout.list_values(records), np.full(len(layout.numeric), np.nan)
     for place, index in enumerate(layout.numeric):
         if not is_closed and not 0 < people[layout.parts[index]][0] < least:
             present = ~np.isnan(values[index])
             _, which = np.unique(values[index][present], return_inverse=True)
-            flags[place] = rule.flag_mean(np.bincount(which, weigh_people(records.person[present])).astype(np.float64))
+            flags[place] = rule.flag_mean(np.bincount(which, weigh_people(person[present])).astype(np.float64))
+    if site.disclosure.has_rules and rule.min_cell > 1:
+        flags[flags == 1] = np.nan  # or the server would learn whether a single person differs
     return _OwnColumn(records, rows, people, hidden, flags, is_closed)
+
+
+def _count_identified(layout: Layout, records: Records) -> Floats:
+    """Return the number of people (size,) in the cells of the variables, as the site's rules tell them apart."""
+    by_person = Layout(replace(layout.schema, has_groups=True))
+    return by_person.count_cells(replace(records, person=get_people(records)))[1]
+
+
+def _count_cautiously(layout: Layout, site: Site, records: Records, people: Floats, rule: CellRule) -> Floats:
+    """Return the counts (size,) from which a site with rules decides what it withholds.
+
+    People are those of its rules. A category of the study counts as 1 if it has few people or none, so that the choice
+    of withheld cells tells neither apart.
+    """
+    counts = _count_identified(layout, records)
+    left_out = layout.parts[-len(LEFT_OUT)].start
+    counts[left_out:] = people[left_out:]
+    if not isinstance(site, RecodedSite):
+        return counts
+    used = list(range(len(layout.schema.target.categories))) if site.recoding.has_outcome_columns else []
+    first_predictor = len(layout.variables) - len(layout.schema.predictors)
+    for index, variable in enumerate(layout.schema.predictors):
+        if variable.categories:
+            used += [layout.parts[first_predictor + index].start + each for each in site.recoding.list_kept(index)]
+    counts[used] = np.where(counts[used] < rule.min_cell, 1, counts[used])
+    return counts
 
 
 @dataclass(frozen=True)
@@ -155,6 +189,10 @@ class CohortSums:
         """The flags of the cells, of the means, and last of the column as a whole; NaN for what is withheld."""
         return {"flags": (self.layout.size + len(self.layout.numeric) + 1,)}
 
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        """Return that the pooled columns are exact sums for each category and outcome."""
+        return Support(sums_by_term=True)
+
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         """Return a site's sums for the pooled columns, and flags for its empty or withheld cells."""
         layout, own = self.layout, _build_own_column(self.layout, site, self.min_cell)
@@ -178,6 +216,8 @@ class CohortSums:
             for column, chosen in enumerate(each[present] for each in columns):
                 summed["moments"][column, place] = scaled[chosen].sum(), np.square(scaled[chosen]).sum()
                 summed["buckets"][column, place] = np.bincount(bucket[chosen], weights[chosen], _BUCKETS)
+        if site.disclosure.has_rules and layout.numeric:  # a bucket may have one person; the screening replaces them
+            summed["buckets"][:] = site.disclosure.min_cell
         flags = np.concatenate([np.where(own.hidden, np.nan, own.people > 0), own.mean_flags])
         return Contribution(
             summed, {"flags": np.append(flags, np.nan if own.is_closed else 1.0)}, records.count_people()
@@ -219,6 +259,13 @@ class CohortCells:
     def own_shapes(self) -> Shapes:
         """The numbers of rows and people, the counts, and the mean and standard deviation of each variable."""
         return {"totals": (2,), "rows": (self.layout.size,), "means": (len(self.layout.parts), 2)}
+
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        """Count the people in the cells that the answer shows; its means need the screening for extreme values."""
+        records = join_records(site, self.layout.schema)
+        people = _count_identified(self.layout, records)
+        is_shown = np.isfinite(self.compute(site, arguments).own["rows"])
+        return Support(people[is_shown].astype(np.int64).tolist(), sums_by_term=True)
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         """Return a site's own column of the cohort table, with NaN for withheld cells."""

@@ -29,11 +29,7 @@ def build_statistics(
         return found
     check_units(schema, study)
     if not trains_model(program):
-        from quorate.statistics import cohort
-        from quorate.statistics.regression.plan import plan_regression
-
-        found += plan_regression(schema, program, study, size).build_statistics()
-        return found if study.describe is False else found + cohort.build_statistics(schema, study, size)
+        return _build_screened_statistics(schema, study, program, size)
     from quorate.federated.held_out import build_held_out_statistics  # imports SciPy, which takes time
 
     found += build_held_out_statistics(schema, training.layout.numel)
@@ -42,10 +38,27 @@ def build_statistics(
 
         found += build_fold_statistics(training, schema, study, size)
     if study.describe:
-        from quorate.statistics import cohort
-
-        found += cohort.build_statistics(schema, study, size)
+        found += _build_screened_statistics(schema, study, program, size)
     return found
+
+
+def _build_screened_statistics(
+    schema: Schema, study: StudySettings, program: Mapping[str, Any], size: int
+) -> list[Statistic]:
+    """Return the statistics of a regression, of the cohort's description, and of their screening."""
+    from quorate.statistics import cohort
+    from quorate.statistics._screening.scope import Scope
+    from quorate.statistics._screening.screened import add_screening
+    from quorate.statistics.regression.plan import plan_regression
+
+    scope = Scope(schema, size)
+    of_model = []
+    if not trains_model(program):
+        plan = plan_regression(schema, program, study, size)
+        scope = Scope(schema, size, plan.design, plan.models)
+        of_model = plan.build_statistics()
+    of_cohort = [] if study.describe is False else cohort.build_statistics(schema, study, size)
+    return add_screening(scope, of_model, of_cohort)
 
 
 def check_units(schema: Schema, study: StudySettings) -> None:

@@ -46,6 +46,9 @@ class Reason(IntEnum):
     SITE_SUMS = 6
     ROWS_PER_TERM = 7
     MAX_QUERIES = 8
+    UNCHECKED = 9
+    MIN_CELL = 10
+    UNSCREENED = 11
 
 
 REASONS = {
@@ -55,8 +58,17 @@ REASONS = {
     Reason.MIN_PEOPLE: "a part of the answer would rest on fewer people than its rule `min_people` allows",
     Reason.MIN_SITES: "the sum would have fewer sites than its rule `min_sites` allows",
     Reason.SITE_SUMS: "the server could read or derive its own sums, and its rules lack `site_sums = true`",
-    Reason.ROWS_PER_TERM: "the server could derive its own sums, and it has fewer than 3 rows for each term",
+    Reason.ROWS_PER_TERM: "it has fewer people for each term than its rule `people_per_term` allows; list fewer `predictors`",
     Reason.MAX_QUERIES: "it has answered as many different queries as this statistic needs",
+    Reason.UNCHECKED: "the statistic can't tell how many people are behind its entries, as its rule `min_cell` needs",
+    Reason.MIN_CELL: (
+        "an entry would rest on fewer people than its rules `min_cell` and `max_leverage` allow; if predictors almost"
+        " determine the outcome, set `ridge = 1.0` in [program]"
+    ),
+    Reason.UNSCREENED: (
+        "sums may rest on fewer people than its rules `min_cell`, `min_pair` and `max_leverage` allow; rare categories"
+        " are merged only if the server and all sites have version 0.5"
+    ),
 }
 
 

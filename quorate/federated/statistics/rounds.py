@@ -15,8 +15,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import NoClientsLeft, Server
-from quorate.federated.participants import CONNECTIONS
-from quorate.federated.statistics import STATISTICS
+from quorate.federated.statistics._versions import WITH_SCREENING, read_version
 from quorate.federated.statistics.attempts import Attempts, Incomplete, Missing
 from quorate.federated.statistics.messages import REASONS, Format, Reason, Sums, hash_query
 from quorate.federated.statistics.stored_answers import load_answers, save_answers
@@ -84,6 +83,7 @@ class StatisticsRounds:
         self.notes: list[str] = noted.get("notes", [])
         """Sentences on the clients that are left out, and on results that are missing."""
         self._is_fixed, self._has_begun = bool(noted), bool(noted)
+        self._screens: bool = noted.get("screens", False)
         self._asked: dict[str, set[str]] = {name: set() for name in self._formats}
         self._failure: RunError | None = None
         self._restored = self._committed = 0
@@ -108,6 +108,12 @@ class StatisticsRounds:
         self._committed += 1
         if self._committed > self._restored:
             self._server.commit(self._committed, loss, {"parameters": parameters}, (), metrics)
+
+    async def can_screen(self) -> bool:
+        """Wait for the study's sites, and return whether all of them answered a screening when the study began."""
+        if not (self._has_begun or self._sums.has_noise):
+            await self._gather_sites()
+        return self._screens
 
     async def run(self, procedure: Procedure[T]) -> T:
         """Run a procedure, and return its result.
@@ -163,7 +169,7 @@ class StatisticsRounds:
         until, ready = server.now() + self._patience, None
         while True:
             present = await self._attempts.find_present()
-            able = [client for client in present if _supports_queries(server.facts(client))]
+            able = [client for client in present if read_version(server.facts(client))]
             if len(able) >= self._least:
                 ready = server.now() + self._gathering if ready is None else ready
                 if server.now() >= ready or not set(range(server.size)).difference(present, server.gone()):
@@ -175,6 +181,7 @@ class StatisticsRounds:
                 )
             await server.arrivals(ready if ready is not None and len(able) >= self._least else until)
         self.sites, self._has_begun = able, True
+        self._screens = all(read_version(server.facts(client)) >= WITH_SCREENING for client in able)
         self._note_left_out(sorted(set(range(server.size)).difference(present)), "not connected")
         self._note_left_out(sorted(set(present).difference(able)), "version 0.3 of quorate computes no statistics")
 
@@ -240,7 +247,7 @@ class StatisticsRounds:
                 f"there are no pooled figures: a secure sum needs {self._sums.least} sites, and the statistics have"
                 f" {len(self.sites)}"
             )
-        self._server.note(_SITES, json.dumps({"sites": self.sites, "notes": self.notes}))
+        self._server.note(_SITES, json.dumps({"sites": self.sites, "notes": self.notes, "screens": self._screens}))
         self._is_fixed = True
 
     def _note_left_out(self, clients: Sequence[int], why: str) -> None:
@@ -249,11 +256,6 @@ class StatisticsRounds:
             named = ", ".join(map(str, clients[:_NAMED]))
             more = f" and {len(clients) - _NAMED} others" if len(clients) > _NAMED else ""
             self.notes.append(f"the statistics leave out client{'s' * (len(clients) > 1)} {named}{more}: {why}")
-
-
-def _supports_queries(facts: Mapping[str, float]) -> bool:
-    """Return whether a client with these facts supports queries; a simulated one reports neither fact, and does."""
-    return STATISTICS in facts or CONNECTIONS not in facts
 
 
 def _format_missing(missing: Mapping[int, Missing]) -> str:

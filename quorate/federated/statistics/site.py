@@ -13,7 +13,7 @@ from quorate.federated.member_cards import exchange_cards
 from quorate.federated.statistics import MASKS, is_query
 from quorate.federated.statistics.messages import CLEAR, MASKED, MAY_LEAVE, SITES, WITHHELD, Format, Reason, Sums
 from quorate.privacy.secure_aggregation import MEMBERS, Participant
-from quorate.statistics import Contribution, Site, Statistic
+from quorate.statistics import Arrays, Contribution, Site, Statistic
 
 OnContribution = Callable[[Statistic, Contribution], None]
 """Is called with each answer that a client has computed, before it is encoded."""
@@ -70,6 +70,10 @@ class SiteStatistics:
             words = format.encode(contribution.summed)
             messages |= {CLEAR: words} if protocol is None else {MASKED: protocol.protect(words, {}, own())}
         return InMemoryReply(site.number, request.round, messages, {}, request.kind)
+
+    def read_arguments(self, request: Request) -> Arrays:
+        """Return the arguments of a query."""
+        return self._find_format(request.kind).unpack_arguments(request.tensors)
 
     def help_with_masks(self, request: Request, own: Callable[[], Participant]) -> InMemoryReply:
         """Carry out a request for masks, whose kind `describe_request` has accepted.

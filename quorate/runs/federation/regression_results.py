@@ -52,8 +52,9 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
     is_local = is_simulated(run.facts) or bool(run.facts.get("here"))
     names = name_local_sites(recipe, run.training.task) if is_local else names
     sites = {site: names.get(site, f"client {site}") for site in found.fit.sites}
-    regression = summarize_fit(found.fit, sites, recipe.study.min_cell)
-    regression = regression.model_copy(update={"warnings": (*regression.warnings, *_list_unused(recipe, schema))})
+    regression = summarize_fit(found.fit, sites, found.min_cell or recipe.study.min_cell)
+    warnings = (*found.warnings, *regression.warnings, *_list_unused(recipe, schema))
+    regression = regression.model_copy(update={"warnings": warnings})
     notes = [*found.notes, *[_RELATIVE_TO_MEDIANS] * is_relative_to_medians(found.fit.model)]
     if is_local:
         notes += describe_random_sites(recipe)

@@ -67,6 +67,8 @@ async def conduct_study(
     from quorate.federated.held_out import compare_with_own_models, evaluate_model
     from quorate.runs.validation.federation import FederatedFolds
     from quorate.statistics import cohort
+    from quorate.statistics._screening.procedure import screen_and_describe
+    from quorate.statistics._screening.scope import Scope
 
     schema, notes, found = clients.schema, list[str](), dict[str, Any]()
     assert schema is not None
@@ -90,7 +92,11 @@ async def conduct_study(
             return None
 
     if _describes_cohort(recipe, clients):
-        description = await attempt("the cohort's description", cohort.describe(schema, recipe.study, clients.size))
+        if await rounds.can_screen():
+            describing = screen_and_describe(Scope(schema, clients.size), recipe.study)
+        else:
+            describing = cohort.describe(schema, recipe.study, clients.size)
+        description = await attempt("the cohort's description", describing)
         found |= {} if description is None else description._asdict()
     folds = FederatedFolds(recipe, where, names)  # first, since the first query decides which sites take part
     of_folds = [await attempt("the validation", each) for each in folds.list_evaluations(schema, parameters)]

@@ -101,7 +101,8 @@ class Regression(Federated):
         found = build_federation_simulator(recipe, clients, trace=trace).run(
             build_program(recipe, size, training, recipe.exchange)
         )
-        return forecast_from_trace(recipe, trace.summary(), (f"the fit takes {found.fit.rounds} rounds",))
+        notes = (f"the fit takes {found.fit.rounds} rounds", *found.warnings)
+        return forecast_from_trace(recipe, trace.summary(), notes)
 
     def forecast_memory(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
         """Return None: the forecast of memory is about gradients and optimizers."""

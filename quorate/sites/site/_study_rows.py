@@ -2,20 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from quorate.federated.client import Client
 from quorate.federated.statistics.records import find_test_rows
+from quorate.runs.recipe.recipe import Recipe
 from quorate.statistics import Site
 from quorate.statistics._support import identify_records
 from quorate.tasks import Data
-from quorate.tasks.records import Records
+from quorate.tasks.columns import normalize_name
+from quorate.tasks.columns.counting import own_columns
+from quorate.tasks.columns.encoding import Feature, original_values
+from quorate.tasks.records import Floats, Records
+from quorate.tasks.tabular.conditions import apply_conditions, parse_conditions
 
 
-def identify_people(clients: Client, shard: Tensor, site: Site) -> Site:
+def make_site_completion(recipe: Recipe, data: Path, clients: Client, shard: Tensor) -> Callable[[Site], Site]:
+    """Return the function `Client.complete_site` of a site with rules, given its settled recipe and data folder."""
+    read_unfiltered = None
+    if recipe.task_properties.reads_table and recipe.tables["task"].get("rows"):
+        read_unfiltered = cache(partial(_read_unfiltered, recipe, data))
+    return lambda site: replace(_identify_people(clients, shard, site), read_unfiltered=read_unfiltered)
+
+
+def _identify_people(clients: Client, shard: Tensor, site: Site) -> Site:
     """Return a site whose records say which person each row belongs to; rows with a blank person share one id."""
     training = clients.training
     test_data = clients.evaluator.find_test_data(site.number, shard)
@@ -31,3 +48,32 @@ def _add_origins(records: Records, data: Data, first_id: int) -> Records:
         return identify_records(records, records.position + first_id)
     origins = data.origins[torch.from_numpy(records.position)]
     return identify_records(records, origins.amax(dim=1).numpy())
+
+
+def _read_unfiltered(recipe: Recipe, data: Path) -> Records:
+    """Return the records of the table without the recipe's filter.
+
+    A number that fails a condition on its own column counts as missing, so that a filter can exclude extreme values.
+    """
+    task = recipe.tables["task"]
+    *predictors, target = (Feature.model_validate(each) for each in task["features"])
+    time = [Feature(name=task["time"], kind="number")] if task.get("time") else []
+    names = [each.name for each in (*predictors, *time)]
+    columns, _ = own_columns({**task, "rows": {}, "time": "", "predictors": names}, recipe.folder, data)
+    conditions = parse_conditions(task["rows"])
+
+    def read(feature: Feature) -> Floats:
+        values = original_values(columns[feature.name], feature)
+        own = tuple(each for each in conditions if normalize_name(each.column) == normalize_name(feature.name))
+        if feature.kind == "category" or not own:
+            return values
+        return np.where(apply_conditions(columns, own)[0].to_numpy(), values, np.nan)
+
+    outcome = read(target)
+    if target.categories:  # the filter may have left out further classes
+        outcome = np.where(outcome < len(target.categories), outcome, 0.0)
+    rows = np.arange(len(outcome))
+    times = read(time[0]) if time else np.full(len(rows), np.nan)
+    records = Records(np.column_stack([read(each) for each in predictors]), outcome, times, rows, rows)
+    origins = columns[target.name].origins
+    return identify_records(records, rows if origins is None else origins.reshape(len(rows), -1).amax(dim=1).numpy())

@@ -33,7 +33,8 @@ from quorate.runs.federation.common_task import is_counting
 from quorate.runs.federation.exit_gate import Compute, Describe, ExitGate
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site import costs, study_rules, violations
-from quorate.sites.site._study_rows import identify_people
+from quorate.sites.site._content_rules import find_support, judge_support
+from quorate.sites.site._study_rows import make_site_completion
 from quorate.sites.site.account import Account, Entries, Entry, today
 from quorate.sites.site.limits import describe_excess
 from quorate.sites.site.redaction import redact
@@ -167,7 +168,7 @@ class SiteGate(ExitGate):
             clients,
             disclosure=self._find_disclosure,
             on_contribution=self._note_contribution,
-            complete_site=partial(identify_people, clients, shard),
+            complete_site=make_site_completion(recipe, self._data.rules.folder, clients, shard),
         )
         self._clients = clients = self._withhold_measures(clients, number, shard)
         return clients
@@ -269,7 +270,7 @@ class SiteGate(ExitGate):
     def _find_objection(
         self, task: ClientTask, reply: InMemoryReply, statistic: Statistic, contribution: Contribution
     ) -> Reason | None:
-        """Return the rule that forbids sending an answer; if there is none, count the query and return None."""
+        """Return the rule that forbids sending an answer; None if there is none."""
         assert self._clients is not None
         rules, request, is_clear = self._rules, task.request, CLEAR in reply.messages
         if is_clear and rules.secure_aggregation:
@@ -278,12 +279,14 @@ class SiteGate(ExitGate):
             return Reason.MIN_PEOPLE
         if is_clear and not request.numbers[SITES] >= rules.min_sites:  # masks enforce this themselves
             return Reason.MIN_SITES
-        if is_clear or (MASKED in reply.messages and statistic.separates_sites):
-            if not rules.site_sums:
-                return Reason.SITE_SUMS
-            if study_rules.has_few_rows(self._clients, task.client, task.shard):
-                return Reason.ROWS_PER_TERM
-        return None if self._queries.add(statistic, hash_query(request.kind, request.tensors)) else Reason.MAX_QUERIES
+        is_derivable = is_clear or (MASKED in reply.messages and statistic.separates_sites)
+        if is_derivable and not rules.site_sums:
+            return Reason.SITE_SUMS
+        # A withheld answer counts, too, so that a server can't search for the limits.
+        if not self._queries.add(statistic, hash_query(request.kind, request.tensors)):
+            return Reason.MAX_QUERIES
+        support = find_support(self._clients, task, statistic)
+        return judge_support(support, rules)
 
     def _describe_answer(self, reply: InMemoryReply, statistic: Statistic, contribution: Contribution) -> Passage:
         """Return the record of a released statistic: its people, its protection, and what the server can read."""

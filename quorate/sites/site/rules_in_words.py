@@ -50,6 +50,12 @@ def sentences(rules: Rules) -> Iterator[str]:
     else:
         yield f"Statistics about this site alone show no count below {rules.min_cell}, other than 0."
         yield (
+            f"A regression needs {rules.people_per_term} people here for each term. At all sites together, it needs"
+            f" {rules.min_cell} in each category, and none or {min(rules.min_pair, rules.min_cell)} in each pair of"
+            " categories."
+        )
+        yield f"One person may make up at most {rules.max_leverage:.0%} of any combination of a model's columns."
+        yield (
             "The server may work out this site's own part of a sum of statistics, with any small counts in it."
             if rules.site_sums
             else "The server must not be able to work out this site's own part of a sum of statistics."

@@ -19,7 +19,7 @@ from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.statistics import Statistic
 
 ROWS_PER_TERM = 3
-"""The fewest rows for each term of a model whose sums at one site the server can derive, as in DataSHIELD."""
+"""The default of the rule `people_per_term`, as in DataSHIELD."""
 
 
 @dataclass(frozen=True)
@@ -64,12 +64,12 @@ def reveals_own_sums(clients: Client, statistic: Statistic) -> bool:
     return bool(statistic.summed_shapes) and (statistic.separates_sites or clients.protected is None)
 
 
-def has_few_rows(clients: Client, number: int, shard: Tensor) -> bool:
+def has_few_rows(clients: Client, number: int, shard: Tensor, per_term: int = ROWS_PER_TERM) -> bool:
     """Return whether a regression has so many terms that a site's own sums could reveal its complete rows."""
     if clients.trains or clients.schema is None:
         return False
     rows = int((~np.isnan(clients.build_site(number, shard, {}).train.values).any(axis=1)).sum())
-    return 0 < rows < ROWS_PER_TERM * count_terms(clients.schema)
+    return 0 < rows < per_term * count_terms(clients.schema)
 
 
 def require_allowed(clients: Client, number: int, shard: Tensor, rules: Rules) -> None:
@@ -86,11 +86,10 @@ def require_allowed(clients: Client, number: int, shard: Tensor, rules: Rules) -
     if any(reveals_own_sums(clients, each) for each in clients.statistics.statistics):
         if not rules.site_sums:
             raise RuleBroken(violations.describe_site_sums("the recipe's statistics"))
-        if has_few_rows(clients, number, shard):
+        if has_few_rows(clients, number, shard, rules.people_per_term):
             raise RuleBroken(
-                f"the server could derive this site's own sums, and the site has fewer than {ROWS_PER_TERM} complete"
-                " rows for each term: choose fewer `predictors`, or use secure aggregation without `site_effects` and"
-                " `leave_one_site_out`"
+                f"`people_per_term`: the server could derive this site's own sums, and the site has fewer than"
+                f" {rules.people_per_term} complete rows for each term: choose fewer `predictors`"
             )
 
 

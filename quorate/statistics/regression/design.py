@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from quorate.core.errors import RecipeError, suggestion
+from quorate.statistics._screening.recoding import Recoding
 from quorate.tasks.records import Floats, Records, Schema, Variable
 
 Family: TypeAlias = Literal["linear", "logistic", "poisson", "cox"]
@@ -85,6 +86,7 @@ class Design:
         family: The resolved family, also if the settings say "auto".
         sites: The number of sites.
         terms: The intercept first; Cox regression does not estimate it.
+        recoding: At the server, what the screening has merged and dropped. The terms of these have no rows.
     """
 
     schema: Schema
@@ -93,6 +95,7 @@ class Design:
     sites: int
     terms: tuple[Term, ...]
     factors: tuple[Factor, ...]
+    recoding: Recoding | None = None
 
     @property
     def width(self) -> int:
@@ -108,6 +111,16 @@ class Design:
     def target_scale(self) -> float:
         """The number by which the outcome is divided."""
         return self.schema.target.scale if self.family == "linear" else 1.0
+
+    def is_dropped(self, predictor: int) -> bool:
+        """Return whether the screening has dropped a predictor; never for -1."""
+        return self.recoding is not None and predictor >= 0 and self.recoding.is_dropped(predictor)
+
+    def find_merged_level(self, predictor: int, level: int) -> int:
+        """Return the level with which the screening counts a category; usually its own."""
+        if self.recoding is None or predictor < 0:
+            return level
+        return self.recoding.levels[predictor][level]
 
     def find_missing(self, records: Records) -> NDArray[np.bool_]:
         """Return which values (n, p + 1) are missing: of the predictors, and last of the time."""

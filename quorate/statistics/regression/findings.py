@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import numpy as np
 from scipy.special import chdtrc
 
+from quorate.statistics.regression._withholding import list_withheld_terms
 from quorate.statistics.regression.fit import Fit, describe_missing, format_count, is_one_sided
 from quorate.statistics.regression.inference import Inference
 from quorate.statistics.regression.labels import Labels, list_names
@@ -24,7 +25,7 @@ def collect_warnings(fit: Fit, inference: Inference, labels: Labels, min_cell: i
         min_cell: The smallest count that may be shown.
     """
     return [
-        *_check_maximum(fit, inference, labels),
+        *_check_maximum(fit, inference, labels, min_cell),
         *_check_rows(fit, labels, min_cell),
         *_check_terms(fit, labels),
         *_check_categories(fit, labels),
@@ -39,9 +40,16 @@ def count_events(fit: Fit) -> float:
     return min(total, problem.rows - total) if problem.design.family == "logistic" else total
 
 
-def _check_maximum(fit: Fit, inference: Inference, labels: Labels) -> Iterator[str]:
+def _check_maximum(fit: Fit, inference: Inference, labels: Labels, min_cell: int) -> Iterator[str]:
     """Yield a warning if the fit has not converged, or has complete or quasi-complete separation."""
     problem, status = fit.model.problem, fit.model.state.status
+    withheld = list_withheld_terms(problem, min_cell)
+    infinite = [column for column in problem.columns[inference.is_infinite] if column not in withheld]
+    if withheld:
+        yield (
+            f"The intercept and the site effects are withheld: they would reveal a count below `min_cell = {min_cell}`,"
+            " or the outcomes of a small site. The other estimates are adjusted for the sites."
+        )
     if status == "running":
         yield (
             f"The fit has not converged in {fit.rounds} rounds, so no estimates are given. Raise `max_rounds` in"
@@ -57,9 +65,8 @@ def _check_maximum(fit: Fit, inference: Inference, labels: Labels) -> Iterator[s
             " row. The likelihood has no maximum, so no estimates are given, and predictions are overconfident. Leave"
             " out a predictor that gives the outcome away, or set `ridge = 1.0` in [program]."
         )
-    elif inference.is_infinite.any():
-        causes = "".join(f" {each}" for each in list(_describe_one_sided_levels(fit, labels))[:5])
-        infinite = problem.columns[inference.is_infinite]
+    elif infinite:
+        causes = "".join(f" {each}" for each in list(_describe_one_sided_levels(fit, labels, min_cell))[:5])
         remedy = "Merge categories, leave out a predictor, or set `ridge = 1.0` in [program]."
         if all(problem.design.terms[column].predictor < 0 for column in infinite):  # which `ridge` does not shrink
             remedy = "Without `site_effects`, all rows would count."
@@ -70,12 +77,13 @@ def _check_maximum(fit: Fit, inference: Inference, labels: Labels) -> Iterator[s
         )
 
 
-def _describe_one_sided_levels(fit: Fit, labels: Labels) -> Iterator[str]:
+def _describe_one_sided_levels(fit: Fit, labels: Labels, min_cell: int) -> Iterator[str]:
     """Yield a sentence for each category or site in which every row, or no row, has an event."""
     problem = fit.model.problem
     for factor in problem.design.factors:
         for level, (rows, total) in count_levels(problem.products, factor).items():
-            if is_one_sided(problem.design, rows, total):
+            is_shown = rows >= min_cell and not (factor.predictor < 0 and list_withheld_terms(problem, min_cell))
+            if is_shown and is_one_sided(problem.design, rows, total):
                 name = f"{labels.name_variable(factor.predictor)}[{labels.name_level(factor.predictor, level)}]"
                 role = ", the reference," * (level == labels.find_reference(factor))
                 yield f"{'Every' if total > 0.5 else 'No'} row with `{name}`{role} has an event."
@@ -86,6 +94,8 @@ def _check_rows(fit: Fit, labels: Labels, min_cell: int) -> Iterator[str]:
     design = fit.model.problem.design
     if missing := describe_missing(design, fit.moments, min_cell):
         lost = format_count(fit.count("rows") - fit.model.problem.rows, min_cell)
+        if design.recoding is not None and design.recoding.has_rules:  # these sites round down
+            lost = f"at least {lost}"
         yield (
             f"Only complete rows are used, which leaves out {lost} rows and can bias the estimates. Missing values:"
             f" {missing} rows."
@@ -106,7 +116,9 @@ def _check_terms(fit: Fit, labels: Labels) -> Iterator[str]:
     """Yield warnings on constant, collinear and nearly collinear terms."""
     problem = fit.model.problem
     for reason, where in (("constant", "in all complete rows"), ("constant within sites", "within each site")):
-        if columns := [column for column, each in problem.left_out.items() if each.reason == reason]:
+        columns = [column for column, each in problem.left_out.items() if each.reason == reason]
+        columns = [each for each in columns if not problem.design.is_dropped(problem.design.terms[each].predictor)]
+        if columns:
             yield f"Left out because of having one value {where}: {labels.list_terms(columns)}."
     for column, each in problem.collinear.items():
         others = labels.list_terms(each.others) + " and the sites" * (problem.design.family == "cox")
@@ -125,18 +137,22 @@ def _check_categories(fit: Fit, labels: Labels) -> Iterator[str]:
     """Yield warnings on empty or merged categories, and on replaced reference categories."""
     problem, empty = fit.model.problem, list[int]()
     for factor in problem.design.factors:
-        if factor.predictor < 0:
+        if factor.predictor < 0 or problem.design.is_dropped(factor.predictor):
             continue
         name, levels = labels.name_variable(factor.predictor), count_levels(problem.products, factor)
         other = len(factor.columns)
-        empty += [column for level, column in factor.columns.items() if level not in levels and level != other]
+        has_rows = [problem.design.find_merged_level(factor.predictor, level) in levels for level in range(other + 1)]
+        empty += [column for level, column in factor.columns.items() if not has_rows[level] and level != other]
         if len(levels) == 1:
             yield f"Left out because of having one category in all complete rows: `{name}`."
         elif factor.reference not in levels:
             wanted, used = (
                 labels.name_level(factor.predictor, each) for each in (factor.reference, labels.find_reference(factor))
             )
-            yield f"No complete row has `{name}[{wanted}]`, so the reference is `{name}[{used}]` instead."
+            cause = f"No complete row has `{name}[{wanted}]`"
+            if has_rows[factor.reference]:
+                cause = f"`{name}[{wanted}]` is merged with another category"
+            yield f"{cause}, so the reference is `{name}[{used}]` instead."
         if other in levels:
             yield (
                 f"`{name}[{labels.name_level(factor.predictor, other)}]` joins the categories that are too rare to have"

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from quorate.statistics import Site
+from quorate.statistics._screening.recoding import RecodedSite
 from quorate.statistics.folds import assign_folds
 from quorate.tasks.records import Integers, Records, Schema
 
@@ -42,8 +43,10 @@ class Models:
         """Return the fold (n,) of each row of a site.
 
         The difference of two models' sums is a fold's. So a small site has rows in only as many folds as can have
-        `min_people` people each.
+        `min_people` people each. If the screening has ruled out the folds, all rows have -1, and all models all rows.
         """
+        if isinstance(site, RecodedSite) and not site.recoding.has_folds:
+            return np.full(len(records), -1)
         if not self.folds or not len(records):
             return np.zeros(len(records), dtype=np.int64)
         used = min(self.folds, max(1, records.count_people() // max(1, site.disclosure.min_people)))

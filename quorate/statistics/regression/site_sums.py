@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -10,10 +11,12 @@ from numpy.typing import NDArray
 from scipy.special import gammaln, xlogy
 
 from quorate.statistics import Arrays, Contribution, Shapes, Site
+from quorate.statistics._leverage import ISOLATED
+from quorate.statistics._support import Support, get_people, round_down
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.likelihoods import Derivatives, differentiate_cox, differentiate_glm
 from quorate.statistics.regression.models import Models
-from quorate.tasks.records import Floats, Records
+from quorate.tasks.records import Floats, Integers, Records
 
 MAX_COEFFICIENT = 1e12
 """The limit of a coefficient in a query, so that answers are finite."""
@@ -117,8 +120,44 @@ class Moments(_PerModelStatistic):
             summed["saturated"] = np.array([(xlogy(y, y) - y - gammaln(y + 1)).sum()])
         elif design.family == "cox":
             summed["start"] = np.stack([pack(_gram_matrix(_center(columns[rows]))) for rows in selections])
+        if site.disclosure.has_rules and len(records):
+            summed |= self._blur_unneeded(site, records, columns, selections, summed)
         own = {"has_rows": np.array([float(len(records) > 0)])}
         return Contribution(summed, own, people or site.train.count_people())
+
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        """Return that the answer has exact sums for each term and pair of terms."""
+        return Support(sums_by_term=True)
+
+    def _blur_unneeded(
+        self, site: Site, records: Records, columns: Floats, selections: list[NDArray[np.bool_]], exact: Arrays
+    ) -> dict[str, Floats]:
+        """Return inexact versions of the sums that no screening covers, and on which the estimates don't depend."""
+        limits = site.disclosure
+        counts = dict(zip(COUNTS, exact["counts"].astype(np.int64).tolist(), strict=True))
+        counts["rows"] = len(records) + round_down(len(site.train) - len(records), limits)
+        counts["test_rows"] = min(len(site.test), 1)
+        for name in ("zero_times", "fractions"):
+            counts[name] = round_down(counts[name], limits)
+        if self.design.family == "poisson":
+            table = records if site.read_unfiltered is None else site.read_unfiltered()
+            counts["negative_counts"] = int((self.design.read_outcome(table) < 0).any())
+        blurred = {
+            "counts": np.array(list(counts.values()), dtype=np.float64),
+            "missing": np.array([round_down(int(each), limits) for each in exact["missing"]], dtype=np.float64),
+        }
+        if self.design.family == "poisson":  # a fold's weights would give the count of its one person with a pair
+            blurred["start"] = exact["start"].copy()
+            blurred["start"][self.models.of_folds] = exact["start"][0]
+        if self.design.family == "cox":
+            # Exact sums would give those of the censored rows, and with the centered ones the site's own means.
+            seed = hashlib.sha256(columns.tobytes() + records.time.tobytes()).digest()
+            weights = np.random.default_rng(list(seed)).uniform(0.5, 1.5, len(records))
+            matrices = [_spread_outcome(columns[rows], weights[rows]) for rows in selections]
+            blurred["products"] = np.stack([pack(_gram_matrix(each)) for each in matrices])
+            weighted = [_center(each) * weights[rows, None] for each, rows in zip(matrices, selections, strict=True)]
+            blurred["start"] = np.stack([pack(_gram_matrix(each)) for each in weighted])
+        return blurred
 
 
 @dataclass(frozen=True)
@@ -179,6 +218,22 @@ class NewtonSums(_PerModelStatistic):
                 summed["pearson"][0] = found.pearson
         return Contribution(summed, {}, people)
 
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        """Count the people who carry each model's Hessian; extreme coefficients leave its weights to a few."""
+        design = self.design
+        if design.family == "linear" or site.disclosure.max_leverage >= 1:
+            return Support(sums_by_term=True)
+        records, selections, _ = self._select_model_rows(site)
+        x = design.build_matrix(records, site.number)
+        etas = limit_coefficients(arguments["coefficients"]) @ x.T + design.read_offset(records)
+        log_weights = -np.logaddexp(0, etas) - np.logaddexp(0, -etas) if design.family == "logistic" else etas
+        people = [
+            _count_carriers(log_weights[model, rows], get_people(records)[rows])
+            for model, rows in enumerate(selections)
+            if arguments["is_wanted"][model] > 0 and rows.any()
+        ]
+        return Support(people, sums_by_term=True)
+
     def _build_zeros(self) -> dict[str, Floats]:
         """Return an array of zeros for each entry of `summed_shapes`."""
         return {name: np.zeros(shape) for name, shape in self.summed_shapes.items()}
@@ -196,6 +251,20 @@ class NewtonSums(_PerModelStatistic):
 def limit_coefficients(coefficients: Floats) -> Floats:
     """Replace NaN in a query's coefficients with 0, and clip them to `MAX_COEFFICIENT`."""
     return np.clip(np.nan_to_num(coefficients), -MAX_COEFFICIENT, MAX_COEFFICIENT)
+
+
+def _count_carriers(log_weights: Floats, people: Integers) -> int:
+    """Return the smallest number of people who have nearly all of some rows' weight (n,)."""
+    person = np.unique(people, return_inverse=True)[1]
+    descending = np.sort(np.bincount(person, np.exp(log_weights - log_weights.max())))[::-1]
+    return int((np.cumsum(descending) < ISOLATED * descending.sum()).sum()) + 1
+
+
+def _spread_outcome(columns: Floats, weights: Floats) -> Floats:
+    """Return the columns with the total of the last one divided among the rows by their weights (n,)."""
+    if not len(columns):
+        return columns
+    return np.column_stack([columns[:, :-1], weights * columns[:, -1].sum() / weights.sum()])
 
 
 def _gram_matrix(columns: Floats) -> Floats:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from quorate.statistics.regression._withholding import list_withheld_terms
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.findings import collect_warnings, count_events
 from quorate.statistics.regression.fit import Fit
@@ -30,12 +31,16 @@ def summarize_fit(fit: Fit, sites: Mapping[int, str], min_cell: int = 5) -> Regr
     problem, inference = fit.model.problem, infer(fit)
     labels, incomplete = Labels(problem, sites), fit.count("rows") - problem.rows
     has_events = problem.design.family != "linear" and count_events(fit) > min_cell - 0.5
+    if problem.design.family == "cox" and 0 < problem.rows - round(count_events(fit)) < min_cell:
+        has_events = False
+    recoding = problem.design.recoding
+    is_rounded = recoding is not None and recoding.has_rules and min_cell > 1
     return Regression(
         family=problem.design.family,
-        coefficients=tuple(_list_coefficients(fit, inference, labels)),
+        coefficients=tuple(_list_coefficients(fit, inference, labels, min_cell)),
         rows=problem.rows,
         events=round(problem.products[0, -1]) if has_events else None,
-        incomplete_rows=None if 0 < incomplete < min_cell else incomplete,
+        incomplete_rows=None if is_rounded or 0 < incomplete < min_cell else incomplete,
         log_likelihood=inference.log_likelihood,
         dispersion=inference.dispersion,
         iterations=fit.rounds,
@@ -58,11 +63,12 @@ def describe_model(design: Design) -> str:
     return f"Poisson regression of {outcome} with the exposure `{schema.time.name}`"
 
 
-def _list_coefficients(fit: Fit, inference: Inference, labels: Labels) -> Iterator[Coefficient]:
+def _list_coefficients(fit: Fit, inference: Inference, labels: Labels, min_cell: int) -> Iterator[Coefficient]:
     """Yield the intercept, the predictors' terms, and last those of the sites."""
     problem, status = fit.model.problem, fit.model.state.status
     design, places = problem.design, {column: place for place, column in enumerate(problem.columns)}
     columns = range(int(design.family == "cox"), design.width)
+    withheld = list_withheld_terms(problem, min_cell)
     for column in sorted(columns, key=lambda each: design.terms[each].kind == "site"):
         term, values = design.terms[column], dict[str, object](estimate=None)
         if (left_out := problem.left_out.get(column)) is not None:
@@ -73,6 +79,8 @@ def _list_coefficients(fit: Fit, inference: Inference, labels: Labels) -> Iterat
             if left_out.reason == "reference" or (left_out.reason == "empty" and (is_other or is_absent)):
                 continue
             values["note"] = _NOTES[left_out.reason]
+        elif column in withheld:
+            values["note"] = "withheld"
         elif status == "running":
             values["note"] = "not converged"
         elif inference.is_infinite[places[column]]:
@@ -83,7 +91,25 @@ def _list_coefficients(fit: Fit, inference: Inference, labels: Labels) -> Iterat
                 values["p_value"] = None
             if term.kind == "number" and design.schema.predictors[term.predictor].is_date:
                 values["note"] = "per day"
+        recoded = _describe_recoding(design, column, labels)
+        if recoded and (left_out is not None or "note" not in values):
+            values["note"] = recoded
         yield Coefficient.model_validate(labels.describe(column) | values)
+
+
+def _describe_recoding(design: Design, column: int, labels: Labels) -> str:
+    """Return a note on how the screening has changed a term; "" if it has not."""
+    term = design.terms[column]
+    if design.is_dropped(term.predictor):
+        return "left out to protect a few people"
+    if term.kind != "category":
+        return ""
+    into = design.find_merged_level(term.predictor, term.level)
+    if into != term.level:
+        return f"merged with {labels.name_level(term.predictor, into)}"
+    categories = enumerate(design.schema.predictors[term.predictor].categories)
+    joined = [name for level, name in categories if level != into == design.find_merged_level(term.predictor, level)]
+    return f"includes {', '.join(joined)}" if joined else ""
 
 
 def _describe_method(design: Design, inference: Inference) -> str:

@@ -33,6 +33,9 @@ def compute_parameters(model: FittedModel, widths: Sequence[int]) -> Floats:
             mean = np.average(effects, weights=[rows for rows, _ in levels.values()])
             weights[starts[factor.predictor] + np.array(list(levels))] = effects - mean
             bias += mean
+            own = weights[starts[factor.predictor] :]
+            for level in range(len(design.schema.predictors[factor.predictor].categories)):
+                own[level] = own[design.find_merged_level(factor.predictor, level)]
     if design.family == "cox" and not is_relative_to_medians(model):
         bias += _compute_typical_log_hazard(model)
     if design.family == "logistic":  # a logit for each class

@@ -16,6 +16,7 @@ from quorate.federated.statistics.site import SiteStatistics
 from quorate.privacy import Privacy
 from quorate.privacy.secure_aggregation.key_holders import KeyHolders
 from quorate.statistics import Contribution, Query
+from quorate.statistics._support import Support
 from tests.federated.homes import clients, training
 
 SCALES = np.array([1e-8, -1.0, 1e15])
@@ -37,6 +38,9 @@ class Parts:
     argument_shapes = property(lambda self: {"factor": ()})
     summed_shapes = property(lambda self: {"parts": (3,)})
     own_shapes = property(lambda self: {"rows": (1,)})
+
+    def find_support(self, site, arguments):
+        return Support()
 
     def compute(self, site, arguments):
         rows = 0 if site.number in self.empty else site.train.count_people()

@@ -1,0 +1,66 @@
+"""Assigns rows to cells, and counts the people in cells and in their intersections."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from quorate.statistics.suppression import Mask
+from quorate.tasks.records import Floats, Integers, Records, Schema
+
+
+def mark_cells(schema: Schema, records: Records, study: Records) -> Mask:
+    """Return the cells (n, cells) of each row, given the study's rows, which decide how numbers are divided."""
+    blocks = [np.empty((len(records), 0), dtype=bool)]
+    for index, variable in enumerate(schema.predictors):
+        values = records.values[:, index]
+        if variable.categories:
+            blocks.append(values[:, None] == np.arange(len(variable.categories) + 1))
+        else:
+            blocks.append(mark_numbers(values, study.values[:, index]))
+    return np.hstack(blocks)
+
+
+def mark_numbers(values: Floats, study: Floats) -> Mask:
+    """Return the two cells (n, 2) of a numeric column: the sets of rows to which sums of its products can be reduced.
+
+    With two values, these are the rows with the lower and with the upper one. If most rows have one value, they are all
+    rows and the others. Otherwise, both have all rows. A constant column has no rows in either.
+    """
+    distinct, counts = np.unique(study, return_counts=True)
+    if len(distinct) < 2:
+        return np.zeros((len(values), 2), dtype=bool)
+    if len(distinct) == 2:
+        return np.asarray(values[:, None] == distinct)
+    cells = np.repeat(np.isfinite(values)[:, None], 2, axis=1)
+    if 2 * counts.max() >= len(study):
+        usual = distinct[counts.argmax()]
+        cells[:, int(usual < distinct[-1])] &= values != usual
+    return cells
+
+
+def mark_unusual(values: Floats, usual: int) -> Mask:
+    """Return the rows (n, p) of each column that have a value, but none of its `usual` most frequent ones."""
+    marks = np.isfinite(values)
+    for index, column in enumerate(values.T):
+        distinct, counts = np.unique(column[marks[:, index]], return_counts=True)
+        marks[:, index] &= ~np.isin(column, distinct[np.argsort(-counts, kind="stable")[:usual]])
+    return marks
+
+
+def count_people(people: Integers, cells: Mask) -> Integers:
+    """Return the number of different people (c,) in each cell, given the person (n,) and cells (n, c) of each row."""
+    return count_shared_people(people, cells, np.ones((len(people), 1), dtype=bool))[:, 0]
+
+
+def count_shared_people(people: Integers, first: Mask, second: Mask) -> Integers:
+    """Return the number of people (a, b) with a row that is in one of the first (n, a) and second (n, b) cells."""
+    if len(np.unique(people)) == len(people):
+        return (first.T.astype(np.float32) @ second.astype(np.float32)).astype(np.int64)
+    order = np.argsort(people, kind="stable")
+    counts = np.zeros((first.shape[1], second.shape[1]), dtype=np.int64)
+    for index, cell in enumerate(second.T):
+        rows = order[cell[order]]
+        if len(rows):
+            starts = np.unique(people[rows], return_index=True)[1]
+            counts[:, index] = np.logical_or.reduceat(first[rows], starts, axis=0).sum(axis=0)
+    return counts

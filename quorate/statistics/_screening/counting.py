@@ -1,0 +1,217 @@
+"""A site's counts for the tests of a screening: the people behind each entry of the study's sums."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cached_property
+
+import numpy as np
+
+from quorate.privacy._threshold_tests import Counts
+from quorate.statistics._leverage import ISOLATED
+from quorate.statistics._screening.cells import (
+    count_people,
+    count_shared_people,
+    mark_cells,
+    mark_numbers,
+    mark_unusual,
+)
+from quorate.statistics._screening.isolation import find_isolating_variables, has_enough_people
+from quorate.statistics._screening.recoding import RecodedSite
+from quorate.statistics._screening.scope import CELLS, Scope
+from quorate.statistics._support import get_people
+from quorate.statistics.suppression import Mask
+from quorate.tasks.records import Integers, Records
+
+
+def count_for_tests(scope: Scope, site: RecodedSite, stage: int) -> dict[str, Counts]:
+    """Return a site's part of each test of `Scope.list_tests`."""
+    census = _Census(scope, site)
+    if stage == CELLS:
+        return census.count_cells()
+    counts = census.count_combinations()
+    if scope.models.folds:
+        counts |= census.count_folds(counts["pairs"])
+    return counts
+
+
+def _object(is_unsafe: Mask) -> Counts:
+    """Return the part of tests that fail if any site objects."""
+    return Counts(np.zeros(is_unsafe.shape, dtype=np.int64), 1, is_unsafe)
+
+
+class _Census:
+    """The complete rows of a site, with their people, cells and outcomes."""
+
+    def __init__(self, scope: Scope, site: RecodedSite) -> None:
+        self._scope = scope
+        self._site = site
+        self._recoding = site.recoding
+        self._rows = scope.select_complete(site.train)
+        self._people = get_people(self._rows)
+        self._cells = mark_cells(scope.schema, self._rows, self._rows)
+        self._outcomes = self._mark_outcomes(self._rows)
+
+    @cached_property
+    def _table(self) -> Records:
+        """The rows that decide what is empty or extreme.
+
+        Under a filter, these are the rows of the whole table. Otherwise, a verdict would tell whether the filter has
+        kept an unusual person.
+        """
+        if self._site.read_unfiltered is None:
+            return self._rows
+        return self._recoding.recode(self._scope.schema, self._site.read_unfiltered())
+
+    @cached_property
+    def _is_tested_number(self) -> Mask:
+        """Whether each predictor (p,) is a number that the study uses.
+
+        If the server may derive a site's sums, a number may be constant at each site.
+        """
+        predictors = enumerate(self._scope.schema.predictors)
+        is_used = [not (each.categories or self._recoding.is_dropped(index)) for index, each in predictors]
+        is_tested = np.array(is_used, dtype=bool)
+        if self._recoding.min_sites == 1:
+            is_tested &= mark_unusual(self._table.values, 1).any(axis=0)
+        return is_tested
+
+    @cached_property
+    def _is_used(self) -> Mask:
+        """Whether the study has sums for each cell (cells,)."""
+        is_used = []
+        for index, level in self._scope.cells:
+            if self._scope.schema.predictors[index].categories:
+                is_used.append(level in self._recoding.levels[index] and not self._recoding.is_dropped(index))
+            else:
+                is_used.append(self._is_tested_number[index])
+        return np.array(is_used, dtype=bool)
+
+    @cached_property
+    def _is_outcome_used(self) -> Mask:
+        """Whether the study has sums for each of the outcome's cells (2,). Cox regression has none for censorings."""
+        design = self._scope.design
+        if design is None:
+            return np.full(2, not self._scope.classes)
+        return np.array([design.family != "cox", True])
+
+    def _mark_outcomes(self, records: Records) -> Mask:
+        """Return the outcome's two cells (n, 2): without and with the event, or those of a number."""
+        design = self._scope.design
+        if self._scope.classes == 2:
+            is_event = records.target == self._scope.schema.event
+            return np.column_stack([~is_event, is_event])
+        if design is None:
+            return mark_numbers(records.target, self._rows.target)
+        return mark_numbers(design.read_outcome(records), design.read_outcome(self._rows))
+
+    def _require(self, counts: Integers, least: int, is_used: Mask | bool = True) -> Counts:
+        """Return the part of tests that counts are not small. If a site has rules, a count of 0 is small, too."""
+        is_required = ((counts > 0) | self._recoding.has_rules) & is_used & (least > 1)
+        return Counts(counts, least, is_required)
+
+    def count_cells(self) -> dict[str, Counts]:
+        """Count the people with each outcome, in each cell, and in each cell by outcome."""
+        least = self._recoding.min_cell
+        in_cells = count_people(self._people, self._cells)
+        by_outcome = count_shared_people(self._people, self._cells, self._outcomes)
+        is_crossed = np.outer(self._is_used, self._is_outcome_used) & (self._scope.design is not None)
+        varied = count_people(self._people, mark_unusual(self._rows.values, 1))
+        outcomes = np.hstack([self._outcomes, mark_unusual(self._rows.target[:, None], 1)])
+        is_number = self._is_outcome_used.all() and self._scope.classes != 2
+        # Under a filter, one person must not decide whether this site counts.
+        contributes = in_cells > int(self._site.read_unfiltered is not None)
+        return {
+            "outcomes": self._require(
+                count_people(self._people, outcomes), least, np.append(self._is_outcome_used, is_number)
+            ),
+            "varied": self._require(varied, least, self._is_tested_number),
+            "cells": self._require(in_cells, least, self._is_used),
+            "cell_sites": self._require(contributes.astype(np.int64), self._recoding.min_sites, self._is_used),
+            "cell_outcomes": self._require(by_outcome, least, is_crossed),
+            "left_out": self._count_left_out(),
+        }
+
+    def _count_left_out(self) -> Counts:
+        """Count the people whom the cohort's table would have beyond the complete rows: all, and by outcome."""
+        counts = np.zeros(3, dtype=np.int64)
+        if self._recoding.describes_all_rows:
+            for records in (self._site.train, self._site.test):
+                is_incomplete = ~np.isin(records.position, self._scope.select_complete(records).position)
+                cells = np.column_stack([is_incomplete, self._mark_outcomes(records) & is_incomplete[:, None]])
+                counts += count_people(get_people(records), cells)
+        return Counts(counts, self._recoding.min_cell, counts > 0)
+
+    def count_combinations(self) -> dict[str, Counts]:
+        """Count the people in pairs of cells and in the cohort's table, and look for columns that single people out."""
+        scope = self._scope
+        recoding = self._recoding
+        in_cells = count_people(self._people, self._cells)
+        is_readable = scope.separates_sites or self._site.get_participant is None
+        is_small_here = (in_cells > 0) & (in_cells < self._site.disclosure.min_pair) & self._is_used
+
+        # The sum of squares, minus a multiple of the sum, leaves the people who have a third value.
+        with_third_value = count_people(self._people, mark_unusual(self._rows.values, 2))
+        has_third_value = mark_unusual(self._table.values, 2).any(axis=0) & self._is_tested_number
+
+        classes = self._rows.target[:, None] == np.arange(scope.classes)
+        by_class = count_shared_people(self._people, self._cells, classes[:, : scope.outcome_columns])
+        is_described = recoding.has_outcome_columns
+        return {
+            "leverage": _object(self._find_isolating()),
+            "third_values": self._require(with_third_value, recoding.min_pair, has_third_value),
+            "own_cells": _object(is_small_here & is_readable),
+            "pairs": self._count_pairs(),
+            "classes": self._require(count_people(self._people, classes), recoding.min_cell, is_described),
+            "cell_classes": self._require(by_class, recoding.min_cell, self._is_used[:, None] & is_described),
+        }
+
+    def _find_isolating(self) -> Mask:
+        """Return which of the predictors, the target and the time (p + 2,) single out a few people."""
+        limits = self._site.disclosure
+        found = find_isolating_variables(self._scope, self._recoding, self._table, limits)
+        if not found and self._table is not self._rows:
+            found = find_isolating_variables(self._scope, self._recoding, self._rows, limits)
+        return np.isin(np.arange(len(self._scope.schema.predictors) + 2), list(found))
+
+    def _count_in_pairs(self, people: Integers, cells: Mask) -> Integers:
+        """Return the number of people (m,) in each of `Scope.pairs`."""
+        first, second = self._scope.pairs.T
+        if not len(first):
+            return np.zeros(0, dtype=np.int64)
+        return np.asarray(count_shared_people(people, cells, cells)[first, second])
+
+    def _count_pairs(self) -> Counts:
+        """Count the people behind each entry of the Hessian, whose weights are functions of all their predictors."""
+        table_cells = mark_cells(self._scope.schema, self._table, self._rows)
+        occurs = self._count_in_pairs(np.arange(len(table_cells)), table_cells) > 0
+        is_used = self._is_used[self._scope.pairs].all(axis=1)
+        return self._require(self._count_in_pairs(self._people, self._cells), self._recoding.min_pair, occurs & is_used)
+
+    def count_folds(self, pairs: Counts) -> dict[str, Counts]:
+        """Count the people in each fold, whose sums are the difference of two models', and in each model's pairs."""
+        recoding = self._recoding
+        fold = self._scope.models.assign_folds(self._site, self._rows, self._scope.schema)
+        in_fold = fold[:, None] == np.arange(self._scope.models.folds)
+        by_fold = count_shared_people(self._people, np.hstack([self._cells, self._outcomes]), in_fold)
+        is_used = np.append(self._is_used, self._is_outcome_used)[:, None] & recoding.has_folds
+        without_fold = [self._count_in_pairs(self._people[~each], self._cells[~each]) for each in in_fold.T]
+        is_unsafe = any(self._is_unsafe_fold(self._rows.select(each)) for each in in_fold.T if each.any())
+        return {
+            "fold_sites": self._require(in_fold.any(axis=0).astype(np.int64), recoding.min_sites, recoding.has_folds),
+            "fold_cells": self._require(by_fold, recoding.min_pair, is_used),
+            "fold_pairs": self._require(
+                np.min(without_fold, axis=0), min(2, recoding.min_pair), pairs.is_required & recoding.has_folds
+            ),
+            "fold_leverage": _object(np.array([is_unsafe])),
+        }
+
+    def _is_unsafe_fold(self, records: Records) -> bool:
+        """Return whether a combination of columns is 0 for all people of a fold but one."""
+        own = self._site.disclosure
+        if own.max_leverage >= 1 or own.min_cell < 2:
+            return False
+        limits = replace(own, min_cell=2, max_leverage=ISOLATED)
+        if not has_enough_people(self._recoding, records, limits):
+            return True
+        return bool(find_isolating_variables(self._scope, self._recoding, records, limits))

@@ -1,0 +1,95 @@
+"""Finds the columns of a study that single out a few of one site's people, alone or in combination.
+
+A person's leverage among the rows of all sites is at most that among their own site's. So a site can judge this alone.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from quorate.statistics import Disclosure
+from quorate.statistics._leverage import find_isolating_columns
+from quorate.statistics._screening.cells import count_people, mark_numbers
+from quorate.statistics._screening.recoding import Recoding
+from quorate.statistics._screening.scope import Scope
+from quorate.statistics._support import get_people
+from quorate.tasks.records import Floats, Integers, Records
+
+
+def find_isolating_variables(scope: Scope, recoding: Recoding, records: Records, limits: Disclosure) -> set[int]:
+    """Return variables without which no combination singles anybody out.
+
+    The p predictors have their indices, the target has p, and the time p + 1. Of a combination, the last predictor is
+    returned. Combinations are not searched among so few people that any of them could be singled out.
+    """
+    people = get_people(records)
+    columns = _build_columns(scope, recoding, records)
+    found = {index for index, each in columns.items() if _find_combination({index: each}, people, limits)}
+    if not has_enough_people(recoding, records, limits):
+        return found
+    target = len(scope.schema.predictors)
+    remaining = {index: each for index, each in columns.items() if index <= target and index not in found}
+    while remaining:
+        involved = _find_combination(remaining, people, limits)
+        if not involved:
+            break
+        blamed = max(involved - {target}, default=target)
+        found.add(blamed)
+        del remaining[blamed]
+    return found
+
+
+def has_enough_people(recoding: Recoding, records: Records, limits: Disclosure) -> bool:
+    """Return whether some rows have more people than a model's terms and a cell together."""
+    return len(np.unique(get_people(records))) > recoding.count_terms() + limits.min_cell
+
+
+def _build_columns(scope: Scope, recoding: Recoding, records: Records) -> dict[int, Floats]:
+    """Return the columns (n, k) of each variable in the study's sums; NaN where a value is missing."""
+    schema = scope.schema
+    columns = {}
+    for index, variable in enumerate(schema.predictors):
+        if recoding.is_dropped(index):
+            continue
+        values = records.values[:, [index]]
+        if variable.categories:
+            values = np.where(np.isnan(values), np.nan, values == recoding.list_kept(index))
+        columns[index] = values
+    target = len(schema.predictors)
+    if not schema.target.categories:
+        columns[target] = records.target[:, None]
+    elif scope.design is not None and scope.classes > 2:
+        columns[target] = scope.design.read_outcome(records)[:, None]
+    if schema.time is not None:
+        columns[target + 1] = records.time[:, None]
+    return columns
+
+
+def _find_combination(columns: dict[int, Floats], people: Integers, limits: Disclosure) -> set[int]:
+    """Return the variables of a combination that singles out a few of the people who have all of them."""
+    matrix = np.hstack(list(columns.values()))
+    variable = np.repeat(list(columns), [each.shape[1] for each in columns.values()])
+    is_complete = np.isfinite(matrix).all(axis=1)
+    if not is_complete.any():
+        return set()
+    matrix = matrix[is_complete]
+    people = people[is_complete]
+    added = _stand_in_for_other_sites(matrix, variable, people, limits.min_cell)
+    everybody = np.append(people, people.max() + 1 + np.arange(len(added)))
+    found = find_isolating_columns(np.vstack([matrix, added]), everybody, limits.min_cell, limits.max_leverage)
+    return set(variable[found].tolist())
+
+
+def _stand_in_for_other_sites(matrix: Floats, variable: Integers, people: Integers, min_cell: int) -> Floats:
+    """Return rows (m, d) that fill the cells which are small here, since other tests ensure their pooled size.
+
+    In all other variables, the rows have the mean, which keeps every linear relation between these.
+    """
+    added = [matrix[:0]]
+    mean = matrix.mean(axis=0)
+    for column, values in enumerate(matrix.T):
+        cells = mark_numbers(values, values)
+        in_small_cell = cells[:, count_people(people, cells) < min_cell].any(axis=1)
+        rows = np.where(variable == variable[column], matrix[in_small_cell], mean)
+        added.append(np.repeat(rows, min_cell, axis=0))
+    return np.vstack(added)

@@ -1,0 +1,121 @@
+"""Says in a study's results what its screening has changed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from quorate.core.settings import StudySettings
+from quorate.statistics import cohort, survival
+from quorate.statistics._screening.recoding import Recoding
+from quorate.statistics.regression.labels import list_names
+from quorate.statistics.results import Cohort, CohortRow
+from quorate.tasks.records import Schema
+
+NOT_SCREENED = (
+    "A site has version 0.4, or the run began with it, so rare categories were not merged: coefficients may reveal"
+    " counts below `min_cell`. Upgrade all sites, and run the study again before you publish it."
+)
+
+
+def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequence[str]]) -> Iterator[str]:
+    """Yield a warning for each predictor that was dropped or has merged categories."""
+    for index, reasons in sorted(causes.items()):
+        variable = schema.predictors[index]
+        because = ", and ".join(reasons)
+        if recoding.is_dropped(index):
+            yield f"`{variable.name}` is left out, because {because}."
+            continue
+        names = (*variable.categories, cohort.OTHER)
+        merges = []
+        for kept in recoding.list_kept(index):
+            joined = [name for level, name in enumerate(names) if level != kept == recoding.levels[index][level]]
+            if joined:
+                merges.append(f"`{variable.name}[{names[kept]}]` includes {list_names(joined)}")
+        yield f"Merged categories: {'; '.join(merges)}, because {because}."
+
+
+def list_notes(schema: Schema, recoding: Recoding) -> Iterator[str]:
+    """Yield sentences on what sites with rules do without telling whether it has changed anything, and on folds."""
+    if not recoding.has_folds:
+        yield (
+            "There is no cross-validation, because a fold's sums would rest on a few people or sites. Choose fewer"
+            " `folds` in [study]; the sites' rules `min_pair`, `min_sites` and `max_leverage` decide this."
+        )
+    if not recoding.has_rules:
+        return
+    hosts = []
+    for index, variable in enumerate(schema.predictors):
+        unlisted = len(variable.categories)
+        if unlisted and recoding.is_merged(index, unlisted) and not recoding.is_dropped(index):
+            hosts.append(f"{variable.name}[{variable.categories[recoding.levels[index][unlisted]]}]")
+    if hosts:
+        yield f"If a few people have a category that is not shown, they are counted with {list_names(hosts)}."
+    if recoding.min_cell > 1:
+        yield (
+            "Incomplete rows are left out. Each site rounds the number of rows that it leaves out down to a multiple of"
+            f" {recoding.min_cell}, so a few may go unreported."
+        )
+
+
+def relabel_description(
+    found: cohort.Description, schema: Schema, settings: StudySettings, recoding: Recoding, warnings: Sequence[str]
+) -> cohort.Description:
+    """Return the description of recoded rows without what was dropped, and with the names of merged categories."""
+    table = found.cohort
+    rows = [_relabel_row(row, schema, recoding) for row in table.rows]
+    first_note, *other_notes = table.notes
+    if not recoding.describes_all_rows:
+        first_note = (
+            "The table describes the complete rows that are not held out, since a difference to all rows could reveal"
+            " a few people. Percentages are of a column's rows."
+        )
+    notes = (first_note, *other_notes, *warnings)
+    table = table.model_copy(update={"rows": tuple(filter(None, rows)), "notes": notes})
+    if not recoding.has_outcome_columns:
+        table = _remove_outcomes(table, schema)
+
+    curves = list(found.survival[:1])
+    group = survival.find_group(schema, settings)
+    if group is not None and not recoding.is_dropped(group):
+        for curve in found.survival[1:]:
+            curves.append(curve.model_copy(update={"label": _name_merged(schema, recoding, group, curve.label)}))
+    return cohort.Description(table, tuple(curves))
+
+
+def _relabel_row(row: CohortRow, schema: Schema, recoding: Recoding) -> CohortRow | None:
+    """Return a row of the cohort's table under its name after the recoding; None if it is gone."""
+    names = [each.name for each in schema.predictors]
+    if row.kind == "rows" or row.variable not in names:
+        return row
+    index = names.index(row.variable)
+    if recoding.is_dropped(index):
+        return None
+    if row.kind != "category" or row.category not in schema.predictors[index].categories:
+        return row
+    name = _name_merged(schema, recoding, index, row.category)
+    return row.model_copy(update={"category": name}) if name else None
+
+
+def _name_merged(schema: Schema, recoding: Recoding, predictor: int, category: str) -> str:
+    """Return the listed categories that are counted as one, such as "III or IV"; "" if it is counted as another."""
+    categories = schema.predictors[predictor].categories
+    level = categories.index(category)
+    return " or ".join(
+        name for name, into in zip(categories, recoding.levels[predictor], strict=False) if into == level
+    )
+
+
+def _remove_outcomes(table: Cohort, schema: Schema) -> Cohort:
+    """Return the table without the rows and columns of the outcome, which the sites have not sent."""
+    kept = [place for place, column in enumerate(table.columns) if column.outcome is None]
+    rows = [
+        row.model_copy(update={"cells": tuple(row.cells[place] for place in kept)})
+        for row in table.rows
+        if row.kind == "rows" or row.variable != schema.target.name
+    ]
+    note = (
+        f"`{schema.target.name}` is not described, because one of its values has fewer than {table.min_cell} people,"
+        " overall or in a category (`min_cell` in [study] and in the sites' rules)."
+    )
+    columns = tuple(table.columns[place] for place in kept)
+    return table.model_copy(update={"columns": columns, "rows": tuple(rows), "notes": (*table.notes, note)})

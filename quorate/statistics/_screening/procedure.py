@@ -1,0 +1,187 @@
+"""The server's half of a screening, and of the procedures that follow it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import NamedTuple, TypeVar
+
+import numpy as np
+
+from quorate.core.errors import DataError, RecipeError
+from quorate.core.settings import StudySettings
+from quorate.privacy._threshold_tests import decode_verdicts, join_proofs
+from quorate.statistics import Answers, Disclosure, Procedure, Query, cohort
+from quorate.statistics._screening import notes, queries
+from quorate.statistics._screening.recoding import Recoding
+from quorate.statistics._screening.remedies import Remedies
+from quorate.statistics._screening.scope import CELLS, COMBINATIONS, Scope
+from quorate.statistics._screening.screened import PREFIX
+from quorate.statistics.suppression import Mask
+from quorate.tasks.records import Floats
+
+T = TypeVar("T")
+
+MAX_NUMBERS = 4_000_000
+"""The largest number of entries in a site's answer to sealed tests."""
+
+
+@dataclass(frozen=True)
+class Screening:
+    """The result of a screening.
+
+    Args:
+        recoding: The recoding that has passed; None if the study is not screened.
+        warnings: Sentences on the predictors that were changed, and on results that are left out.
+    """
+
+    scope: Scope
+    recoding: Recoding | None = None
+    proof: tuple[float, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+    def run(self, procedure: Procedure[T]) -> Procedure[T]:
+        """Run a procedure on the recoded rows."""
+        if self.recoding is None:
+            return (yield from procedure)
+        added = {f"{PREFIX}recoding": self.recoding.encode(), f"{PREFIX}proof": np.array(self.proof)}
+        try:
+            query = next(procedure)
+            while True:
+                query = procedure.send((yield Query(PREFIX + query.statistic, {**query.arguments, **added})))
+        except StopIteration as end:
+            result: T = end.value
+            return result
+
+    def tighten(self, settings: StudySettings) -> StudySettings:
+        """Return the settings with the strictest `min_cell` of the recipe and the sites."""
+        if self.recoding is None:
+            return settings
+        return settings.model_copy(update={"min_cell": self.recoding.min_cell})
+
+    def describe_cohort(self, settings: StudySettings) -> Procedure[cohort.Description]:
+        """Describe the recoded rows."""
+        schema = self.scope.schema
+        if self.recoding is None:
+            return (yield from cohort.describe(schema, settings, self.scope.sites))
+        describing = cohort.describe(
+            schema, self.tighten(settings), self.scope.sites, has_rules=self.recoding.has_rules
+        )
+        found = yield from self.run(describing)
+        return notes.relabel_description(found, schema, settings, self.recoding, self.warnings)
+
+
+class _Verdicts(NamedTuple):
+    """The result of one stage.
+
+    Args:
+        failed: The tests that have failed, by name.
+        has_people: Whether each cell has people; None if the sites don't tell.
+    """
+
+    failed: Mapping[str, Mask]
+    proof: Floats
+    has_people: Mask | None = None
+
+    @property
+    def has_passed(self) -> bool:
+        return not any(each.any() for each in self.failed.values())
+
+
+def screen(scope: Scope, min_cell: int) -> Procedure[Screening]:
+    """Find a recoding under which no sum of the study rests on a few people.
+
+    Args:
+        min_cell: The recipe's limit.
+
+    Raises:
+        QuorateError: If there is none, or the tests would be too large.
+    """
+    first = yield Query(queries.Limits.name, {})
+    limits = _find_strictest_limits(first, min_cell)
+    if not limits.has_rules and (scope.design is None or limits.min_cell == 1):  # a table withholds its own cells
+        return Screening(scope)
+    if np.isnan(first.total["sites"]):
+        raise DataError("too few sites take part for a sum", "start the others")
+    envelopes = None
+    if limits.has_rules and any(each["offer"].any() for each in first.by_site.values()):
+        envelopes = yield from _share_key(scope, first)
+
+    remedies = Remedies(scope, Recoding.begin(scope.schema, limits))
+    for _ in range(queries.MAX_ATTEMPTS):
+        stage = CELLS
+        verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, np.zeros(queries.PROOF_SHAPE))
+        if verdicts.has_passed and limits.has_rules:
+            stage = COMBINATIONS
+            verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, verdicts.proof)
+        if verdicts.has_passed:
+            return _conclude(scope, remedies, verdicts)
+        remedies.apply(stage, verdicts.failed)
+    raise DataError(
+        f"after {queries.MAX_ATTEMPTS} attempts to merge rare categories, sums would still rest on a few people",
+        "choose fewer `predictors` in [task], or lower `min_cell` or the sites' rule `min_pair`",
+    )
+
+
+def screen_and_describe(scope: Scope, settings: StudySettings) -> Procedure[cohort.Description]:
+    """Describe the cohort of a study that has no regression."""
+    screening = yield from screen(scope, settings.min_cell)
+    return (yield from screening.describe_cohort(settings))
+
+
+def _find_strictest_limits(first: Answers, min_cell: int) -> Disclosure:
+    sent = np.nan_to_num([each["limits"] for each in first.by_site.values()])
+    has_rules, of_sites, min_sites, min_pair = (int(each) for each in sent.clip(0, 1e6).max(axis=0))
+    return Disclosure(max(min_cell, of_sites), has_rules=bool(has_rules), min_sites=min_sites, min_pair=min_pair)
+
+
+def _share_key(scope: Scope, first: Answers) -> Procedure[Floats]:
+    """Return the envelopes (sites, bytes) with the key of the sealed tests."""
+    numbers = sum(map(math.prod, queries.SealedTests(scope, COMBINATIONS).own_shapes.values()))
+    if numbers > MAX_NUMBERS:
+        raise RecipeError(
+            f"testing all pairs of categories takes {numbers:,} numbers from each of {scope.sites} sites, but at most"
+            f" {MAX_NUMBERS:,} are possible",
+            "choose fewer `predictors` in [task]",
+        )
+    offers = np.zeros((scope.sites, queries.OFFER_BYTES))
+    for site, own in first.by_site.items():
+        offers[site] = np.nan_to_num(own["offer"])
+    answers = yield Query(queries.Envelopes.name, {"offers": offers})
+    return np.nan_to_num(answers.by_site[min(answers.by_site)]["envelopes"])
+
+
+def _test(
+    scope: Scope, recoding: Recoding, stage: int, envelopes: Floats | None, proof: Floats
+) -> Procedure[_Verdicts]:
+    """Run the tests of a stage: sealed ones if the sites share a key, and otherwise open ones."""
+    failed = {}
+    if envelopes is None:
+        total = (yield Query(queries.OpenTests(scope, stage).name, {"recoding": recoding.encode()})).total
+        for name, (share, requiring) in total.items():
+            failed[name] = (share < 1 - 1e-9) & (requiring > 0)
+        return _Verdicts(failed, proof, None if recoding.has_rules else total["cells"][0] > 0)
+
+    arguments = {"recoding": recoding.encode(), "proof": proof, "envelopes": envelopes}
+    answers = yield Query(queries.SealedTests(scope, stage).name, arguments)
+    proofs = []
+    for name, tests in scope.list_tests(stage).items():
+        has_passed, own_proof = decode_verdicts(each[name] for each in answers.by_site.values())
+        failed[name] = ~has_passed.reshape(tests.shape)
+        proofs.append(own_proof)
+    return _Verdicts(failed, join_proofs(np.array(proofs)).astype(np.float64))
+
+
+def _conclude(scope: Scope, remedies: Remedies, verdicts: _Verdicts) -> Screening:
+    """Return the result of a screening whose tests have all passed."""
+    if verdicts.has_people is not None:
+        remedies.drop_constant(verdicts.has_people)
+    recoding = remedies.recoding
+    warnings = tuple(notes.list_changes(scope.schema, recoding, remedies.causes))
+    if scope.design is not None and warnings and recoding.count_terms() == 1:
+        raise DataError(
+            f"each predictor would reveal a small count. {' '.join(warnings[:3])}".removesuffix("."),
+            "include more rows or other `predictors`, or lower the limit that is named",
+        )
+    return Screening(scope, recoding, tuple(verdicts.proof), warnings)

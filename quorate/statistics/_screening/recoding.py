@@ -1,0 +1,139 @@
+"""The result of a screening: the categories that are merged, and the predictors and results that are left out."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import astuple, dataclass, fields, replace
+
+import numpy as np
+
+from quorate.statistics import Disclosure, Site
+from quorate.tasks.records import Floats, Records, Schema
+
+_LARGEST = 1_000_000  # of a number in a query
+_FLAGS = ("has_rules", "has_folds", "has_outcome_columns", "describes_all_rows")
+_LIMITS = ("min_cell", "min_sites", "min_pair")
+
+
+@dataclass(frozen=True)
+class Recoding:
+    """How all sites recode their rows for a study.
+
+    Args:
+        levels: For each predictor, the level with which each of its levels is counted. The last level is that of
+            unlisted categories. A numeric predictor has the levels (0, 1), or (0, 0) if it is dropped.
+        has_rules: Whether a site has rules.
+        min_cell: The strictest `Disclosure.min_cell` of the recipe and the sites.
+        min_sites: The strictest `Disclosure.min_sites`.
+        min_pair: The strictest `Disclosure.min_pair`.
+        has_folds: Whether the folds of a cross-validation are used.
+        has_outcome_columns: Whether the cohort is described by outcome.
+        describes_all_rows: Whether the cohort includes incomplete and held-out rows.
+    """
+
+    levels: tuple[tuple[int, ...], ...]
+    has_rules: bool
+    min_cell: int
+    min_sites: int
+    min_pair: int
+    has_folds: bool = True
+    has_outcome_columns: bool = True
+    describes_all_rows: bool = True
+
+    @staticmethod
+    def begin(schema: Schema, limits: Disclosure) -> Recoding:
+        """Return the recoding that merges nothing."""
+        levels = tuple(tuple(range(count)) for count in count_levels(schema))
+        recoding = Recoding(levels, limits.has_rules, limits.min_cell, limits.min_sites, limits.min_pair)
+        # Sums over all rows, minus those over the complete ones, would be the sums of the incomplete ones.
+        return replace(recoding, describes_all_rows=not limits.has_rules)
+
+    def list_kept(self, predictor: int) -> list[int]:
+        """Return the levels of a predictor that remain."""
+        return sorted(set(self.levels[predictor]))
+
+    def is_dropped(self, predictor: int) -> bool:
+        """Return whether a predictor has one value after the recoding."""
+        return len(self.list_kept(predictor)) < 2
+
+    def is_merged(self, predictor: int, level: int) -> bool:
+        """Return whether a level is counted with another one."""
+        return self.levels[predictor][level] != level
+
+    def count_terms(self) -> int:
+        """Return the number of a regression's terms, with the intercept."""
+        return 1 + sum(len(set(each)) - 1 for each in self.levels)
+
+    def merge(self, predictor: int, level: int, into: int) -> Recoding:
+        """Return the recoding that counts a level, and those merged with it, with another one."""
+        before = self.levels[predictor]
+        after = tuple(before[into] if each == before[level] else each for each in before)
+        return replace(self, levels=(*self.levels[:predictor], after, *self.levels[predictor + 1 :]))
+
+    def drop(self, predictor: int) -> Recoding:
+        """Return the recoding without a predictor."""
+        constant = (0,) * len(self.levels[predictor])
+        return replace(self, levels=(*self.levels[:predictor], constant, *self.levels[predictor + 1 :]))
+
+    def respects(self, limits: Disclosure) -> bool:
+        """Return whether the recoding is tested at least as strictly as a site with rules requires."""
+        is_strict = all(getattr(self, name) >= getattr(limits, name) for name in _LIMITS)
+        return is_strict and self.has_rules and not self.describes_all_rows
+
+    def compute_digest(self) -> bytes:
+        """Return a hash of the recoding."""
+        return hashlib.sha256(repr(astuple(self)).encode()).digest()
+
+    def encode(self) -> Floats:
+        """Return the recoding as the argument of a query."""
+        settings = [getattr(self, name) for name in (*_FLAGS, *_LIMITS)]
+        return np.array([*settings, *(level for each in self.levels for level in each)], dtype=np.float64)
+
+    @staticmethod
+    def decode(schema: Schema, numbers: Floats) -> Recoding:
+        """Return the recoding of a query, whichever finite numbers it has."""
+        remaining = iter(numbers.clip(0, _LARGEST).astype(np.int64).tolist())
+        has_rules, *flags = (bool(next(remaining)) for _ in _FLAGS)
+        min_cell, min_sites, min_pair = (max(1, next(remaining)) for _ in _LIMITS)
+        levels = [tuple(min(next(remaining), count - 1) for _ in range(count)) for count in count_levels(schema)]
+        return Recoding(tuple(levels), has_rules, min_cell, min_sites, min_pair, *flags)
+
+    def recode(self, schema: Schema, records: Records) -> Records:
+        """Return the recoded records. Missing values stay, so that the complete rows don't depend on the recoding."""
+        changed = [index for index, each in enumerate(self.levels) if each != tuple(range(len(each)))]
+        if not changed:
+            return records
+        values = records.values.copy()
+        for index in changed:
+            variable = schema.predictors[index]
+            present = np.isfinite(values[:, index])
+            if variable.categories:
+                values[present, index] = np.array(self.levels[index])[values[present, index].astype(np.int64)]
+            elif self.is_dropped(index):
+                values[present, index] = variable.center
+        return replace(records, values=values)
+
+    def apply(self, schema: Schema, site: Site) -> RecodedSite:
+        """Return a site with recoded rows, and with the strictest `min_cell` of the study."""
+        parts = {each.name: getattr(site, each.name) for each in fields(Site)}
+        parts["train"] = self.recode(schema, site.train)
+        parts["test"] = self.recode(schema, site.test)
+        parts["disclosure"] = replace(site.disclosure, min_cell=max(self.min_cell, site.disclosure.min_cell))
+        return RecodedSite(**parts, recoding=self)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecodedSite(Site):
+    """A site whose rows are recoded."""
+
+    recoding: Recoding
+
+
+def count_levels(schema: Schema) -> list[int]:
+    """Return the number of levels of each predictor; see `Recoding.levels`."""
+    return [len(each.categories) + 1 if each.categories else 2 for each in schema.predictors]
+
+
+def count_numbers(schema: Schema) -> int:
+    """Return the length of an encoded recoding."""
+    return len(_FLAGS) + len(_LIMITS) + sum(count_levels(schema))

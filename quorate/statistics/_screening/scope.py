@@ -1,0 +1,114 @@
+"""What a study releases, and the tests that follow from it. Server and sites derive the same scope from the recipe."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+
+from quorate.statistics._screening.recoding import count_levels
+from quorate.statistics.cohort_counts import Layout
+from quorate.statistics.regression.design import Design
+from quorate.statistics.regression.models import Models
+from quorate.tasks.records import Integers, Records, Schema
+
+CELLS = 0
+"""The first stage tests cells: the levels of predictors. At sites with rules, an empty cell fails like a small one."""
+COMBINATIONS = 1
+"""The second stage, at sites with rules. Before the first, its verdicts would describe a rare cell's people."""
+
+_CELL_STEPS = 10  # up to this `min_cell`, tests are exact; above it, they are stricter
+_PAIR_STEPS = 3
+
+
+class Tests(NamedTuple):
+    """Tests of one kind.
+
+    Args:
+        steps: The largest count that a site contributes; 0 if a test passes only when no site objects.
+    """
+
+    shape: tuple[int, ...]
+    steps: int
+
+
+@dataclass(frozen=True)
+class Scope:
+    """The sums of a study that are screened.
+
+    Args:
+        sites: The recipe's `workers`.
+        design: The regression; None if the cohort is only described.
+    """
+
+    schema: Schema
+    sites: int
+    design: Design | None = None
+    models: Models = field(default_factory=Models)
+
+    @cached_property
+    def cells(self) -> list[tuple[int, int]]:
+        """The predictor and the level of each cell."""
+        return [(index, level) for index, count in enumerate(count_levels(self.schema)) for level in range(count)]
+
+    @cached_property
+    def pairs(self) -> Integers:
+        """The pairs (m, 2) of cells of different predictors. Only a regression has sums for them."""
+        if self.design is None:
+            return np.empty((0, 2), dtype=np.int64)
+        predictor = np.array([index for index, _ in self.cells])
+        return np.argwhere(predictor[:, None] < predictor)
+
+    @property
+    def classes(self) -> int:
+        """The number of outcomes by which the cohort is described, or which it counts."""
+        return len(self.schema.target.categories)
+
+    @property
+    def outcome_columns(self) -> int:
+        """The number of outcomes that have a column in the cohort's table."""
+        return len(Layout(self.schema).outcomes)
+
+    @property
+    def separates_sites(self) -> bool:
+        """Whether the server can derive one site's sums, even with secure aggregation."""
+        return self.design is not None and (self.design.settings.site_effects or self.models.left_out_sites > 0)
+
+    def select_complete(self, records: Records) -> Records:
+        """Return the rows that have all values."""
+        if self.design is not None:
+            return self.design.select_complete(records)
+        is_complete = np.isfinite(records.values).all(axis=1)
+        if self.schema.time is not None:
+            is_complete &= np.isfinite(records.time)
+        return records.select(np.asarray(is_complete))
+
+    def list_tests(self, stage: int) -> dict[str, Tests]:
+        """Return the tests of a stage by name; `counting` says what each one counts."""
+        cells = len(self.cells)
+        predictors = len(self.schema.predictors)
+        if stage == CELLS:
+            return {
+                "outcomes": Tests((3,), _CELL_STEPS),
+                "varied": Tests((predictors,), _CELL_STEPS),
+                "cells": Tests((cells,), _CELL_STEPS),
+                "cell_sites": Tests((cells,), 1),
+                "cell_outcomes": Tests((cells, 2), _CELL_STEPS),
+                "left_out": Tests((3,), _CELL_STEPS),
+            }
+        tests = {
+            "leverage": Tests((predictors + 2,), 0),
+            "third_values": Tests((predictors,), _PAIR_STEPS),
+            "own_cells": Tests((cells,), 0),
+            "pairs": Tests((len(self.pairs),), _PAIR_STEPS),
+            "classes": Tests((self.classes,), _CELL_STEPS),
+            "cell_classes": Tests((cells, self.outcome_columns), _CELL_STEPS),
+        }
+        if self.models.folds:
+            tests["fold_sites"] = Tests((self.models.folds,), 1)
+            tests["fold_cells"] = Tests((cells + 2, self.models.folds), _PAIR_STEPS)
+            tests["fold_pairs"] = Tests((len(self.pairs),), _PAIR_STEPS)
+            tests["fold_leverage"] = Tests((1,), 0)
+        return tests

@@ -1,0 +1,170 @@
+"""Statistics that are answered from recoded rows, and the check that these rows have passed the screening."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Literal, TypeAlias
+
+import numpy as np
+
+from quorate.statistics import Arrays, Contribution, Shapes, Site, Statistic
+from quorate.statistics._screening import queries
+from quorate.statistics._screening.counting import count_for_tests
+from quorate.statistics._screening.recoding import RecodedSite, Recoding, count_numbers
+from quorate.statistics._screening.scope import CELLS, COMBINATIONS, Scope
+from quorate.statistics._support import Support, Supported, round_down
+from quorate.statistics.cohort_counts import CohortCells, CohortSums
+
+PREFIX = "screened."
+"""The prefix of a screened statistic's name, and of the arguments that the screening adds."""
+
+_USED_RECODING = "study recoding"  # an entry of the run's vault
+
+Part: TypeAlias = Literal["model", "table", "curves"]
+
+
+def add_screening(scope: Scope, of_model: Sequence[Statistic], of_cohort: Sequence[Statistic]) -> list[Statistic]:
+    """Return the statistics of a screening, and each given one as it is asked for with and without a screening."""
+    found: list[Statistic] = [queries.Limits(scope), queries.Envelopes(scope)]
+    for stage in (CELLS, COMBINATIONS):
+        found += [queries.SealedTests(scope, stage), queries.OpenTests(scope, stage)]
+    parts: list[tuple[Statistic, Part]] = [(each, "model") for each in of_model]
+    parts += [(each, "table" if isinstance(each, CohortSums | CohortCells) else "curves") for each in of_cohort]
+    for statistic, part in parts:
+        found += [Unscreened(statistic, scope, part), Screened(statistic, scope, part)]
+    return found
+
+
+@dataclass(frozen=True)
+class Unscreened:
+    """A statistic as a server asks for it if it, or one of the sites, has version 0.4.
+
+    A site with rules then sends sums by term only if its own rows pass all tests.
+    """
+
+    statistic: Statistic
+    scope: Scope
+    part: Part
+
+    @property
+    def name(self) -> str:
+        return self.statistic.name
+
+    @property
+    def description(self) -> str:
+        return self.statistic.description
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        return self.statistic.argument_shapes
+
+    @property
+    def summed_shapes(self) -> Shapes:
+        return self.statistic.summed_shapes
+
+    @property
+    def own_shapes(self) -> Shapes:
+        return self.statistic.own_shapes
+
+    @property
+    def max_queries(self) -> int:
+        return self.statistic.max_queries
+
+    @property
+    def separates_sites(self) -> bool:
+        return self.statistic.separates_sites
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        return self.statistic.compute(self._select_rows(site, arguments), arguments)
+
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        """Return the statistic's own support, and for sums by term the rows that have passed the screening."""
+        assert isinstance(self.statistic, Supported)
+        support = self.statistic.find_support(self._select_rows(site, arguments), arguments)
+        recoded = self._find_passed_rows(site, arguments) if support.sums_by_term else None
+        if recoded is None:
+            return support
+        scope = self.scope
+        rows = replace(recoded, train=scope.select_complete(recoded.train), test=scope.select_complete(recoded.test))
+        folds = scope.models.assign_folds(recoded, rows.train, scope.schema)
+        terms = 0 if scope.design is None else recoded.recoding.count_terms()
+        return support._replace(screened=rows, folds=folds, terms=terms)
+
+    def _select_rows(self, site: Site, arguments: Arrays) -> Site:
+        """Return the site from which the answer is computed."""
+        return site
+
+    def _find_passed_rows(self, site: Site, arguments: Arrays) -> RecodedSite | None:
+        """Return the site's rows if they pass all tests without the help of other sites; otherwise None."""
+        schema = self.scope.schema
+        rows = self.scope.select_complete(site.train)
+        if not len(rows) or (self.part == "table" and len(rows) < len(site.train) + len(site.test)):
+            return None
+        recoding = replace(Recoding.begin(schema, site.disclosure), has_outcome_columns=self.part == "table")
+        for index, variable in enumerate(schema.predictors):
+            unlisted = len(variable.categories)
+            may_be_empty = range(unlisted + 1) if site.disclosure.min_sites == 1 else [unlisted]
+            for level in may_be_empty if variable.categories else ():
+                if level not in rows.values[:, index]:
+                    recoding = recoding.merge(index, level, int(rows.values[0, index]))
+        recoded = recoding.apply(schema, site)
+        for stage in (CELLS, COMBINATIONS):
+            tests = self.scope.list_tests(stage)
+            for name, own in count_for_tests(self.scope, recoded, stage).items():
+                least = 1 if tests[name].steps == 1 else own.least  # each of the other sites checks itself
+                if (own.is_required & (own.counts < least)).any():
+                    return None
+        return recoded
+
+
+class Screened(Unscreened):
+    """A statistic whose queries carry a recoding, and the proof that it has passed."""
+
+    @property
+    def name(self) -> str:
+        return PREFIX + self.statistic.name
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        added = {f"{PREFIX}recoding": (count_numbers(self.scope.schema),), f"{PREFIX}proof": queries.PROOF_SHAPE}
+        return {**self.statistic.argument_shapes, **added}
+
+    def _recode(self, site: Site, arguments: Arrays) -> RecodedSite:
+        return Recoding.decode(self.scope.schema, arguments[f"{PREFIX}recoding"]).apply(self.scope.schema, site)
+
+    def _select_rows(self, site: Site, arguments: Arrays) -> Site:
+        recoded = self._recode(site, arguments)
+        if self.part == "model" or recoded.recoding.describes_all_rows:
+            return recoded
+        rows = self.scope.select_complete(recoded.train)
+        if self.part == "table" and not recoded.recoding.has_outcome_columns:
+            rows = replace(rows, target=np.zeros(len(rows)))
+        return replace(
+            recoded,
+            train=rows,
+            test=rows.select(np.zeros(0, dtype=np.int64)),
+            without_target=round_down(site.without_target, recoded.disclosure),
+            not_selected=round_down(site.not_selected, recoded.disclosure),
+        )
+
+    def _find_passed_rows(self, site: Site, arguments: Arrays) -> RecodedSite | None:
+        """Return the recoded rows if the query's proof is valid; otherwise None."""
+        recoded = self._recode(site, arguments)
+        recoding = recoded.recoding
+        if not recoding.respects(site.disclosure):
+            return None
+        if site.get_participant is None:  # without secure aggregation, a site can check only its own objections
+            counts = count_for_tests(self.scope, recoded, COMBINATIONS)
+            objections = [name for name, each in self.scope.list_tests(COMBINATIONS).items() if not each.steps]
+            return None if any(counts[name].is_required.any() for name in objections) else recoded
+
+        # Sites answer the second stage only after a proof of the first.
+        own = site.get_participant()
+        if not queries.is_proven(self.scope, own, recoding, COMBINATIONS, arguments[f"{PREFIX}proof"]):
+            return None
+        # The sums of two recodings could differ by a rare category.
+        digest = recoding.compute_digest()
+        if own.vault.read(_USED_RECODING) is None:
+            own.vault.write(_USED_RECODING, digest)
+        return recoded if own.vault.read(_USED_RECODING) == digest else None
