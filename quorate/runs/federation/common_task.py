@@ -155,11 +155,9 @@ async def agree_as_server(
     Raises:
         QuorateError: if the data of the clients don't fit together.
     """
-    from quorate.tasks.columns.counting import derive_task_settings
     from quorate.tasks.columns.deviations import LEAST_SITES
-    from quorate.tasks.columns.omissions import list_omissions, require_named_columns
+    from quorate.tasks.columns.omissions import require_named_columns
     from quorate.tasks.columns.shared import RECOUNTS, find_hidden_scales, refine_bins, sharpen
-    from quorate.tasks.tabular.agreement import complete_settings
 
     wanted, sites = _count_sites(recipe), _Sites(recipe, identity, log)
     count_noise_std(recipe, 0)  # or say now that sites can't agree
@@ -216,10 +214,7 @@ async def agree_as_server(
         if (sharper := sharpen(columns, counts)) is None:
             break
         columns, counts = sharper, await sum_counts(sharper)
-    found = derive_task_settings(columns, counts, noise(columns))
-    found = complete_settings(found, recipe.tables["task"], columns, counts, noise(columns) > 0)
-    if (l2 := recipe.tables["task"].get("l2")) is not None:
-        found["l2"] = l2
+    found, omissions = _derive_settings(recipe.tables["task"], columns, counts, noise(columns), sites.is_coarse, log)
     hidden_scales = find_hidden_scales(columns, counts, noise(columns))
     if (problem := _find_problem(found["features"], columns[-1].name, hidden_scales)) is not None:
         async with sites.listening(address):
@@ -232,10 +227,36 @@ async def agree_as_server(
                 " other values"
             )
         )
-    for note in list_omissions(columns, counts, noise(columns)):
+    for note in omissions:
         log(Problem(note))
     log(f"agreed on {len(found['features'])} columns: {', '.join(each['name'] for each in found['features'])}"[:500])
     return recipe.with_task(found), address
+
+
+def _derive_settings(
+    task: Mapping[str, Any],
+    columns: Sequence[SharedColumn],
+    counts: np.ndarray,
+    noise: float,
+    is_coarse: bool,
+    log: Log,
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the settings of [task] that follow from the last counts, and notes on what they leave out."""
+    from quorate.tasks.columns._coarse_counts import NOTE, derive_coarse_settings, fill_hidden_classes
+    from quorate.tasks.columns.counting import derive_task_settings
+    from quorate.tasks.columns.omissions import list_omissions
+    from quorate.tasks.tabular.agreement import complete_settings
+
+    if is_coarse:
+        counts = fill_hidden_classes(columns[-1], counts)
+    found = derive_task_settings(columns, counts, noise)
+    found = complete_settings(found, task, columns, counts, noise > 0)
+    if task.get("l2") is not None:
+        found["l2"] = task["l2"]
+    if is_coarse:
+        log(NOTE)
+        return derive_coarse_settings(found, columns, counts, task)
+    return found, list(list_omissions(columns, counts, noise))
 
 
 def _find_problem(features: Sequence[Mapping[str, Any]], target: str, hidden: Sequence[str]) -> DataError | None:
@@ -273,6 +294,13 @@ class _Sites:
         self._compared = dict[int, Compared | None]()
         self._asked = Counter[int]()
         self._answer, self._changed, self.comparison = Answer(state="wait"), asyncio.Event(), 0
+
+    @property
+    def is_coarse(self) -> bool:
+        """Whether any site coarsens its counts."""
+        from quorate.tasks.columns._coarse_counts import has_coarse_counts
+
+        return has_coarse_counts(self._columns.values())
 
     def listening(self, address: str) -> AbstractAsyncContextManager[int]:
         """Return a context in which the server answers the clients' questions; it yields the port."""

@@ -22,8 +22,9 @@ from quorate.runs.federation.handshake import load_federated_training
 from quorate.runs.recipe.readers import MEASURES, readers
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.sites.site import violations
+from quorate.sites.site._column_uses import find_use_violations, limit_selection, list_used_columns
 from quorate.sites.site._planned_messages import describe_request
-from quorate.sites.site._refusals import FIXED_TEXT
+from quorate.sites.site._refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate.sites.site.account import compute_spent
 from quorate.sites.site.limits import Forecast
 from quorate.sites.site.place import Place
@@ -35,6 +36,7 @@ from quorate.sites.site.usage import Usage, measure_rows, measure_usage
 from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.data import readable
 from quorate.tasks.data_gate import DataGate, DataRefused, DataRules, list_pretrained_models
+from quorate.tasks.data_gate._uses import require_no_key
 from quorate.tasks.data_gate.guard import guard_data
 
 LONGEST_REASON = 2000
@@ -65,6 +67,7 @@ class Attempt(ExitStack):
             training.state, training.decided_by = "asked", ""
             return None
         self._gate = self._gate or self.enter_context(_open_data_gate(place, rules))
+        self._gate.rules = limit_selection(self._gate.rules, self._recipe, rules)
         return self._recipe, self._gate
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> bool:
@@ -72,6 +75,7 @@ class Attempt(ExitStack):
         super().__exit__(kind, error, trace)
         if not isinstance(error, QuorateError):
             return False
+        error = conceal(error, self._gate)
         training, self.has_failed = self._training, True
         training.approved_by = training.approver
         training.why = (error.problem if self._gate is None else redact(error, self._recipe))[:LONGEST_REASON]
@@ -134,6 +138,7 @@ def _check_recipe(place: Place, rules: Rules, training: Training, whole: Mapping
     entries = place.open_account().read().values() if rules.epsilon_year is not None else ()
     old = compute_spent((each for each in entries if not each.is_recent), rules.delta).total
     _raise_if_broken(list(violations.find_recipe_violations(recipe, rules, Spent(old, old))))
+    _raise_if_broken(list(find_use_violations(recipe, rules)))
     if not recipe.privacy.example_noise_multiplier:  # whose cost depends on the data
         _check_budget(place, rules, training, recipe, Usage(0, 0, 1))
     return recipe
@@ -185,7 +190,10 @@ def check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, g
         if usage is None or isinstance(error, DataRefused):
             raise
     record_data(training, rules, gate, usage)
-    _raise_if_broken(list(violations.find_data_violations(usage.people, training.people, rules)))
+    for name in list_used_columns(recipe.tables["task"]):  # now that the site's own names for them are known
+        require_no_key(gate, name)
+    for violation in violations.find_data_violations(usage.people, training.people, rules):
+        raise refuse_selection(violation)
     if clients is not None and is_settled(recipe):  # before, the terms of a regression are not known
         require_allowed(clients, number, clients.training.shards[0], rules)
     if recipe.privacy.example_noise_multiplier:

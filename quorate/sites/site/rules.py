@@ -84,6 +84,9 @@ class Rules(BaseModel):
             predictors in a regression; a lower `min_cell` lowers it, too.
         max_leverage: the largest share that one person may have in any combination of a model's columns; 1: any.
         people_per_term: the smallest number of people with complete rows for each term of a regression.
+        max_levels: the largest number of distinct values per person of a column that is used as categories; 1: any.
+        exact_counts: under a limit of epsilon, the columns that may decide which rows are used, although the server
+            learns their number without noise: those of `rows`, `owner` and `group`, and a target with missing values.
         site_sums: whether the server may read or derive this site's own sums of statistics, whatever `min_cell` is, as
             it can with `site_effects`, with `leave_one_site_out`, and without secure aggregation.
         secure_aggregation: whether the server must not be able to read this site's updates.
@@ -127,6 +130,8 @@ class Rules(BaseModel):
     min_pair: int = Field(default=3, ge=1)
     max_leverage: float = Field(default=0.95, ge=0.5, le=1)
     people_per_term: int = Field(default=3, ge=0)
+    max_levels: float = Field(default=0.33, gt=0, le=1)
+    exact_counts: Names = ()
     site_sums: bool = False
     secure_aggregation: bool = True
     members: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] | None = Field(default=None, min_length=1)

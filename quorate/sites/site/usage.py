@@ -57,11 +57,14 @@ def drop_personal_categories(
     Args:
         given: The categories that the recipe lists, by column; they reveal nothing.
     """
-    found, public = [], ByName(given)
+    found = []
+    public = ByName(given)
+    least = max(LEAST, data.rules.group_size)
     for each in shared:
         if each.categories and not public.has(each.name):
-            column, text = columns[each.name], as_text(columns[each.name])
-            kept = [name for name in each.categories if _count_people(data, column, text.eq_missing(name)) >= LEAST]
+            column = columns[each.name]
+            text = as_text(column)
+            kept = [name for name in each.categories if _count_people(data, column, text.eq_missing(name)) >= least]
             each = each.model_copy(update={"categories": tuple(kept)})
         found.append(each)
     return found

@@ -21,6 +21,7 @@ from quorate.core.errors import MissingFile, RecipeError
 from quorate.tasks import Data, Task
 from quorate.tasks._properties import find_properties
 from quorate.tasks.columns import ByName
+from quorate.tasks.columns._coarse_counts import coarsen_columns
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.shared import SharedColumn, count_rows, features
 
@@ -65,8 +66,11 @@ def row_counts(
     try:
         own, _ = own_columns(task, recipe_folder, data)
         origins = next((each.origins for each in own.values()), None)
-        exact = count_rows(own, agreed)
-        row = torch.from_numpy(exact if protect is None else protect(exact)).float().clamp(max=LARGEST)
+        if protect is None:
+            counts = count_rows(coarsen_columns(own, agreed), agreed)
+        else:  # the noise is calibrated to exact counts
+            counts = protect(count_rows(own, agreed))
+        row = torch.from_numpy(counts).float().clamp(max=LARGEST)
     except MissingFile:  # on a server without data of its own
         row = torch.zeros(size)
     both = Data(row.expand(2, -1), torch.zeros(2))  # of a single sample, nothing is sent

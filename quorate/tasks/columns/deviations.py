@@ -15,11 +15,12 @@ from typing import Any
 import numpy as np
 
 from quorate.tasks.columns import ByName, normalize_name
+from quorate.tasks.columns._coarse_counts import coarsen_columns
 from quorate.tasks.columns.description import format_day
 from quorate.tasks.columns.encoding import HOLDS, Feature, as_text
 from quorate.tasks.columns.kinds import FEW, Column
 from quorate.tasks.columns.settings import setting_hint, suggest_values_setting, toml_key
-from quorate.tasks.columns.shared import LEAST, SharedColumn, count_rows, quantiles, split_counts_by_column
+from quorate.tasks.columns.shared import _NO_VALUES, LEAST, SharedColumn, count_rows, quantiles, split_counts_by_column
 from quorate.tasks.data.description import OTHER_UNIT, Difference, estimate_unit_factor
 
 LEAST_SITES = 3
@@ -53,7 +54,7 @@ def find_mixed_kind_columns(sites: Iterable[Sequence[SharedColumn]]) -> dict[str
     """For each column whose kind differs between sites, return the number of sites that have each kind."""
     found, names = dict[str, Counter[str]](), dict[str, str]()
     for each in chain.from_iterable(sites):
-        if not each.edges:  # else the site's column is empty, and so of every kind
+        if each.edges != _NO_VALUES:  # else the site's column is empty, and so of every kind
             found.setdefault(names.setdefault(normalize_name(each.name), each.name), Counter())[each.kind] += 1
     return {name: dict(kinds) for name, kinds in found.items() if len(kinds) > 1}
 
@@ -86,6 +87,7 @@ def deviations(
         where: the file in which the site describes its columns.
     """
     agreed = [SharedColumn.model_validate(each) for each in summed["columns"]]
+    columns = coarsen_columns(columns, agreed)  # the server hears which columns deviate
     found = list[Difference]()
     for (each, mine), (_, all_sites) in zip(
         split_counts_by_column(agreed, count_rows(columns, agreed)),

@@ -24,6 +24,8 @@ from quorate.tasks.columns import ByName
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint, suggest_values_setting, toml_key
 from quorate.tasks.columns.spellings import find_similar, fold_spelling
+from quorate.tasks.data_gate import get_gate
+from quorate.tasks.data_gate._uses import require_countable, require_no_key
 from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading
 
@@ -121,7 +123,10 @@ def holds_quantities(column: Column) -> bool:
     A column with few distinct integers holds classes. If its owner declared it numeric, this applies only to one or two
     distinct integers.
     """
-    present, few = column.values.drop_nulls(), 2 if column.exact else FEW
+    if column.is_quantity:
+        return True
+    present = column.values.drop_nulls()
+    few = 2 if column.exact else FEW
     return column.kind == "number" and not (present.n_unique() <= few and bool((present == present.floor()).all()))
 
 
@@ -282,8 +287,14 @@ def targets(columns: ByName[Column], feature: Feature) -> tuple[Tensor, Tensor]:
 
     Raises:
         DataError: if the column is missing, of another kind, or has a class that is not the model's.
+        DataRefused: if a site's rules forbid this target.
     """
     column = _column_for_feature(columns, feature)
+    gate = get_gate()
+    if gate is not None:
+        require_no_key(gate, column.name)
+        if column.values.null_count():
+            require_countable(gate, column.name)
     if feature.kind != "category":
         rows = _series_to_tensor(column.values.is_not_null()).nonzero()[:, 0]
         return _series_to_tensor(column.values.fill_null(0.0)).float()[rows], rows

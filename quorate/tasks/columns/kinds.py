@@ -47,6 +47,7 @@ class Column:
         markers: (n,), the cells that look like a missing value, whether or not they were read as one; see `Cells`.
         exact: whether the owner declared the kind: for categories, `a` and `A` then stay distinct; for numbers, a
             target with few distinct integers is then a count rather than classes.
+        is_quantity: whether the whole table has shown that these numbers are no classes, whichever rows are selected.
     """
 
     name: str
@@ -57,6 +58,7 @@ class Column:
     origins: Tensor | None = field(default=None, repr=False, compare=False)
     markers: pl.Series | None = field(default=None, repr=False, compare=False)
     exact: bool = False
+    is_quantity: bool = False
 
     @property
     def is_empty(self) -> bool:

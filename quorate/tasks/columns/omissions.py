@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -62,15 +62,20 @@ def require_named_columns(
         )
 
 
-def list_omissions(agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float) -> Iterator[str]:
+def list_omissions(
+    agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float, skipped: Collection[str] = ()
+) -> Iterator[str]:
     """Yield the server's notes on columns that are dropped from the inputs, and on rare categories that are merged.
 
     Args:
         total: The last counts of all sites.
         deviation: The standard deviation of their noise.
+        skipped: The columns that need no note.
     """
     used = {each.name for each in features(agreed, total, deviation)}
     for each, own in split_counts_by_column(agreed, total):
+        if each.name in skipped:
+            continue
         has_unnamed = each.kind == "category" and own[-2] > max(0.5, _CERTAIN * deviation)
         if each.name not in used:
             why = "no site has enough rows to name a category" if has_unnamed else "it has a single value, or none"

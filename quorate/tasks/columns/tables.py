@@ -314,7 +314,9 @@ def _require_common_names(own: Mapping[str, ColumnSettings], settings: Mapping[s
 def keys_as_numbers(column: Column) -> Column:
     """Convert an explicitly selected column that was inferred as a key back to numbers, if it is numeric."""
     numbers = unambiguous_numbers(column.values) if column.kind == "key" else None
-    return column if numbers is None else Column(column.name, "number", numbers, markers=column.markers)
+    if numbers is None:
+        return column
+    return Column(column.name, "number", numbers, origins=column.origins, markers=column.markers)
 
 
 def _concatenate_column(name: str, parts: Sequence[ByName[Column]], paths: Sequence[Path]) -> Column:

@@ -16,6 +16,8 @@ from torch import Tensor
 
 from quorate.core.prng import Rand
 from quorate.tasks.data import Data
+from quorate.tasks.data_gate._coarse import find_coarsener
+from quorate.tasks.data_gate.people import select_origins
 
 LEAST = 20
 """The minimum number of rows for which quantiles are disclosed."""
@@ -107,18 +109,28 @@ def describe(data: Data, rows: Tensor | None = None, *, shared: bool = True) -> 
     except Exception:  # of a user's data set; the training reports it
         return None
     least = LEAST_OF_VALUE if shared else 1
+    origins = select_origins(data.origins, rows)
     found = list[Column]()
     if isinstance(x, Tensor) and not x.is_complex() and (names or x.is_floating_point() or x.dim() > 2):
         if x.dim() == 2 and x.shape[1] <= MOST_COLUMNS:
             every = max(1, x.numel() // _ENTRIES)
             titles = names or [f"x[:, {place}]" for place in range(x.shape[1])]
-            found = [_summarize_column(name, each, least) for name, each in zip(titles, x[::every].T, strict=False)]
+            for name, numbers in zip(titles, x.T, strict=False):
+                found.append(_summarize_column(name, _coarsen(name, numbers, origins)[::every], least))
         if not names and len(rows) >= LEAST:
             entries = x.reshape(-1)[:: max(1, x.numel() // _ENTRIES)]
             found.append(Column(name="x", quantiles=_quantiles(entries[entries != 0])))
     if isinstance(y, Tensor) and y.shape[1:].numel() == 1 and not y.is_complex():
-        found.append(_summarize_column("y", y.reshape(-1), least))
+        found.append(_summarize_column("y", _coarsen("y", y.reshape(-1), origins), least))
     return Description(names=names, columns=tuple(found))
+
+
+def _coarsen(name: str, numbers: Tensor, origins: Tensor | None) -> Tensor:
+    """Return a column (n,); at a site with rules, a stand-in without the values of a few people."""
+    coarsener = find_coarsener(origins, len(numbers))
+    if coarsener is None:
+        return numbers
+    return torch.from_numpy(coarsener.coarsen_numbers(name, numbers.double().numpy(force=True)))
 
 
 def _summarize_column(name: str, numbers: Tensor, least: int) -> Column:

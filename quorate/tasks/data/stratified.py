@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
+from quorate.tasks.data_gate import get_gate
 
 _DECILES = np.linspace(0.1, 0.9, 9)
 
@@ -95,6 +96,8 @@ class Splitter:
 
     def _find_strata(self, target: NDArray[Any], inverse: NDArray[np.int64] | None, people: int) -> NDArray[np.int16]:
         """Return the stratum of each person: their rarest class, or the decile of their mean target."""
+        if inverse is not None and _would_reveal_strata(inverse):
+            return np.zeros(people, dtype=np.int16)
         if not self.has_classes:
             means = target if inverse is None else np.bincount(inverse, target) / np.bincount(inverse)
             return np.searchsorted(np.quantile(means, _DECILES, method="lower"), means).astype(np.int16)
@@ -105,3 +108,9 @@ class Splitter:
         strata = np.zeros(people, dtype=np.int16)
         np.maximum.at(strata, inverse, rarity)
         return strata
+
+
+def _would_reveal_strata(person: NDArray[np.int64]) -> bool:
+    """Return whether a site limits epsilon, and the number of its training rows shows which people are held out."""
+    gate = get_gate()
+    return gate is not None and gate.rules.exact_counts is not None and bool(np.ptp(np.bincount(person)))

@@ -64,6 +64,7 @@ class DataGate:
         columns: The columns that tasks got, by their names in the federation.
         withheld: The columns of the same files that were kept back.
         models: The pretrained models that were loaded.
+        has_filtered: Whether a task has selected rows by their values, on which its errors may then depend.
     """
 
     def __init__(self, rules: DataRules, readers: Readers) -> None:
@@ -74,6 +75,7 @@ class DataGate:
         self.columns: tuple[str, ...] = ()
         self.withheld: tuple[str, ...] = ()
         self.models: tuple[str, ...] = ()
+        self.has_filtered = False
         self._seen, self._numbers = set[str](), dict[Hashable, int]()
         self._versions, self._plain_files = dict[Path, Hashable](), set[Hashable]()
         self._column_rules = dict[tuple[Path, Path], ColumnRules]()

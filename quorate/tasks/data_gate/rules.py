@@ -39,6 +39,13 @@ class DataRules:
         models: Names or patterns of pretrained models; None: any of a model hub or of the allowed files; (): none.
         private: The site's own files and folders that are no data, such as its home folder and its bundle. If they lie
             inside `folder`, tasks can't read them as data, and the site can still open them.
+        min_people: The smallest number of people in the rows that a recipe selects from a table; 0: the selection is
+            not checked.
+        min_cell: The smallest number of people behind a count; 1: counts are exact.
+        group_size: The number of people, at least `min_cell`, from which a value is named or counted.
+        max_levels: The largest number of distinct values per person of a column that is used as categories; 1: any.
+        exact_counts: The columns on which the number of used rows may depend; None: all.
+        needs_complete_rows: Whether only rows without missing values count for `min_people`.
     """
 
     folder: Path
@@ -48,6 +55,12 @@ class DataRules:
     person: str = ""
     models: tuple[str, ...] | None = None
     private: tuple[Path, ...] = ()
+    min_people: int = 0
+    min_cell: int = 1
+    group_size: int = 1
+    max_levels: float = 1.0
+    exact_counts: tuple[str, ...] | None = None
+    needs_complete_rows: bool = False
 
     @cached_property
     def root(self) -> Path:

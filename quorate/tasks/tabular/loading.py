@@ -10,17 +10,19 @@ import torch
 
 from quorate.core.errors import DataError
 from quorate.tasks import Data
+from quorate.tasks.columns import ByName
 from quorate.tasks.columns.encoding import Feature, list_assumptions
 from quorate.tasks.data._test_share import TEST_SHARE as TEST_SHARE
 from quorate.tasks.data.absent import absent
 from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.data.stratified import Splitter
 from quorate.tasks.records import Records
+from quorate.tasks.tabular import _site_checks
 from quorate.tasks.tabular.fitting import describe_target, fit_features, fit_target, summarize
 from quorate.tasks.tabular.leaks import warn_of_leaks
 from quorate.tasks.tabular.samples import RecordBuilder, build_data, build_empty_records
 from quorate.tasks.tabular.selection import Roles, Selection, Source, count_by_owner, select_rows
-from quorate.tasks.tabular.splitting import find_parts, split_part
+from quorate.tasks.tabular.splitting import Part, find_parts, split_part
 
 
 @dataclass(frozen=True)
@@ -83,8 +85,11 @@ def load_table(
     is_default = share is None or (options.overrides_test and share == TEST_SHARE)
     if share is None:
         share = TEST_SHARE
-    target = given[-1] if given else fit_target(rows.columns, roles)
     tested = select_rows(source, test_file, roles, rows) if test_file else None
+    judged = _judge_features(rows, roles, given, is_linear)
+    if tested is not None:
+        _judge_features(tested, roles, judged, is_linear)
+    target = judged[-1] if judged else fit_target(rows.columns, roles)
     whole, test, warnings = find_parts(rows, tested, roles, target, options.separate_owners, source.is_old)
     notes, splitter = [*rows.notes, *(tested.notes if tested is not None and not source.is_old else ())], None
     if not source.is_old or roles.group:
@@ -95,7 +100,8 @@ def load_table(
                 share = options.held_out
             notes.append(f"a client with its own test rows ({share:.0%} of the table) holds out no further ones")
     train, test = split_part(whole, share, splitter) if test is None else (whole, test)
-    stored = given or fit_features(rows.columns, roles, target, None if source.is_old else train.rows, is_linear)
+    _require_complete_rows(train, roles, given)
+    stored = judged or fit_features(rows.columns, roles, target, None if source.is_old else train.rows, is_linear)
     features = _adapt_to_model(stored, is_linear)
     notes += list_assumptions(rows.columns, features)
     if not source.is_old:
@@ -118,6 +124,40 @@ def load_table(
         splitter,
         [*notes, *summarize(rows, roles, features, len(rows) - len(whole.rows))],
     )
+
+
+def _judge_features(rows: Selection, roles: Roles, given: Sequence[Feature], is_linear: bool) -> Sequence[Feature]:
+    """Return the recipe's features; a site with rules checks them on its whole table.
+
+    Until the sites have agreed, it fits provisional ones on the whole table, so that its decision does not depend on
+    whether a column varies in the selected rows.
+    """
+    gate = _site_checks.get_site_gate()
+    table = rows.unfiltered
+    if gate is None or table is None:
+        return given
+    if given:
+        _site_checks.require_features(gate, table, given)
+        _site_checks.require_target(table, given[-1], roles.conditions)
+        return given
+    outcome = _site_checks.apply_own_conditions(table[roles.target], roles.conditions)
+    target = fit_target(ByName({**table, table.resolve_name(roles.target): outcome}), roles)
+    _site_checks.require_target(table, target, roles.conditions)
+    return fit_features(table, roles, target, None, is_linear)
+
+
+def _require_complete_rows(train: Part, roles: Roles, given: Sequence[Feature]) -> None:
+    """At a site with rules, refuse a study for which too few people have complete training rows."""
+    gate = _site_checks.get_site_gate()
+    if gate is None or not gate.rules.needs_complete_rows:
+        return
+    columns = train.selection.columns
+    needed = [columns[each.name].with_categories(each.categories) for each in given]
+    if not given:
+        needed = [columns[name] for name in (roles.target, *roles.predictors)]
+    if roles.time:
+        needed.append(columns[roles.time])
+    _site_checks.require_people(gate, needed, gate.rules.min_people, train.rows)
 
 
 def _adapt_to_model(features: Sequence[Feature], is_linear: bool) -> Sequence[Feature]:

@@ -13,14 +13,16 @@ import polars as pl
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks.columns import ByName, normalize_name
-from quorate.tasks.columns.encoding import HOLDS, as_text, lookup_indices
+from quorate.tasks.columns.encoding import HOLDS, as_text, holds_quantities, lookup_indices
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint
 from quorate.tasks.columns.tables import Rows, keys_as_numbers, read_rows
 from quorate.tasks.data.split_options import get_split_options, use_split_options
-from quorate.tasks.data_gate import get_gate
+from quorate.tasks.data_gate import DataGate, get_gate
+from quorate.tasks.data_gate._uses import is_key, require_countable
 from quorate.tasks.readers.old_reading import use_old_reading
 from quorate.tasks.records import Integers
+from quorate.tasks.tabular import _site_checks
 from quorate.tasks.tabular.conditions import Condition, apply_conditions
 
 
@@ -74,7 +76,7 @@ class Roles:
 def is_person_of_site(name: str) -> bool:
     """Return whether this is the site's `person` column, whose values are only available as the rows' origins."""
     gate = get_gate()
-    return gate is not None and bool(name) and normalize_name(name) == normalize_name(gate.rules.person)
+    return gate is not None and bool(name) and is_key(gate, name)
 
 
 @dataclass(frozen=True)
@@ -110,6 +112,7 @@ class Selection:
         owner_names: The names of the owners, which are numbered from 1; empty if files are the owners.
         not_selected: The number of rows that failed the conditions, by owner.
         notes: Remarks on what was assumed or left out.
+        unfiltered: The columns with all rows of the table, at a site with rules; elsewhere None.
     """
 
     columns: ByName[Column]
@@ -117,6 +120,7 @@ class Selection:
     owner_names: tuple[str, ...]
     not_selected: dict[int, int]
     notes: list[str]
+    unfiltered: ByName[Column] | None = None
 
     def __len__(self) -> int:
         """Return the number of selected rows."""
@@ -140,9 +144,15 @@ def select_rows(
         DataError: If a file can't be read, lacks a column that the recipe names, or no row meets the conditions.
     """
     rows = _read_table_rows(source, files, roles)
-    columns, notes = ByName(rows.columns), list(rows.notes)
+    columns = ByName(rows.columns)
+    notes = list(rows.notes)
     for name in filter(None, (*roles.predictors, roles.time)):
         columns[columns.resolve_name(name)] = keys_as_numbers(columns[name])
+    gate = _site_checks.get_site_gate()
+    unfiltered = None
+    if gate is not None:
+        columns = _judge_whole_table(gate, columns, roles, notes)
+        unfiltered = _fix_kinds(columns, roles)
     if roles.owner and (training is None or (columns.has(roles.owner) and not source.is_old)):
         owner, names = _number_owners(columns[roles.owner], () if training is None else training.owner_names)
     else:
@@ -150,12 +160,62 @@ def select_rows(
     not_selected = dict[int, int]()
     if roles.conditions:
         mask, unmatched = _find_selected(columns, roles)
-        kept, not_selected = mask.arg_true(), count_by_owner(owner[~mask.to_numpy()])
-        columns, owner = ByName({name: each.take(kept) for name, each in columns.items()}), owner[kept.to_numpy()]
+        kept = mask.arg_true()
+        not_selected = count_by_owner(owner[~mask.to_numpy()])
+        columns = ByName({name: each.take(kept) for name, each in (unfiltered or columns).items()})
+        owner = owner[kept.to_numpy()]
         of_what = "rows" if training is None else "test rows"
         notes += [*unmatched, f"{len(kept):,} of {len(mask):,} {of_what} meet the conditions of `rows`"]
-    _require_kinds(columns, roles)
-    return Selection(columns, owner, names, not_selected, notes)
+    elif unfiltered is not None:
+        columns = unfiltered
+    selection = Selection(columns, owner, names, not_selected, notes, unfiltered)
+    if gate is None:
+        _require_kinds(columns, roles)
+    elif training is None:
+        _require_enough_people(gate, selection, roles)
+    elif roles.conditions:
+        _site_checks.require_people(gate, [columns[roles.target]], gate.rules.group_size)
+    return selection
+
+
+def _judge_whole_table(gate: DataGate, columns: ByName[Column], roles: Roles, notes: list[str]) -> ByName[Column]:
+    """Check the named columns against a site's rules before rows are selected, and return the usable columns."""
+    counted = [each.column for each in roles.conditions]
+    optional = [name for name in (roles.owner, *roles.categories) if columns.has(name)]
+    named = filter(None, (roles.target, roles.time, *roles.predictors, *counted, *optional))
+    columns = _site_checks.withhold_keys(gate, columns, named, notes)
+    for name in optional:
+        _site_checks.require_few_levels(gate, columns[name])
+    for name in filter(None, (*counted, roles.owner, roles.group)):
+        if not is_key(gate, name):
+            require_countable(gate, name)
+    judged = ByName(columns)
+    if roles.time:
+        time = columns.resolve_name(roles.time)
+        judged[time] = _site_checks.apply_own_conditions(columns[time], roles.conditions)
+    _require_kinds(judged, roles)
+    return columns
+
+
+def _fix_kinds(columns: ByName[Column], roles: Roles) -> ByName[Column]:
+    """Return the columns with kinds that no selection of rows changes."""
+    found = ByName(columns)
+    for name, categories in roles.categories.items():
+        if found.has(name):
+            found[found.resolve_name(name)] = found[name].with_categories(categories)
+    target = found[roles.target]
+    is_quantity = holds_quantities(_site_checks.apply_own_conditions(target, roles.conditions))
+    found[found.resolve_name(roles.target)] = replace(target, is_quantity=is_quantity)
+    return found
+
+
+def _require_enough_people(gate: DataGate, rows: Selection, roles: Roles) -> None:
+    """Refuse a selection of few people, before anything else can fail for their values."""
+    needed = [roles.target]
+    if gate.rules.needs_complete_rows:
+        needed += filter(None, (roles.time, *roles.predictors))
+    _site_checks.require_people(gate, [rows.columns[name] for name in needed], gate.rules.min_people)
+    _site_checks.require_groups(gate, rows.unfiltered or rows.columns, rows.columns, roles.group)
 
 
 def _read_table_rows(source: Source, files: str | Sequence[str], roles: Roles) -> Rows:
@@ -203,6 +263,9 @@ def _find_selected(columns: ByName[Column], roles: Roles) -> tuple[pl.Series, li
                 f"`rows` can't choose by `{each.column}`, which identifies people", "choose rows by other columns"
             )
     mask, notes = apply_conditions(columns, roles.conditions)
+    gate = _site_checks.get_site_gate()
+    if gate is not None:
+        gate.has_filtered = True
     if not mask.any():
         raise DataError(
             f"none of the {len(mask):,} rows meets the conditions of `rows`",
