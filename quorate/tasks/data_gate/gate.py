@@ -16,6 +16,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.files import file_sha256
+from quorate.tasks.data_gate._identities import ROW_BITS, Identities
 from quorate.tasks.data_gate.column_rules import SITE, ColumnRules
 from quorate.tasks.data_gate.people import UNKNOWN, count_distinct, count_most_frequent, fold_person, join_origins
 from quorate.tasks.data_gate.rules import DataRefused, DataRules, fold_name, fold_names, resolve_path
@@ -23,7 +24,6 @@ from quorate.tasks.data_gate.rules import DataRefused, DataRules, fold_name, fol
 if TYPE_CHECKING:
     from quorate.tasks.columns.settings import ColumnSettings
 
-_ROW_BITS = 36  # of an origin that is no person; the bits above are the number of its file
 _CODE = (".py", ".pyc")
 _gates = list["DataGate"]()  # the open ones, of all threads
 _own_gate: ContextVar[DataGate | None] = ContextVar("own_gate", default=None)
@@ -64,6 +64,7 @@ class DataGate:
         columns: The columns that tasks got, by their names in the federation.
         withheld: The columns of the same files that were kept back.
         models: The pretrained models that were loaded.
+        identities: The people, rows and files that origins stand for.
         has_filtered: Whether a task has selected rows by their values, on which its errors may then depend.
     """
 
@@ -76,7 +77,9 @@ class DataGate:
         self.withheld: tuple[str, ...] = ()
         self.models: tuple[str, ...] = ()
         self.has_filtered = False
-        self._seen, self._numbers = set[str](), dict[Hashable, int]()
+        self.identities = Identities()
+        self._seen = set[str]()
+        self._numbers = self.identities.numbers
         self._versions, self._plain_files = dict[Path, Hashable](), set[Hashable]()
         self._column_rules = dict[tuple[Path, Path], ColumnRules]()
         software = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[2]), os.path.expanduser("~/.cache"))
@@ -159,7 +162,9 @@ class DataGate:
             return None
         status = path.stat()
         identity = (status.st_dev, status.st_ino) if status.st_ino else resolve_path(path)  # the same under all names
-        return (rows + (self._numbers.setdefault(identity, len(self._numbers)) << _ROW_BITS))[:, None]
+        number = self._numbers.setdefault(identity, len(self._numbers))
+        self.identities.paths[number] = resolve_path(path)
+        return (rows + (number << ROW_BITS))[:, None]
 
     def number_files(self, paths: Sequence[Path]) -> Tensor | None:
         """Return the origins (n, 1) of files that hold one text or image each; None if `person` is set."""

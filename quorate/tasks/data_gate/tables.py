@@ -74,6 +74,8 @@ def read_guarded(
         if table is None:
             locate = partial(_locate_in_sheet, rules, path) if rule else find_header
             table = _filter_allowed_columns(gate, rules, read_cells(path, encoding, sheet, header, is_code, locate))
+        if table.origins is not None and len(table) and not gate.rules.person:
+            gate.identities.note_table(int(table.origins[0, 0]), table.columns)
         table = table if as_written else keep_table_rows(table, is_code)
 
     def line_number(row: int) -> int:
