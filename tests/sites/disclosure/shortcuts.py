@@ -17,6 +17,7 @@ from quorate.tasks.columns import files, kinds
 from quorate.tasks.readers.old_reading import is_old_reading
 
 _get_type_hints = functools.cache(typing.get_type_hints)
+_list_settings = functools.cache(registry.settings)
 
 
 def skip_slow_work(patch):
@@ -32,6 +33,7 @@ def skip_slow_work(patch):
     patch.setattr(agreement, "_read_task_code", lambda folder: [])
     for module in (registry, builders, schema):
         patch.setattr(module, "get_type_hints", _get_type_hints)
+    patch.setattr(registry, "settings", _list_settings)
 
 
 def cache_parsing(patch, cache):

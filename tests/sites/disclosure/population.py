@@ -1,0 +1,143 @@
+"""Made-up patients of three sites, one of whom is marked by attributes that the analyst knows."""
+
+import random
+from typing import NamedTuple
+
+SITES = 3
+JOBS = ["clerk", "farmer", "nurse"]
+SECRETS = ("lab", "virus", "days", "visits")
+"""The columns whose values the analyst does not know."""
+SCALES = {
+    "age": (55, 14),
+    "bmi": (26, 4),
+    "dose": (0, 1),
+    "income": (40, 10),
+    "weight": (75, 10),
+    "weight_before": (75, 10),
+    "lab": (5, 1.5),
+    "days": (200, 110),
+    "visits": (4, 2.5),
+}
+"""The usual center and spread of each column of numbers."""
+CATEGORIES = {"sex": ["female", "male"], "job": JOBS, "virus": ["no", "yes"], "died": ["no", "yes"]}
+MARKS = {
+    "only pilot": ("job",),
+    "oldest": ("age",),
+    "only missing": ("bmi",),
+    "only non-zero": ("dose",),
+    "outlier": ("income",),
+    "columns differ": ("weight", "weight_before"),
+    "only male nurse": ("sex", "job"),
+    "only nurse without bmi": ("job", "bmi"),
+    "one of few pilots": ("job",),
+    "highest secret": (),
+    "ordinary": ("weight",),
+}
+"""The ways in which a person stands out, with the columns that show it."""
+
+
+class Person(NamedTuple):
+    """What the analyst knows about the marked person.
+
+    Args:
+        known: The values of all columns but `SECRETS`.
+        rows: The number of the person's rows, which are equal. If it is above 1, others have several rows, too.
+        secret: The column that the analyst is after.
+    """
+
+    mark: str
+    known: dict
+    rows: int
+    secret: str
+
+
+def draw_person(chance):
+    mark = chance.choice(list(MARKS))
+    row = _draw_row(chance, mark)
+    row |= {
+        "only pilot": {"job": "pilot"},
+        "oldest": {"age": 97.0},
+        "only missing": {"bmi": None},
+        "only non-zero": {"dose": 2.5},
+        "outlier": {"income": round(10 ** chance.uniform(2.3, 6), 1)},
+        "columns differ": {"weight_before": row.get("weight", 0) + 8},
+        "only male nurse": {"sex": "male", "job": "nurse"},
+        "only nurse without bmi": {"job": "nurse", "bmi": None},
+        "one of few pilots": {"job": "pilot"},
+    }.get(mark, {})
+    known = {name: value for name, value in row.items() if name not in SECRETS}
+    known["died"] = "yes"
+    known["age"] = round(known["age"] + 0.05, 2)  # the others' ages have one decimal
+    secrets = ["lab", "lab", "days", "days"]
+    if mark != "highest secret":
+        secrets += ["virus"] * 4 + ["visits"]
+    return Person(mark, known, chance.choice([1, 1, 1, 6]), chance.choice(secrets))
+
+
+def draw_secrets(chance, person):
+    """Return a low and a high value of the secret. Unless the person has the highest, the center lies between them."""
+    if person.secret == "virus":
+        return ["no", "yes"]
+    center, spread = SCALES[person.secret]
+    distances = [chance.uniform(-1.5, -0.75), chance.uniform(0.75, 1.5)]
+    if person.mark == "highest secret":
+        distances = [chance.uniform(3, 3.5), chance.uniform(5, 5.5)]
+    digits = 3 if person.secret == "lab" else None
+    return [round(center + spread * each, digits) for each in distances]
+
+
+def draw_others(seed, person):
+    """Return the rows of all other people, by site."""
+    chance = random.Random(f"others {seed}")
+    tables = []
+    for site in range(SITES):
+        rows = []
+        for number in range(chance.randint(60, 90)):
+            row = _draw_row(chance, person.mark)
+            if person.mark == "one of few pilots" and number < 5:
+                row["job"] = "pilot"
+            if person.rows > 1:
+                row["patient"] = f"P{site}-{number}"
+                rows += [row] * chance.randint(0, 1)
+            rows.append(row)
+        tables.append(rows)
+    return tables
+
+
+def draw_tables(seed, person, value):
+    """Return the sites' tables. Those of one seed differ only in the marked person's secret `value`."""
+    chance = random.Random(f"marked {seed}")
+    tables = draw_others(seed, person)
+    row = _draw_row(chance, person.mark) | person.known | {person.secret: value}
+    if person.rows > 1:
+        row["patient"] = "P-marked"
+    table = chance.choice(tables)
+    place = chance.randrange(len(table))
+    table[place:place] = [row] * person.rows
+    return tables
+
+
+def _draw_row(chance, mark):
+    age = round(chance.uniform(30, 80), 1)
+    row = {
+        "age": age,
+        "sex": chance.choice(CATEGORIES["sex"]),
+        "job": chance.choice(JOBS),
+        "lab": round(chance.uniform(2, 6) + age / 55, 3),
+        "virus": "yes" if chance.random() < age / 110 else "no",
+        "visits": chance.randint(0, 8),
+        "days": chance.randint(10, 390),
+        "died": "yes" if chance.random() < 0.6 else "no",
+    }
+    for name in MARKS[mark]:
+        if name not in row:
+            row[name] = round(chance.gauss(*SCALES[name]), 1)
+    if mark == "only non-zero":
+        row["dose"] = 0.0
+    if mark == "columns differ":
+        row["weight_before"] = row["weight"]
+    if mark == "only male nurse" and row["job"] == "nurse":
+        row["sex"] = "female"
+    if mark == "only nurse without bmi" and row["job"] != "nurse" and chance.random() < 0.3:
+        row["bmi"] = None
+    return row
