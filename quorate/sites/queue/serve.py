@@ -37,6 +37,10 @@ from quorate.sites.queue.entries import OVER, Queue, State, now
 from quorate.sites.queue.offers import Offers, OpenTraining
 from quorate.sites.queue.recipes import with_cohort
 
+_COARSENED = (
+    "sites with rules replace categories, classes and extreme numbers that fewer than `min_cell` of their people have,"
+    " in each fold if there are folds, and train without columns that are constant there; only their logs say which"
+)
 _LOOK = 0.5  # polling interval in seconds
 _GATHERING = 5.0  # seconds for which a training that need not wait for all decisions still waits for automatic ones
 _RETURNING = 40.0  # seconds after the start in which clients that were connected before are expected back
@@ -299,9 +303,15 @@ class QueueServer:
                 recipe = run_folder.read_run_recipe(where)
             elif "cohort" in recipe.program.keywords:
                 recipe = with_cohort(recipe, cohort)
+            is_coarsened = recipe.task_properties.reads_table and recipe.plan(recipe.workers).trains
+            if is_coarsened:
+                self._log_event(_COARSENED, name)
             result = await serve_with_control_port(
                 recipe, self.identity, where, self.data, self.ports, log=lambda text: self._log_event(text, name)
             )
+            if is_coarsened:
+                notes = [*run_folder.read(where).get("data_notes", ()), _COARSENED]
+                run_folder.update(where, {"data_notes": list(dict.fromkeys(notes))})
         except Stopped as error:
             return _Outcome("cancelled", error.problem, Problem(error.problem))
         except NoClientsLeft as error:

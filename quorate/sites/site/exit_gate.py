@@ -32,8 +32,9 @@ from quorate.privacy.secure_aggregation import KINDS, Refused
 from quorate.runs.federation.common_task import is_counting
 from quorate.runs.federation.exit_gate import Compute, Describe, ExitGate
 from quorate.runs.recipe.recipe import Recipe
-from quorate.sites.site import costs, study_rules, violations
+from quorate.sites.site import _update_rules, costs, study_rules, violations
 from quorate.sites.site._content_rules import find_support, judge_support
+from quorate.sites.site._model_inputs import protect_inputs
 from quorate.sites.site._study_rows import make_site_completion
 from quorate.sites.site.account import Account, Entries, Entry, today
 from quorate.sites.site.limits import describe_excess
@@ -162,6 +163,8 @@ class SiteGate(ExitGate):
             raise RuleBroken(separating)
         study_rules.require_allowed(clients, number, shard, rules)
         self.task_settings = recipe.tables["task"]
+        _update_rules.require_safe_model(recipe, rules, self._training, self._account.read().values(), self._usage)
+        clients = protect_inputs(clients, number, shard, recipe, rules, self._log)
         self._admitted(self._usage)
         self._bound = cache(partial(study_rules.bound_people, clients, number, shard))
         clients = replace(
@@ -308,6 +311,7 @@ class SiteGate(ExitGate):
             people = min(self._count_planned(self._clients, task), default=people)
             # This ends no training: a later request may allow more steps.
             self._require_people(people, f"the update of round {task.request.round + 1} would rest on", Refused)
+            _update_rules.require_all_rows(self._clients, task, self._recipe, self._rules)
         memory, reply = compute(task)
         is_opened = self._clients.openings is not None  # to the auditor that `admit` has checked
         allowed = {PROTECTED, OPENING} if is_opened else {PROTECTED}
@@ -315,7 +319,10 @@ class SiteGate(ExitGate):
         if self._rules.secure_aggregation and not is_masked:
             raise RuleBroken(violations.UNPROTECTED)
         if self._counts_are_paid is None:
-            protection = self._charge_account(is_update=True, steps=reply.numbers.get("steps", 1.0))
+            _update_rules.require_contribution(reply.numbers, self._rules)
+            if self._rules.limits_epsilon:
+                _update_rules.require_only_update(self._clients, task, reply.numbers, self._rules)
+            protection = self._charge_account(is_update=True)
         elif self._counts_are_paid:  # the same counts with the same noise
             protection = (OWN_NOISE,) if self._recipe.privacy.example_noise_multiplier else ()
         else:
@@ -363,11 +370,8 @@ class SiteGate(ExitGate):
             self._log(Problem(f"{subject} {people} {rules.counted}"))  # the server does not learn the number
             raise error(f"`min_people = {rules.min_people}`, and {subject} fewer {rules.counted}")
 
-    def _charge_account(self, is_update: bool = False, steps: float = 1.0) -> tuple[str, ...]:
+    def _charge_account(self, is_update: bool = False) -> tuple[str, ...]:
         """Charge the privacy account for the message in preparation, and return the kinds of noise that protect it.
-
-        Args:
-            steps: The number of local steps behind an update; without any, it holds nothing of the data.
 
         Raises:
             RuleBroken: If the rules limit epsilon, and the message has no noise or would exceed the limit.
@@ -380,7 +384,7 @@ class SiteGate(ExitGate):
         if is_update and rules.trust_server_noise and costs.server_adds_noise(privacy):
             new.append(self._price_server_noise())
             protection = (*protection, SERVER_NOISE)
-        if rules.limits_epsilon and not new and steps:
+        if rules.limits_epsilon and not new:
             raise RuleBroken(f"{rules.epsilon_rule}, and no noise that this site can count on protects the message")
 
         def check(entries: Entries) -> None:

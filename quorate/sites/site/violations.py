@@ -17,6 +17,7 @@ from quorate.federated.statistics.catalog import trains_model
 from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.untrusted_recipe import files_outside, find_code_references
+from quorate.sites.site._update_rules import find_model_violations
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.site import Spent
@@ -107,6 +108,7 @@ def find_recipe_violations(recipe: Recipe, rules: Rules, spent: Spent) -> Iterat
     elif key == "quorum" and recipe.study.leave_one_site_out and recipe.workers <= rules.min_sites:
         yield f"`min_sites = {rules.min_sites}`, and with `leave_one_site_out` a round has {recipe.workers - 1} sites"
     yield from find_study_violations(recipe, rules)
+    yield from find_model_violations(recipe, rules)
     if (private := find_privacy(recipe.exchange)) is not None and private.protocol is not None:
         yield from find_protocol_violations(private.protocol, recipe.workers, rules)
     auditors = privacy.auditors or ()  # which of them is this site's, the gate checks when it knows the site's number

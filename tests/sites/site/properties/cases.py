@@ -116,6 +116,7 @@ def _site(draw, task):
         **columns,
         "person": person or None,
         "min_people": draw.one(None, None, None, 12, rare=(16, 30)),
+        "min_cell": None if task == "table" else 1,  # or tasks with weights for categories need noise
         "secure_aggregation": draw.one(None, False, False, False),
         "approve": draw.one("rules", "rules", "rules", "ask"),
         "epsilon_total": total,

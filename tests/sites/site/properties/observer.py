@@ -10,6 +10,7 @@ from quorate.tasks.columns import counting
 from quorate.training.gradient import Gradient
 from quorate.training.training import Training
 from tests.sites.site.properties.formats import FIRST_LETTER, MARKERS
+from tests.sites.site.properties.product import IS_0_3
 
 
 @dataclass
@@ -55,6 +56,8 @@ class Observer:
         before_each_call(patch, Data, "take", self._take)
         before_each_call(patch, counting, "count_rows", self._counts)
         before_each_call(patch, ProtectedUpdates, "protect", self._protect)
+        if not IS_0_3:  # coarsened rows would lose the markers that tell people apart
+            patch.setattr("quorate.sites.site._model_inputs._write_rows", lambda data, rows: data)
         local = Client.local
 
         def observed_local(client, *arguments, **named):

@@ -18,5 +18,5 @@ frames = _module("network.frames", "engines.grpc.protocol")
 serialization = _module("network.serialization", "engines.grpc.serialization")
 provisioning = _module("network.identity.provisioning", "engines.grpc.identity.provisioning")
 
-NEW_RULES = ("delta", "trust_server_noise", "models") if IS_0_3 else ()
+NEW_RULES = ("delta", "trust_server_noise", "models", "min_cell") if IS_0_3 else ()
 """Rules that this version does not know."""

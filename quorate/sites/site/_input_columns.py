@@ -1,0 +1,141 @@
+"""Coarsens the encoded columns of a table, so that none of them rests on a few people.
+
+The gradient of an input's weight is a sum over the rows in which the input is not 0, and the gradient of the bias is
+the sum over all rows. So the people in whom an input differs from its usual value can be read from an update.
+Each rule makes such people look like the others: the result could also come from a table without them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from quorate.statistics._support import count_people_by_cell
+from quorate.tasks.columns.encoding import _FAR, LIMIT, Feature
+from quorate.tasks.records import Floats, Integers
+
+_SATURATED = 0.97  # share of an input's limit; a smoothly limited number reaches it 12 scales from its center
+
+
+class Rows(NamedTuple):
+    """The inputs (n, d), the targets (n,) as numbers or class indices, and the person (n,) of each row."""
+
+    x: Floats
+    y: Floats
+    people: Integers
+
+    def select(self, rows: Integers) -> Rows:
+        """Return a copy of some rows."""
+        return Rows(self.x[rows], self.y[rows], self.people[rows])
+
+
+def locate_inputs(features: Sequence[Feature]) -> list[tuple[Feature, slice]]:
+    """Return each predictor with the places of its inputs; the last feature is the target."""
+    found = []
+    start = 0
+    for feature in features[:-1]:
+        found.append((feature, slice(start, start + feature.width)))
+        start += feature.width
+    return found
+
+
+def coarsen_columns(rows: Rows, reference: Rows, features: Sequence[Feature], min_cell: int) -> Rows:
+    """Return rows that have only the categories and ranges that `min_cell` people of `reference` have."""
+    x = np.empty_like(rows.x)
+    for feature, place in locate_inputs(features):
+        coarsen = _coarsen_category if feature.kind == "category" else _coarsen_number
+        x[:, place] = coarsen(rows.x[:, place], reference.x[:, place], reference.people, feature, min_cell)
+    classes = features[-1].categories
+    if classes:
+        merged = _merge_levels(reference.y.astype(np.int64), reference.people, classes, min_cell)
+        y = merged[rows.y.astype(np.int64)].astype(np.float64)
+    else:
+        y = rows.y.clip(*_find_range(reference.y, reference.people, min_cell))
+    return Rows(x, y, rows.people)
+
+
+def has_common_target(rows: Rows, target: Feature, min_cell: int) -> bool:
+    """Return whether a class, or a range of numbers, is frequent enough that the other rows can be counted with it."""
+    if target.categories:
+        counts = count_people_by_cell(rows.people, rows.y.astype(np.int64), len(target.categories))
+        return bool(counts.max() >= min_cell)
+    low, high = _find_range(rows.y, rows.people, min_cell)
+    return low <= high
+
+
+def clear_constant_columns(x: Floats, features: Sequence[Feature]) -> Floats:
+    """Return inputs (n, d) with 0 for each predictor that is the same in all rows, and so may identify the site."""
+    cleared = x.copy()
+    for _, place in locate_inputs(features):
+        if (x[:, place] == x[:1, place]).all():
+            cleared[:, place] = 0
+    return cleared
+
+
+def _coarsen_category(x: Floats, reference: Floats, people: Integers, feature: Feature, min_cell: int) -> Floats:
+    """Return one-hot inputs in which rare categories, also "other" and "missing", are the most frequent one."""
+    levels = _decode_levels(reference)
+    if count_people_by_cell(people, levels, feature.width + 1).max() < min_cell:
+        return np.zeros_like(x)
+    merged = _merge_levels(levels, people, (*feature.categories, "(other)", "(missing)"), min_cell)
+    return np.equal.outer(merged[_decode_levels(x)], np.arange(feature.width)).astype(np.float64)
+
+
+def _decode_levels(one_hot: Floats) -> Integers:
+    """Return the index (n,) of each row's input that is 1; the number of inputs if there is none."""
+    return np.where(one_hot.any(axis=1), one_hot.argmax(axis=1), one_hot.shape[1])
+
+
+def _merge_levels(levels: Integers, people: Integers, names: Sequence[str], min_cell: int) -> Integers:
+    """Return the level as which each level counts. Names break ties, so that the recipe's order has no effect."""
+    counts = count_people_by_cell(people, levels, len(names))
+    most_frequent = min(range(len(names)), key=lambda level: (-counts[level], names[level]))
+    return np.where(counts >= min_cell, np.arange(len(names)), most_frequent)
+
+
+def _coarsen_number(x: Floats, reference: Floats, people: Integers, feature: Feature, min_cell: int) -> Floats:
+    """Return a number's inputs with clipped tails, and with the median in place of rare missing values."""
+    is_known = ~_find_missing(reference, feature)
+    known = reference[is_known, 0]
+    low, high = _find_range(known, people[is_known], min_cell)
+    coarse = np.zeros_like(x)
+    if low > high or _is_threshold(known, feature):
+        coarse[:, 1:] = 1
+        return coarse
+    coarse[:, 0] = x[:, 0].clip(low, high)
+    is_missing = _find_missing(x, feature)
+    if len(np.unique(people[~is_known])) >= min_cell:
+        coarse[is_missing] = x[is_missing]
+    else:
+        coarse[is_missing, 0] = np.quantile(known.clip(low, high), 0.5, method="lower")
+    return coarse
+
+
+def _find_missing(x: Floats, feature: Feature) -> NDArray[np.bool_]:
+    """Return which rows lack a number. Without an indicator, they can't be told from those at the center."""
+    if feature.missing:
+        return np.not_equal(x[:, 1], 0)
+    return np.equal(x[:, 0], 0)
+
+
+def _is_threshold(values: Floats, feature: Feature) -> bool:
+    """Return whether most inputs are at their limit. Two such steps would single out the people between them."""
+    limit = LIMIT if feature.limited else _FAR
+    return bool(np.median(np.abs(values)) > _SATURATED * limit)
+
+
+def _find_range(values: Floats, people: Integers, min_cell: int) -> tuple[float, float]:
+    """Return the lowest and the highest value that `min_cell` people reach; the first is larger if they are too few."""
+    return _find_lowest(values, people, min_cell), -_find_lowest(-values, people, min_cell)
+
+
+def _find_lowest(values: Floats, people: Integers, min_cell: int) -> float:
+    """Return the lowest value at or below which `min_cell` people have a row; infinity if there is none."""
+    order = np.argsort(values)
+    first_rows = np.sort(np.unique(people[order], return_index=True)[1])
+    if len(first_rows) < min_cell:
+        return np.inf
+    return float(values[order[first_rows[min_cell - 1]]])

@@ -1,0 +1,170 @@
+"""Gives a site's client the repaired rows of a table to train and evaluate on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from copy import copy
+from dataclasses import dataclass, replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from quorate.federated.client import Client
+from quorate.runs.recipe.recipe import Recipe
+from quorate.sites.site._even_batches import find_row_weights, use_even_batches
+from quorate.sites.site._input_columns import Rows, clear_constant_columns, coarsen_columns, locate_inputs
+from quorate.sites.site._input_rows import repair_rows, require_common_target
+from quorate.sites.site._update_rules import find_min_cell, uses_dp_sgd
+from quorate.sites.site.rules import RuleBroken, Rules
+from quorate.tasks import Data, Task
+from quorate.tasks.columns.encoding import Feature
+from quorate.tasks.records import Integers
+
+_USUAL_WEIGHT_RATIO = 100  # of two classes, which is allowed however few rows a site has
+
+
+def protect_inputs(
+    clients: Client, number: int, shard: Tensor, recipe: Recipe, rules: Rules, log: Callable[[str], None]
+) -> Client:
+    """Return a client function none of whose inputs rests on a few people; `clients` if the recipe needs no repair.
+
+    Raises:
+        RuleBroken: If the rows can't be repaired.
+    """
+    min_cell = find_min_cell(recipe, rules)
+    if min_cell == 1:
+        return clients
+    task = clients.training.task
+    features = _find_features(task)
+    positions = clients.local(number, 0, shard, {}).shard
+    trained_on = positions.numpy()
+    original = _read_rows(task.train)
+    coarsener = _Coarsener(original.select(trained_on), features, min_cell, log)
+    require_common_target(coarsener.reference, features[-1], min_cell)
+    rows = coarsener.coarsen(original)
+    if uses_dp_sgd(recipe):  # its accounting assumes that no person changes the rows of others
+        _assign_rows(rows, trained_on, coarsener.reference)
+    else:
+        for fold in _split_folds(clients, trained_on):
+            _assign_rows(rows, fold, repair_rows(original.select(fold), features, min_cell, rules.max_leverage))
+    coarsener.note_changes("training", original, rows)
+    if clients.protected is not None and not rules.site_sums and not uses_dp_sgd(recipe):
+        _hide_site(rows, trained_on, features, log)
+    task = replace(task, train=_write_rows(task.train, rows), test=coarsener.coarsen_data("test", task.test))
+    if task.validation is not None:
+        task = replace(task, validation=coarsener.coarsen_data("validation", task.validation))
+    clients = _replace_task(clients, task)
+    if uses_dp_sgd(recipe):
+        return clients
+    _require_moderate_weights(task, positions, min_cell)
+    if clients.protected is not None and clients.protected.has_proofs:  # the gate allows only full batches
+        return clients
+    if clients.settings.batch != "full" and clients.settings.batch < min_cell:
+        log(f"`min_cell = {min_cell}`: this site's batches have at least {min_cell} rows")
+    return use_even_batches(clients, min_cell)
+
+
+@dataclass(frozen=True)
+class _Coarsener:
+    """Limits rows to the categories and ranges that are frequent among the training rows, `reference`."""
+
+    reference: Rows
+    features: Sequence[Feature]
+    min_cell: int
+    log: Callable[[str], None]
+
+    def coarsen(self, rows: Rows) -> Rows:
+        """Return the coarsened rows."""
+        return coarsen_columns(rows, self.reference, self.features, self.min_cell)
+
+    def coarsen_data(self, kind: str, data: Data) -> Data:
+        """Return the coarsened test or validation data, and log the changes."""
+        original = _read_rows(data)
+        rows = self.coarsen(original)
+        self.note_changes(kind, original, rows)
+        return _write_rows(data, rows)
+
+    def note_changes(self, kind: str, before: Rows, after: Rows) -> None:
+        """Log the number of changed rows of each column."""
+        is_changed = before.x != after.x
+        counts = {each.name: is_changed[:, place].any(axis=1).sum() for each, place in locate_inputs(self.features)}
+        counts[self.features[-1].name] = (before.y != after.y).sum()
+        changes = ", ".join(f"`{name}` in {count}" for name, count in counts.items() if count)
+        if changes:
+            rule = f"`min_cell = {self.min_cell}`"
+            self.log(f"{rule}: rare or extreme values are replaced: {changes} of {len(before.y)} {kind} rows")
+
+
+def _find_features(task: Task) -> Sequence[Feature]:
+    """Return the encodings of a table's predictors and target.
+
+    Raises:
+        RuleBroken: If they don't describe the inputs, as in a user's task that transforms them.
+    """
+    stored = [Feature.model_validate(each) for each in task.settled.get("features", ())]
+    features: Sequence[Feature] = getattr(task.read_rows, "features", stored)
+    width = sum(each.width for each in features[:-1])
+    if not task.train.in_memory or task.train.x.shape[1:] != (width,) or task.train.y.dim() != 1:
+        raise RuleBroken(
+            "the task's samples are not those of its `features`, so they can't be checked: that needs `min_cell = 1`"
+            " in the rules and in [study]"
+        )
+    return features
+
+
+def _split_folds(clients: Client, trained_on: Integers) -> list[Integers]:
+    """Return the rows of each fold, since updates with and without a fold differ by its rows; or all rows as one."""
+    if not clients.study.folds:
+        return [trained_on]
+    folds = clients.fold_rows.assigned.numpy()[trained_on]
+    return [trained_on[folds == each] for each in np.unique(folds)]
+
+
+def _hide_site(rows: Rows, trained_on: Integers, features: Sequence[Feature], log: Callable[[str], None]) -> None:
+    """Clear the constant predictors of the training rows in place, since their gradient may be this site's own."""
+    before = rows.x[trained_on]
+    after = clear_constant_columns(before, features)
+    rows.x[trained_on] = after
+    is_cleared = (before != after).any(axis=0)
+    names = ", ".join(f"`{each.name}`" for each, place in locate_inputs(features) if is_cleared[place].any())
+    if names:
+        log(f"`site_sums = false`: this site trains without the columns that are constant here: {names}")
+
+
+def _require_moderate_weights(task: Task, positions: Tensor, min_cell: int) -> None:
+    """Raise `RuleBroken` if class weights let one row outweigh all rows of another class by far."""
+    weights = find_row_weights(task, positions)
+    if weights.max() > max(_USUAL_WEIGHT_RATIO, len(positions)) * weights.min():
+        raise RuleBroken(
+            f"`min_cell = {min_cell}`, and with these `class_weights` one row outweighs a whole class",
+            f"use weights that differ by a factor of at most {_USUAL_WEIGHT_RATIO}",
+        )
+
+
+def _read_rows(data: Data) -> Rows:
+    """Return samples as arrays; without origins, each sample counts as a person."""
+    people = np.arange(len(data)) if data.origins is None else data.origins.amax(dim=1).numpy()
+    return Rows(data.x.double().numpy(), data.y.double().numpy(), people)
+
+
+def _assign_rows(rows: Rows, positions: Integers, values: Rows) -> None:
+    """Overwrite the inputs and targets of some rows."""
+    rows.x[positions] = values.x
+    rows.y[positions] = values.y
+
+
+def _write_rows(data: Data, rows: Rows) -> Data:
+    """Return a copy of the samples with other inputs and targets."""
+    x = torch.from_numpy(rows.x).to(data.x.dtype)
+    y = torch.from_numpy(rows.y).to(data.y.dtype)
+    return replace(data, x=x, y=y).set_origins(data.origins)
+
+
+def _replace_task(clients: Client, task: Task) -> Client:
+    """Return a client function with the same model, which from now on gets its batches from another task."""
+    training = copy(clients.training)
+    training.task = task
+    training.train = task.train.with_device(training.device)
+    training.gradient.data = training.train
+    return replace(clients, training=training)
