@@ -38,22 +38,20 @@ def coarsen_exits(part: Integers, time: Floats, people: Integers, size: int) -> 
         people: The id (n,) of each row's person.
     """
     is_timed = np.isfinite(time) & (time >= 0)
+    part = part[is_timed]
+    people = people[is_timed]
     groups = list[tuple[int, float, int]]()
     support = list[int]()
-    for status in (0, 1):
-        pool = is_timed & (part % 2 == status)
-        if count_distinct(people[pool]) < size:
-            pool = is_timed
-        if count_distinct(people[pool]) < size:
-            continue
-        coarse = coarsen_values(time[pool], people[pool], size)
-        support += count_sharing(people[pool], coarse)
-        weight = round(size * len(coarse) / count_distinct(people[pool]))
-        for each in np.unique(part[part % 2 == status]):
-            is_member = part[pool] == each
-            count = round(int(is_member.sum()) / weight)
-            if count and count_distinct(people[pool][is_member]) > size / 2:
-                times = find_quantiles(coarse, people[pool], is_member, np.ones(count, dtype=np.int64), size)
-                groups += [(each, at, weight) for at in times]
+    if count_distinct(people) >= size:
+        coarse = coarsen_values(time[is_timed], people, size)
+        support = count_sharing(people, coarse)
+        for each in np.unique(part):
+            is_member = part == each
+            if count_distinct(people[is_member]) <= size / 2:
+                continue
+            with_status = people[part % 2 == each % 2]
+            weight = round(size * len(with_status) / count_distinct(with_status))
+            lengths = np.ones(max(round(int(is_member.sum()) / weight), 1), dtype=np.int64)
+            groups += [(each, at, weight) for at in find_quantiles(coarse, people, is_member, lengths, size)]
     parts, times, rows = np.array(groups, dtype=np.float64).reshape(-1, 3).T
     return Exits(parts.astype(np.int64), times, rows, np.full(len(rows), float(size)), tuple(support))
