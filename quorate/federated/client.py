@@ -30,6 +30,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply, Request
+from quorate.federated._coarse_measures import MeasuredRows
 from quorate.federated._running_statistics import adapt_to_model
 from quorate.federated.algorithms import Algorithm, Donated, Outcome, Work
 from quorate.federated.algorithms.fed_avg import FedAvg
@@ -67,7 +68,8 @@ if TYPE_CHECKING:
     from quorate.federated.encrypted_proofs.uploads import ProvenUpdates
     from quorate.federated.openings import Openings
     from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
-    from quorate.tasks.records import Schema
+    from quorate.tasks import Data
+from quorate.tasks.records import Schema
 
 BUFFERS = "buffers"
 """Key under which a client's memory holds its own running statistics."""
@@ -120,6 +122,7 @@ class Client:
         study: The recipe's [study].
         disclosure: Returns the limits of a site's own rules on its statistics; the recipe's `min_cell` holds as well.
         complete_site: Adds to a client's records what only its gates know, such as the person of each row.
+        group_size: The number of people to which accuracies and histograms in replies are coarsened; 1: they are exact.
         on_contribution: Is called with each answer to a query, before it is encoded.
         own_models: The parameters (d,) that clients have trained alone, by client. A query compares the federated model
             with them; they are lost if the client is started again.
@@ -145,6 +148,7 @@ class Client:
     on_contribution: OnContribution = lambda statistic, contribution: None
     own_models: dict[int, Tensor] = field(default_factory=dict, compare=False)
     complete_site: Callable[[Site], Site] = lambda site: site
+    group_size: int = 1
 
     def __post_init__(self) -> None:
         """Adapt the algorithm and the exchanges to the model, as the server does."""
@@ -272,20 +276,27 @@ class Client:
         """The early-stopping metric if it is pooled from sums that accompany each update; otherwise None."""
         return find_pooled_measure(self.training.task)
 
+    def _select_measured(self, own: ClientTestData, validation: Data | None = None) -> MeasuredRows:
+        """Return the samples of a client's evaluation data; `validation` takes the place of the task's test data."""
+        task = self.training.task
+        return MeasuredRows.select(own, task.train, task.test if validation is None else validation, self.group_size)
+
     def _sum_measure(self, task: ClientTask, pooled: PooledMeasure) -> Tensor:
         """Return a client's partial sums for the pooled metric, computed with the model that it has received."""
-        own, whole = self.find_selection_data(task.client, task.shard), self.training.task
-        data = whole.train if own.how == "held out" else whole.test if whole.validation is None else whole.validation
-        positions = torch.arange(len(data)) if own.how == "labels" else own.positions
+        rows = self._select_measured(self.find_selection_data(task.client, task.shard), self.training.task.validation)
+        data, positions, _ = rows
         if self.withholds_measures or not len(positions):
             return pooled.zeros()
         parameters = self.personal(self.decode_broadcast(task.request)["parameters"], task.memory)
-        return pooled.summarize(self.training.outputs(parameters, data.x[positions]), data.y[positions])
+        return pooled.summarize(self.training.outputs(parameters, data.x[positions]), data.y[positions], rows)
 
     def _evaluate_received_model(self, task: ClientTask) -> dict[str, float]:
         """Return the early-stopping metric of the model that a client has received; {} if it has no data for that."""
         parameters = self.personal(self.decode_broadcast(task.request)["parameters"], task.memory)
-        (value,) = self._validator.values(parameters, [self.find_selection_data(task.client, task.shard)])
+        own = self.find_selection_data(task.client, task.shard)
+        (value,) = self._validator.values(parameters, [own])
+        if value is not None and self._validator.rises:
+            value = self._select_measured(own, self.training.task.validation).coarsen_accuracy(value)
         return {} if value is None else {MEASURE: value}
 
     def __call__(self, task: ClientTask) -> tuple[Tree, InMemoryReply]:
@@ -561,7 +572,10 @@ class Client:
                     self.own_models[task.client] = trained
             value = None  # without a training, measures leave a site as statistics only
             if self.trains:
-                (value,) = self.evaluator.values(parameters, [self.evaluator.find_test_data(task.client, shard)])
+                own = self.evaluator.find_test_data(task.client, shard)
+                (value,) = self.evaluator.values(parameters, [own])
+                if value is not None and self.evaluator.rises:
+                    value = self._select_measured(own).coarsen_accuracy(value)
         except QuorateError as error:
             return error
         numbers = {"samples": float(len(shard)), "steps": 0.0, "loss": 0.0}

@@ -18,6 +18,7 @@ from quorate.core._auc import compute_binned_auc
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.normalizer import compute_normalizer
 from quorate.federated import Reply
+from quorate.federated._coarse_measures import MeasuredRows
 from quorate.tasks import Task
 from quorate.tasks.records import Schema
 
@@ -38,21 +39,24 @@ class PooledMeasure:
         count: The number of sums.
         add_up: Returns the non-negative sums (count,) from the float64 outputs and the targets of some rows.
         finish: Returns the metric from the total (count,) of these sums.
+        has_bins: Whether the sums are histograms. `add_up` then takes `rows`, which coarsen the scores.
     """
 
     count: int
-    add_up: Callable[[Tensor, Tensor], Tensor]
+    add_up: Callable[..., Tensor]
     finish: Callable[[Tensor], Tensor]
+    has_bins: bool = False
 
     def zeros(self) -> Tensor:
         """Return the all-zero message of a client that has no rows, or withholds its metrics."""
         return torch.zeros(self.count + 1, dtype=torch.float64)
 
-    def summarize(self, output: Tensor, y: Tensor) -> Tensor:
+    def summarize(self, output: Tensor, y: Tensor, rows: MeasuredRows | None = None) -> Tensor:
         """Return a client's message: its sums followed by 0, or zeros followed by 1 if the model has diverged."""
         message = self.zeros()
         if output.isfinite().all():
-            message[:-1] = self.add_up(output.double(), y)
+            add_up = partial(self.add_up, rows=rows) if self.has_bins else self.add_up
+            message[:-1] = add_up(output.double(), y)
             if _is_in_range(message):
                 return message
         return self.zeros().index_fill_(0, torch.tensor(self.count), 1.0)
@@ -107,10 +111,14 @@ def _classification_metrics(task: Task, schema: Schema) -> dict[str, PooledMeasu
     found = {
         "loss": PooledMeasure(2, partial(_sum_losses, task.loss), _divide),
         "brier": PooledMeasure(2, partial(_sum_brier_scores, scored), _divide),
-        "calibration_error": PooledMeasure(2 * _CALIBRATION_BINS + 1, _sum_confidences, _compute_calibration_error),
+        "calibration_error": PooledMeasure(
+            2 * _CALIBRATION_BINS + 1, _sum_confidences, _compute_calibration_error, has_bins=True
+        ),
     }
     if classes <= _MOST_CLASSES:
-        found["auc"] = PooledMeasure(2 * _BINS * len(scored), partial(_count_scores, scored), _compute_auc)
+        found["auc"] = PooledMeasure(
+            2 * _BINS * len(scored), partial(_count_scores, scored), _compute_auc, has_bins=True
+        )
     return found
 
 
@@ -169,12 +177,15 @@ def _sum_brier_scores(scored: list[int], output: Tensor, y: Tensor) -> Tensor:
     return _stack((output.softmax(dim=1)[:, scored] - is_class.double()).square().sum(), len(y))
 
 
-def _sum_confidences(output: Tensor, y: Tensor) -> Tensor:
+def _sum_confidences(output: Tensor, y: Tensor, rows: MeasuredRows | None = None) -> Tensor:
     """Return the summed confidence and the number of correct predictions in each bin, and the number of rows."""
     confidence, predicted = output.softmax(dim=1).max(dim=1)
+    is_correct = predicted == y
+    if rows is not None:
+        is_correct, confidence = rows.coarsen_scores(is_correct, confidence)
     bins = (confidence * _CALIBRATION_BINS).long().clamp(max=_CALIBRATION_BINS - 1)
-    sums = [bins.bincount(each, _CALIBRATION_BINS) for each in (confidence, (predicted == y).double())]
-    return torch.cat([*sums, _stack(len(y))])
+    sums = [bins.bincount(each, _CALIBRATION_BINS) for each in (confidence, is_correct.double())]
+    return torch.cat([*sums, _stack(len(confidence))])
 
 
 def _compute_calibration_error(total: Tensor) -> Tensor:
@@ -183,14 +194,18 @@ def _compute_calibration_error(total: Tensor) -> Tensor:
     return (confidences - right).abs().sum() / total[-1]
 
 
-def _count_scores(scored: list[int], output: Tensor, y: Tensor) -> Tensor:
+def _count_scores(scored: list[int], output: Tensor, y: Tensor, rows: MeasuredRows | None = None) -> Tensor:
     """Return flattened histograms (classes, 2, bins) of each class's log-odds, for its negative and positive rows."""
     histograms = []
     for each in scored:
         others = output.index_fill(1, torch.tensor(each), -math.inf).logsumexp(dim=1)
-        place = ((output[:, each] - others).asinh() + _RANGE) / (2 * _RANGE)
+        is_class = y == each
+        scores = output[:, each] - others
+        if rows is not None:
+            is_class, scores = rows.coarsen_scores(is_class, scores)
+        place = (scores.asinh() + _RANGE) / (2 * _RANGE)
         bins = (place * _BINS).floor().clamp(0, _BINS - 1).long()
-        histograms.append((bins + _BINS * (y == each)).bincount(minlength=2 * _BINS))
+        histograms.append((bins + _BINS * is_class).bincount(minlength=2 * _BINS))
     return torch.cat(histograms).double()
 
 

@@ -114,6 +114,18 @@ def find_quantiles(values: Floats, people: Integers, is_member: np.ndarray, leng
     return np.asarray(values[order[ranks.clip(lowest, highest)]])
 
 
+def coarsen_accuracy(accuracy: float, count: int, size: int) -> float:
+    """Return the middle of an accuracy's range, which spans `size` of `count` predictions.
+
+    Ranges begin at the nearer end, so that no error and one error look alike, as do no hit and one hit.
+    """
+    if size < 2 or not 0 <= accuracy <= 1:
+        return accuracy
+    rarer = round(min(accuracy, 1 - accuracy) * count)
+    share = min((rarer // size + 0.5) * size / count, 0.5)
+    return share if accuracy < 0.5 else 1 - share
+
+
 def _skip_people(people: Integers, count: int) -> int:
     """Return the first position whose person is none of the first `count` people."""
     return int(np.sort(np.unique(people, return_index=True)[1])[count])

@@ -35,6 +35,7 @@ ALL = "all"
 _INTERVALS = 60  # of a grid that is chosen from the data
 _ROUND_TIMES = 8  # at most so many times of that grid are preferred as the ends of collections
 _STEPS = tuple(float(f"{digit}e{power}") for power in range(-4, 10) for digit in (1, 2, 5))
+_INFLATION = 1.5  # a log-rank score's added relative variance with one group of events per site; fitted to simulations
 _Z = 1.959963984540054
 _CENSORED, _EVENT = 0, 1
 
@@ -267,7 +268,7 @@ def estimate_curves(
         beyond = (yield Query(_FollowUp.name, {})).total["beyond"].round()
         choice = int(np.argmax(np.append(beyond[:-1] < rule.min_cell, True)))
     grid = _build_grid(settings.times, choice)
-    total = (yield Query(_ExitCounts.name, {} if settings.times else {"step": np.array([float(choice)])})).total
+    total, by_site = yield Query(_ExitCounts.name, {} if settings.times else {"step": np.array([float(choice)])})
     rows = total["rows"].round()
     people, group = total.get("people", rows), find_group(schema, settings)
     if not shown.total:
@@ -287,7 +288,8 @@ def estimate_curves(
         rest_people = people[rest].sum(axis=0) / (max(len(rest), 1) if schema.has_groups else 1)
         parts.append(_coarsen_counts(rows[rest].sum(axis=0), rest_people, rule, is_open, is_round))
     notes = [_describe_method(rule.min_cell, bool(rows[:, :, :-2:2].any()), schema.has_groups)]
-    if has_rules and rule.min_cell > 1:
+    is_coarse = has_rules and rule.min_cell > 1
+    if is_coarse:
         notes.append(
             "Sites with rules rounded their events and censorings in each curve to groups of `min_cell` people with one"
             " time each, and left out rows without a valid time. Numbers at risk and the log-rank test are therefore"
@@ -295,10 +297,8 @@ def estimate_curves(
         )
     if len(parts) > 1 and rule.min_cell > 1:
         notes.append("The curve of all rows has only the times that the curves of all groups have.")
-    if len(drawn) > 1 and (test := compute_log_rank(rows[drawn, :, :-1])) is not None:
-        chi_square, degrees, p_value = test
-        p = "< 0.001" if p_value < 0.001 else f"= {p_value:.2g}"
-        notes.append(f"Log-rank test on the grid: chi-square {chi_square:.2f} ({degrees} df), p {p}.")
+    if len(drawn) > 1:
+        notes += _describe_log_rank(rows[drawn, :, :-1], rule.min_cell * len(by_site) if is_coarse else 0)
     withheld = (
         "The size of this group is withheld in the cohort's table, and its curve would reveal it. If a few rows have"
         " another or no category, leave them out with `rows` in [task]."
@@ -434,6 +434,29 @@ def _list_limits(parts: Sequence[_Released]) -> Iterator[str]:
         )
     if any(each.has_untimed for each in parts):
         yield "Rows without a valid time are left out; where their number must stay unknown, they remain at risk."
+
+
+def _describe_log_rank(rows: Floats, grouped: int) -> list[str]:
+    """Return the sentences on the log-rank test; see `compute_log_rank`.
+
+    Args:
+        grouped: The number of people in one group of each site together; 0 if the counts are exact.
+    """
+    from scipy.special import chdtrc
+
+    test = compute_log_rank(rows)
+    if test is None:
+        return []
+    chi_square, degrees, _ = test
+    events = rows[:, _EVENT, :-1].sum(axis=1)
+    inflation = 1 + _INFLATION * grouped * float(np.mean(1 / events[events > 0]))
+    chi_square /= inflation
+    p_value = float(chdtrc(degrees, chi_square))
+    p = "< 0.001" if p_value < 0.001 else f"= {p_value:.2g}"
+    sentences = [f"Log-rank test on the grid: chi-square {chi_square:.2f} ({degrees} df), p {p}."]
+    if grouped:
+        sentences.append(f"It was divided by {inflation:.2f}, an empirical allowance for the variance of the groups.")
+    return sentences
 
 
 def compute_log_rank(rows: Floats) -> tuple[float, int, float] | None:

@@ -15,6 +15,8 @@ from torch import Tensor
 from quorate.runs import run_folder
 from quorate.runs.diagnosis.tested import Tested
 from quorate.runs.recipe.recipe import Recipe
+from quorate.statistics._withheld import withholds_classes
+from quorate.statistics.results import read_study
 from quorate.tasks import logits
 from quorate.tasks.data.rows import UnequalShapes
 from quorate.training.metrics.evaluation import compute_output
@@ -171,6 +173,8 @@ class Evidence:
         if not isinstance(training, Training) or training.task.train.absent or training.size > _SHOWN:
             return None
         if training.size == 1 < self.size and self.recipe.plan(self.size).federated:  # the server's own rows
+            return None
+        if withholds_classes(read_study(self.where)):
             return None
         train = training.task.train
         if not train.in_memory and next(iter(train.batches(1)))[1].dim() != 1:  # sequences may differ in length

@@ -36,6 +36,7 @@ from quorate.runs import run_folder
 from quorate.runs._finishing import FINISHING
 from quorate.runs._preparation import RemoteServer, prepare_party
 from quorate.runs.federation._run_rules import describe_reading
+from quorate.runs.federation._withheld_measures import align_comparison
 from quorate.runs.federation.agreement import (
     WAITING,
     base_model_fingerprints,
@@ -414,8 +415,8 @@ async def _serve(
                         store.discard_replies()
                     if recipe.compares_clients:
                         run.log(COMPARING)
-                        rounds.compare(
-                            await server.run(lambda node: compare(node, clients, parameters, recipe.comparison, where))
+                        compared = await server.run(
+                            lambda node: compare(node, clients, parameters, recipe.comparison, where)
                         )
                         store.discard_replies()
                     if has_study(recipe, clients, is_simulated=False):
@@ -423,6 +424,8 @@ async def _serve(
                             lambda node: conduct_study(node, recipe, clients, parameters, where, names)
                         )
                         record_study(where, study)
+                    if recipe.compares_clients:
+                        rounds.compare(align_comparison(compared, clients, where))
                     store.erase_notes(ANSWERS)
                     release_freed_memory()  # the buffers of the rounds, before the diagnosis reads the initial model
                     result = records.result(traffic)

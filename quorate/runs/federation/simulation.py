@@ -21,6 +21,7 @@ from quorate.federated.client import Client
 from quorate.federated.local import Train
 from quorate.federated.validation.comparison import COMPARING, FOLDER, Comparison
 from quorate.runs import run_folder
+from quorate.runs.federation._withheld_measures import align_comparison
 from quorate.runs.federation.personal_models import save_personal_models
 from quorate.runs.federation.rounds import open_round_records
 from quorate.runs.federation.site_names import name_local_sites
@@ -74,9 +75,11 @@ def simulate(run: OpenRun) -> dict[str, Any]:
             _train_folds(run, clients, train)
         if recipe.compares_clients:
             run.log(COMPARING)
-            rounds.compare(comparison.run(parameters, simulator.memory, where))
+            compared = comparison.run(parameters, simulator.memory, where)
         if has_study(recipe, clients, is_simulated=True):
             record_study(where, simulate_study(recipe, clients, parameters, where, simulator.memory))
+        if recipe.compares_clients:
+            rounds.compare(align_comparison(compared, clients, where))
         found = {"one_by_one_because": list(trainer.reasons), "processes_lost": trainer.lost}
         run_folder.update(where, {name: each for name, each in found.items() if each})
         result = rounds.records.result(trace.summary())

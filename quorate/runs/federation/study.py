@@ -20,6 +20,7 @@ from quorate.federated.statistics.messages import Sums
 from quorate.federated.statistics.rounds import StatisticsRounds
 from quorate.federated.validation.comparison import sample_clients
 from quorate.runs import run_folder
+from quorate.runs.federation._withheld_measures import align_with_test_metrics
 from quorate.runs.federation.site_names import name_local_sites
 from quorate.runs.recipe._partitions import divides_at_random, divides_by_owner
 from quorate.runs.recipe.recipe import Recipe
@@ -116,7 +117,7 @@ async def conduct_study(
                 update={"gains": {site: each for site, each in validation.gains.items() if site in sample}}
             )
         if validation is not None:
-            found["validations"] = (validation,)
+            found["validations"] = (align_with_test_metrics(validation, clients, parameters),)
     found["validations"] = (*found.get("validations", ()), *(each for each in of_folds if each is not None))
     study = Study(
         sites={site: names.get(site, f"client {site}") for site in rounds.sites},

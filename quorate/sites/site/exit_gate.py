@@ -170,6 +170,7 @@ class SiteGate(ExitGate):
         clients = replace(
             clients,
             disclosure=self._find_disclosure,
+            group_size=max(rules.min_cell, clients.study.min_cell),
             on_contribution=self._note_contribution,
             complete_site=make_site_completion(recipe, self._data.rules.folder, clients, shard),
         )

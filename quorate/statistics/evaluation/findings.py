@@ -107,5 +107,7 @@ def publish(
     if answers.total["incomplete"] > 0.5:
         warnings = (*warnings, "Rows without a finite prediction are left out of this evaluation.")
     note = _explain_withheld(pooled, total, limits)
+    if group_size > 1 and not note:
+        note = f"approximate: sites with rules evaluate groups of {group_size} people, without the extreme values"
     performance = _to_performance(pooled, has_events and group_size == 1, note, **curves)
     return Findings(performance, by_site, warnings, group_size)

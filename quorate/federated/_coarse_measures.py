@@ -1,0 +1,57 @@
+"""Coarsens the metrics that a site with rules sends with its replies, outside a study."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from quorate.federated.evaluation import ClientTestData
+from quorate.statistics._coarsening import coarsen_accuracy, coarsen_by_class, count_distinct
+from quorate.tasks import Data
+
+
+class MeasuredRows(NamedTuple):
+    """The samples on which a client measures a model.
+
+    Args:
+        positions: Their indices (n,) in `data`.
+        group_size: The number of people whom the client's messages must not tell apart; 1: metrics are exact.
+    """
+
+    data: Data
+    positions: Tensor
+    group_size: int
+
+    @classmethod
+    def select(cls, own: ClientTestData, train: Data, others: Data, group_size: int) -> MeasuredRows:
+        """Return a client's samples, which are held out of `train`, or else are among `others`."""
+        if own.how == "held out":
+            return cls(train, own.positions, group_size)
+        if own.how == "labels":
+            return cls(others, torch.arange(len(others)), group_size)
+        return cls(others, own.positions, group_size)
+
+    @property
+    def people(self) -> Tensor:
+        """The id (n,) of each sample's person."""
+        if self.data.origins is None:
+            return self.positions
+        return self.data.origins[self.positions].amax(dim=1)
+
+    def coarsen_accuracy(self, accuracy: float) -> float:
+        """Return the accuracy that may be sent."""
+        if self.group_size < 2:
+            return accuracy
+        return coarsen_accuracy(accuracy, len(self.people.unique()), self.group_size)
+
+    def coarsen_scores(self, is_hit: Tensor, scores: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the outcomes (n,) and scores (n,) that a histogram may count; none if the people are too few."""
+        if self.group_size < 2:
+            return is_hit, scores
+        people = self.people.numpy()
+        if count_distinct(people) < self.group_size:
+            return is_hit[:0], scores[:0]
+        hits, coarse = coarsen_by_class(is_hit.double().cpu().numpy(), scores.cpu().numpy(), people, self.group_size)
+        return torch.from_numpy(hits == 1), torch.from_numpy(coarse)
