@@ -223,7 +223,7 @@ def test_nothing_is_unpickled_or_evaluated():
 
 APPLICATIONS = ("serving", "analyses", "sites", "volunteers")
 ORDER = (
-    *("core", "tasks", "statistics", "training", "exchange", "privacy", "federated", "attacks", "programs", "proofs"),
+    *("core", "tasks", "training", "exchange", "privacy", "statistics", "federated", "attacks", "programs", "proofs"),
     *("network", "engines", "runs", *APPLICATIONS, "api", "integrations", "cli"),
 )
 """The top of the package: each entry may import only those before it."""

@@ -58,7 +58,7 @@ REASONS = {
     Reason.MIN_PEOPLE: "a part of the answer would rest on fewer people than its rule `min_people` allows",
     Reason.MIN_SITES: "the sum would have fewer sites than its rule `min_sites` allows",
     Reason.SITE_SUMS: "the server could read or derive its own sums, and its rules lack `site_sums = true`",
-    Reason.ROWS_PER_TERM: "it has fewer people for each term than its rule `people_per_term` allows; list fewer `predictors`",
+    Reason.ROWS_PER_TERM: "its rule `people_per_term` needs more people, or fewer `predictors`",
     Reason.MAX_QUERIES: "it has answered as many different queries as this statistic needs",
     Reason.UNCHECKED: "the statistic can't tell how many people are behind its entries, as its rule `min_cell` needs",
     Reason.MIN_CELL: (

@@ -18,6 +18,7 @@ from quorate.sites.officer import report
 from quorate.sites.site import work
 from quorate.sites.site.site import now
 from quorate.sites.site.study_rules import PeopleBound
+from quorate.statistics._support import Support
 from tests.federated.statistics.world import Parts
 from tests.sites.site.ward_site import CENTRAL, FEATURES, make_rules, write_table
 
@@ -79,6 +80,20 @@ def test_different_queries_are_counted_across_restarts_and_described(query):
 )
 def test_the_rules_withhold_an_answer(query, privacy, settings, reason):
     assert query(query.ward.offer(privacy), [1.0], **settings) == [reason]
+
+
+class Unchecked(Parts):
+    find_support = None
+
+
+class OfTwoPeople(Parts):
+    def find_support(self, site, arguments):
+        return Support([0, 2, 100])
+
+
+@pytest.mark.parametrize(("statistic", "reason"), [(Unchecked(), Reason.UNCHECKED), (OfTwoPeople(), Reason.MIN_CELL)])
+def test_an_answer_leaves_only_if_its_entries_are_known_to_rest_on_enough_people(query, statistic, reason):
+    assert query(query.ward.offer(), [1.0], statistic=statistic) == [reason]
 
 
 class OfTestRows(Parts):
