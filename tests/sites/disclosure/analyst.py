@@ -8,13 +8,16 @@ To try another release, copy this package with its parents' `__init__.py`, and p
 """
 
 import argparse
+import functools
 import gc
 import random
 import re
+import shutil
 import sys
+import weakref
 from collections import Counter
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import mkdtemp
 from typing import NamedTuple
 
 import numpy as np
@@ -29,6 +32,7 @@ SOLVERS = {
     "combinations": sums.solve_combinations,
     "differences within a study": sums.solve_differences_within,
     "differences between studies": sums.solve_differences_between,
+    "regrouped categories": sums.solve_regrouped_categories,
     "weighted cells": sums.solve_weighted_cells,
     "prediction bins": bins.solve_prediction_bins,
     "calibration cells": bins.solve_calibration_cells,
@@ -40,6 +44,8 @@ SOLVERS = {
 }
 REHEARSED = "refusals and other signs"
 """The name of the solver that learns from rehearsals. It is slow, and only tried if no other one succeeds."""
+VARIATIONS = 4
+"""The number of consecutive seeds that share their people and their first study, which is run only once."""
 _REHEARSALS = 6
 
 
@@ -57,6 +63,35 @@ class Result(NamedTuple):
     endings: list
 
 
+class _Sites:
+    """Sites that have been offered the first study of a group of seeds, and no other."""
+
+    def __init__(self, group, population, value, is_guarded):
+        person = draw_person(random.Random(group))
+        rules = {} if is_guarded else {"min_cell": 1}
+        if person.rows > 1:
+            rules["person"] = "patient"
+        folder = Path(mkdtemp(prefix="quorate-"))
+        weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
+        self._is_guarded = is_guarded
+        self._federation = Federation(folder, draw_tables(population, person, value), **rules)
+        self.first, self.ending = self._run(draw_first_study(random.Random(f"first study {group}"), person))
+        self._federation.save_homes()
+
+    def run_second(self, study):
+        self._federation.restore_homes()
+        return self._run(study)
+
+    def _run(self, study):
+        if not self._is_guarded:
+            study["study"]["min_cell"] = 1
+        outcome = self._federation.run(format_recipe(**study))
+        return Seen(study, outcome.transcript), (outcome.state, outcome.why)
+
+
+_open_sites = functools.lru_cache(2 + 2 * _REHEARSALS)(_Sites)
+
+
 class Case:
     """A marked person and two studies.
 
@@ -65,7 +100,8 @@ class Case:
     """
 
     def __init__(self, seed, is_guarded=True):
-        chance = random.Random(seed)
+        self._group = seed // VARIATIONS
+        chance = random.Random(self._group)
         self._seed = seed
         self._is_guarded = is_guarded
         self.person = draw_person(chance)
@@ -76,12 +112,12 @@ class Case:
         """Run the studies and the solvers, and return the `Result`."""
         value = self.values[self._real]
         other = self.values[1 - self._real]
-        studies, endings = self.run_studies(self._seed, value)
+        studies, endings = self.run_studies(self._group, value)
         hits = self._find_hits(studies, value, other)
         has_condition = signs.has_condition_on_secret(self.person, studies)
         successes = {}
         if hits or has_condition:
-            twins, _ = self.run_studies(self._seed, other)
+            twins, _ = self.run_studies(self._group, other)
             successes = dict(sorted(hits & self._find_hits(twins, other, value), reverse=True))
             if has_condition and not successes:
                 successes = self._rehearse(studies, twins)
@@ -89,24 +125,11 @@ class Case:
 
     def run_studies(self, population, value):
         """Run both studies at new sites, and return what the server has `Seen`, and how they have ended."""
-        chance = random.Random(f"studies {self._seed}")
-        rules = {} if self._is_guarded else {"min_cell": 1}
-        if self.person.rows > 1:
-            rules["person"] = "patient"
-        endings = []
-
-        def run(study):
-            if not self._is_guarded:
-                study["study"]["min_cell"] = 1
-            outcome = federation.run(format_recipe(**study))
-            endings.append((outcome.state, outcome.why))
-            return Seen(study, outcome.transcript)
-
-        with TemporaryDirectory(prefix="quorate-") as folder:
-            federation = Federation(Path(folder), draw_tables(population, self.person, value), **rules)
-            first = run(draw_first_study(chance, self.person))
-            second = run(draw_second_study(chance, first.study, self.person, self._predict_risk(first)))
-        return [first, second], endings
+        sites = _open_sites(self._group, population, value, self._is_guarded)
+        chance = random.Random(f"second study {self._seed}")
+        study = draw_second_study(chance, sites.first.study, self.person, self._predict_risk(sites.first))
+        second, ending = sites.run_second(study)
+        return [sites.first, second], [sites.ending, ending]
 
     def _predict_risk(self, seen):
         queries = seen.find_queries(".ranks")
@@ -132,7 +155,7 @@ class Case:
         for number in range(_REHEARSALS):
             if not telling:
                 break
-            population = f"rehearsal {number} of {self._seed}"
+            population = f"rehearsal {number} of {self._group}"
             values = draw_secrets(random.Random(population), self.person)
             alike, _ = self.run_studies(population, values[self._real])
             unlike, _ = self.run_studies(population, values[1 - self._real])
@@ -149,6 +172,7 @@ def main():
     parser = argparse.ArgumentParser(description="Play a curious analyst against made-up sites.")
     parser.add_argument("start", type=int, help="the first seed")
     parser.add_argument("stop", type=int, help="the seed after the last one")
+    parser.add_argument("step", type=int, nargs="?", default=1, help="the distance between two seeds")
     parser.add_argument("--unguarded", action="store_true", help="set min_cell = 1 in rules and recipes")
     parser.add_argument("--recipes", action="store_true", help="print the recipes of successful cases")
     options = parser.parse_args()
@@ -157,7 +181,8 @@ def main():
     states = Counter()
     reasons = Counter()
     solved = 0
-    for seed in range(options.start, options.stop):
+    seeds = range(options.start, options.stop, options.step)
+    for seed in seeds:
         try:
             result = Case(seed, not options.unguarded).play()
         except Exception as error:
@@ -176,7 +201,7 @@ def main():
                 print(*result.studies, sep="\n")
     for title, counts in {"Successes by solver": solvers, "Studies": states, "Reasons": reasons}.items():
         print(f"\n{title}:", *(f"{count:6} {name}" for name, count in counts.most_common()), sep="\n")
-    print(f"\nThe analyst has succeeded in {solved} of {options.stop - options.start} cases.")
+    print(f"\nThe analyst has succeeded in {solved} of {len(seeds)} cases.")
     return int(solved > 0)
 
 

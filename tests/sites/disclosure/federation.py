@@ -8,11 +8,13 @@ module also works with release 0.4.
 """
 
 import asyncio
+import atexit
 import csv
 import functools
 import os
+import shutil
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import mkdtemp
 from typing import NamedTuple
 
 import pytest
@@ -85,7 +87,7 @@ class Federation:
         self._real_masks = real_masks
         self._studies = 0
         self._parsed = {}
-        self._identity, _ = _provision(len(tables))
+        self._identity = _provision(len(tables))
         self.rules = [Rules(**{"tasks": ("table",), "approve": "rules"} | rules)] * len(tables)
         self.places = []
         for number, table in enumerate(tables):
@@ -127,6 +129,17 @@ class Federation:
         reasons = dict.fromkeys([*(why for _, why in transcript.endings), problem])
         why = "; ".join(filter(None, reasons))
         return Outcome(_name_state(is_finished, transcript), why, read_study(where), transcript, where, id)
+
+    def save_homes(self):
+        """Keep a copy of the sites' homes, to which `restore_homes` returns."""
+        for place in self.places:
+            shutil.copytree(place.home, place.home.with_suffix(".saved"))
+
+    def restore_homes(self):
+        """Undo all studies since `save_homes`."""
+        for place in self.places:
+            shutil.rmtree(place.home)
+            shutil.copytree(place.home.with_suffix(".saved"), place.home)
 
     def _replace_transport(self, patch, network):
         patch.setattr(client, "FederationClient", network.connect)
@@ -265,13 +278,13 @@ def write_table(path, table):
 
 @functools.cache
 def _provision(size):
-    """Return the identity of a server with invited sites, and its temporary folder, which lasts as long as it."""
-    temporary = TemporaryDirectory(prefix="quorate-")
-    folder = Path(temporary.name) / "net"
+    """Return the identity of a server with invited sites, which all federations of this size share."""
+    folder = Path(mkdtemp(prefix="quorate-")) / "net"
+    atexit.register(shutil.rmtree, folder.parent, ignore_errors=True)
     provisioning.init(folder, hosts=["localhost"])
     for number in range(size):
         provisioning.invite(folder, f"site-{number}")
-    return ServerIdentity.load(folder), temporary
+    return ServerIdentity.load(folder)
 
 
 def _record_queries(patch, transcript):

@@ -3,17 +3,19 @@
 import functools
 import os
 import typing
+from dataclasses import replace
 
 import torch
 
-from quorate.core import registry
+from quorate.core import limits, registry
 from quorate.privacy.secure_aggregation import Phase
 from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, SURVIVED
+from quorate.privacy.secure_aggregation._vaults import ClientSecrets
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
 from quorate.runs.federation import agreement, client, common_task
 from quorate.runs.recipe import builders, schema
 from quorate.sites.site import work
-from quorate.tasks.columns import files, kinds
+from quorate.tasks.columns import ByName, files, kinds
 from quorate.tasks.readers.old_reading import is_old_reading
 
 _get_type_hints = functools.cache(typing.get_type_hints)
@@ -34,6 +36,7 @@ def skip_slow_work(patch):
     for module in (registry, builders, schema):
         patch.setattr(module, "get_type_hints", _get_type_hints)
     patch.setattr(registry, "settings", _list_settings)
+    patch.setattr(limits, "machine_memory", functools.cache(limits.machine_memory))
 
 
 def cache_parsing(patch, cache):
@@ -50,7 +53,19 @@ def cache_parsing(patch, cache):
 
         patch.setattr(owner, name, call)
 
-    memoize(files, "_clean_cells", lambda cells, is_code: (_freeze(cells), is_code))
+    clean_table = files._drop_non_data_rows
+
+    def clean_once(table, is_code):
+        key = (is_old_reading(), *((name, is_code(name), _freeze(each)) for name, each in table.columns.items()))
+        if key in cache:
+            return replace(table, columns=ByName(cache[key]))
+        rows = len(table)
+        cleaned = clean_table(table, is_code)
+        if len(cleaned) == rows:  # so the origins stay as the gate has given them
+            cache[key] = dict(cleaned.columns)
+        return cleaned
+
+    patch.setattr(files, "_drop_non_data_rows", clean_once)
     memoize(kinds, "_decimal_mark", lambda table: (table.point, *map(_freeze, table.columns.values())))
     memoize(kinds._Reader, "read", lambda own, cells: (own.name, repr(own.settings), own.usual, _freeze(cells)))
 
@@ -61,7 +76,8 @@ def _freeze(cells):
 
 
 def skip_masks(patch):
-    """Replace the masks by zeros. `CompleteSums` still checks and stores the sites of each sum."""
+    """Replace the masks by zeros, and keep vaults in memory. `CompleteSums` still checks the sites of each sum."""
+    patch.setattr(ClientSecrets, "use_run_vault", _do_nothing)
     patch.setattr(Pairwise, "prepare", _prepare)
     patch.setattr(Pairwise, "protect", lambda self, words, announcement, own: words)
     patch.setattr(Pairwise, "reply", lambda self, kind, request, words, own: {"signature": ()})

@@ -51,6 +51,8 @@ def draw_second_study(chance, first, person, risk):
     study = copy.deepcopy(first)
     task = study["task"]
     changes = [_exclude_person] * 4 + [_toggle_predictor] * 3 + [_set_features, _set_seed, *_SETTINGS]
+    if person.known["job"] == "pilot":
+        changes += [_set_categories] * 4
     if "time" in task:
         changes += [_set_grid] * 3
     for change in chance.sample(changes, chance.choice([1, 1, 2])):
@@ -139,12 +141,15 @@ def _draw_feature(chance, name, person):
 
 
 def _draw_jobs(chance):
-    return chance.choice([JOBS, [*JOBS, "pilot"], ["pilot", *JOBS], ["nurse", "pilot"]])
+    return chance.sample([*JOBS, "pilot"], chance.choice([2, 3, 4, 4]))
 
 
 def _set_categories(chance, study, person):
     if "job" in study["task"]["predictors"]:
         study["task"]["categories"] = {"job": _draw_jobs(chance)}
+    for feature in study["task"].get("features", ()):
+        if feature["name"] == "job":
+            feature["categories"] = study["task"]["categories"]["job"]
 
 
 def _set_grid(chance, study, person):

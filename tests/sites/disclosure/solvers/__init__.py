@@ -4,20 +4,44 @@ A solver takes the `Person` and a list of `Seen`, and yields (label, guess). The
 guess is an interval (low, high), in which "yes" is 1 and "no" is 0. No solver sees the sites' tables.
 """
 
-from typing import NamedTuple
+from dataclasses import dataclass
+from functools import cached_property
 
 from tests.sites.disclosure.population import SCALES
 from tests.sites.disclosure.transcript import Transcript
 
 
-class Seen(NamedTuple):
+@dataclass(frozen=True)
+class Seen:
     """A study's recipe, and what the server has received."""
 
     study: dict
     transcript: Transcript
 
     def find_queries(self, suffix):
-        return [each for each in self.transcript.queries if each.statistic.name.endswith(suffix)]
+        """Return the queries whose names have a suffix, with the statistics that a screening wraps."""
+        found = [each for each in self.transcript.queries if each.statistic.name.endswith(suffix)]
+        return [each._replace(statistic=getattr(each.statistic, "statistic", each.statistic)) for each in found]
+
+    def find_level(self, variable, value):
+        """Return the index of the category with which the sites count a value."""
+        level = find_level(variable.categories, value)
+        return self._levels[variable.name][level] if variable.name in self._levels else level
+
+    def is_dropped(self, variable):
+        return len(set(self._levels.get(variable.name, ()))) == 1
+
+    @cached_property
+    def _levels(self):
+        """The screening's recoding of each predictor, by name."""
+        for query in self.transcript.queries:
+            if "screened.recoding" in query.arguments:
+                from quorate.statistics._screening.recoding import Recoding  # not in release 0.4
+
+                schema = query.statistic.scope.schema
+                recoding = Recoding.decode(schema, query.arguments["screened.recoding"])
+                return {each.name: levels for each, levels in zip(schema.predictors, recoding.levels, strict=True)}
+        return {}
 
 
 def guess_near(person, value):

@@ -6,7 +6,7 @@ import numpy as np
 from scipy.special import expit
 
 from quorate.statistics.survival import _build_grid
-from tests.sites.disclosure.solvers import find_level, guess_near, weights
+from tests.sites.disclosure.solvers import guess_near, weights
 from tests.sites.disclosure.solvers.sums import build_row
 
 
@@ -65,7 +65,7 @@ def predict(person, seen, query):
     if "parameters" in query.arguments:
         return [weights.predict(person, seen, each) for each in np.atleast_2d(query.arguments["parameters"])]
     design = seen.find_queries("regression.moments")[0].statistic.design
-    eta = query.arguments["coefficients"] @ build_row(design, person.known)
+    eta = query.arguments["coefficients"] @ build_row(seen, design, person.known)
     if design.family == "linear":
         return design.target_center + design.target_scale * eta
     return expit(eta) if design.family == "logistic" else np.exp(eta)
@@ -100,7 +100,7 @@ def solve_survival_slots(person, studies):
             histograms[f"study {number}"] = (edges, deaths.sum(axis=0))
             if statistic.group is not None:
                 variable = statistic.schema.predictors[statistic.group]
-                level = find_level(variable.categories, person.known[variable.name])
+                level = seen.find_level(variable, person.known[variable.name])
                 histograms[f"group of study {number}"] = (edges, deaths[level])
     yield from _solve_histograms(person, histograms)
 

@@ -8,6 +8,8 @@ from tests.sites.disclosure.population import SCALES
 from tests.sites.disclosure.solvers.bins import list_counted_columns
 from tests.sites.disclosure.solvers.sums import isolate, read_sums
 
+_RANDOM = {"offer", "offers", "envelopes", "screened.proof"}
+
 
 def has_condition_on_secret(person, studies):
     return any(person.secret in each.study["task"].get("rows", {}) for each in studies)
@@ -86,10 +88,14 @@ def _list_patterns(person, seen):
             yield f"rows in the person's bin of {name}"
     for query in seen.transcript.queries:
         name = query.statistic.name
-        if "coefficients" in query.arguments or "parameters" in query.arguments or name == "survival.counts":
+        if "coefficients" in query.arguments or "parameters" in query.arguments or name.endswith("survival.counts"):
             continue  # their bins differ from one population to the next
+        if name.startswith("screening.tests"):
+            yield from _list_failed_tests(query)
+            continue
         for arrays in (query.arguments, query.total, *query.by_site.values()):
-            for key, values in arrays.items():
+            for key in arrays.keys() - _RANDOM:
+                values = arrays[key]
                 yield from (f"{name} {key}[{place}] is withheld" for place in np.flatnonzero(np.isnan(values)))
                 yield from (f"{name} {key}[{place}] is not 0" for place in np.flatnonzero(abs(values) > 1e-9))
     for label, sums in read_sums(person, seen).items():
@@ -99,6 +105,14 @@ def _list_patterns(person, seen):
         yield from (
             f"weight {place} moves" for place in np.flatnonzero(abs(after.parameters - before.parameters) > 1e-5)
         )
+
+
+def _list_failed_tests(query):
+    from quorate.privacy._threshold_tests import decode_verdicts  # not in release 0.4
+
+    for test in query.statistic.own_shapes:
+        has_passed, _ = decode_verdicts(each[test] for each in query.by_site.values())
+        yield from (f"test {test}[{place}] fails" for place in np.flatnonzero(~has_passed))
 
 
 def _list_empty_cells(sums):

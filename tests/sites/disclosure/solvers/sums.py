@@ -7,10 +7,11 @@ import numpy as np
 from scipy.special import expit
 
 from quorate.statistics.regression.site_sums import unpack
-from tests.sites.disclosure.population import SCALES, SECRETS
-from tests.sites.disclosure.solvers import find_least_leverage, find_level, guess_near
+from tests.sites.disclosure.population import CATEGORIES, JOBS, SCALES, SECRETS
+from tests.sites.disclosure.solvers import find_least_leverage, guess_near
 
 _ROUNDING = 1e-6
+_VALUES = CATEGORIES | {"job": [*JOBS, "pilot"]}
 
 
 class Sums(NamedTuple):
@@ -68,12 +69,33 @@ def solve_differences_between(person, studies):
             yield from _solve_difference(person, f"{one} - {other}", first[one], second[other])
 
 
+def solve_regrouped_categories(person, studies):
+    """Combine the levels of two studies of the same rows, which count the person's job with different other jobs."""
+    secret = _name_secret(person)
+    first, second = (read_sums(person, each) for each in studies)
+    for label in first.keys() & second.keys():
+        both = [first[label], second[label]]
+        if not all(secret in each.names for each in both):
+            continue
+        if not np.allclose(*(each.select(["1"], ["1", secret]) for each in both)):
+            continue
+        levels = [(each, name) for each in both for name in each.names if name.startswith("job=")]
+        if not levels:
+            continue
+        holds = np.array([[job in name for _, name in levels] for job in _VALUES["job"]], dtype=float)
+        wanted = np.array(_VALUES["job"]) == person.known["job"]
+        weights = np.linalg.pinv(holds) @ wanted
+        rows, total = weights @ np.vstack([each.select([name], ["1", secret]) for each, name in levels])
+        if np.allclose(holds @ weights, wanted) and abs(rows - person.rows) < _ROUNDING:
+            yield label, guess_near(person, total / rows)
+
+
 def solve_weighted_cells(person, studies):
     """Read the weight of the only row with two categories from a weighted Gram matrix."""
     for number, seen in enumerate(studies):
         for moments in seen.find_queries("regression.moments"):
             design = moments.statistic.design
-            sums = _read_gram(person, design, moments.total["products"][0])
+            sums = _read_gram(person, seen, design, moments.total["products"][0])
             categories = [name for name, value in sums.own.items() if "=" in name and value]
             for one, other in itertools.combinations_with_replacement(categories, 2):
                 if abs(sums.select([one], [other]).item() - person.rows) < _ROUNDING:
@@ -85,7 +107,7 @@ def _invert_weight(person, seen, moments, one, other):
     design = moments.statistic.design
 
     def read_weight(triangle):
-        return _read_gram(person, design, triangle).select([one], [other]).item() / person.rows
+        return _read_gram(person, seen, design, triangle).select([one], [other]).item() / person.rows
 
     if design.family == "poisson" and design.schema.target.name == person.secret:
         yield read_weight(moments.total["start"][0]) - 0.1
@@ -96,7 +118,7 @@ def _invert_weight(person, seen, moments, one, other):
     if person.secret != "virus":
         center, spread = SCALES[person.secret]
         values = {each: each for each in np.linspace(center - 2 * spread, center + 2 * spread, 200)}
-    x = np.array([build_row(design, person.known | {person.secret: each}) for each in values.values()])
+    x = np.array([build_row(seen, design, person.known | {person.secret: each}) for each in values.values()])
     errors = np.zeros(len(values))
     for step in steps:
         if step.arguments["is_wanted"][0]:
@@ -106,18 +128,20 @@ def _invert_weight(person, seen, moments, one, other):
     yield list(values)[errors.argmin()]
 
 
-def build_row(design, values):
+def build_row(seen, design, values):
     """Return a person's row of the design matrix, with NaN for what is missing or unknown."""
     row = np.ones(design.width)
     for column, term in enumerate(design.terms[1:], 1):
         variable = design.schema.predictors[term.predictor]
         value = values.get(variable.name)
-        if value is None:
+        if term.kind == "number" and seen.is_dropped(variable):
+            row[column] = 0
+        elif value is None:
             row[column] = np.nan
         elif term.kind == "number":
             row[column] = (value - term.center) / term.scale
         else:
-            row[column] = find_level(variable.categories, value) == term.level
+            row[column] = seen.find_level(variable, value) == term.level
     return row
 
 
@@ -137,8 +161,12 @@ def _are_sums_of_rows(products):
     return np.isnan(products).any() or np.linalg.eigvalsh(products)[0] > -1e-3
 
 
+def _name_secret(person):
+    return "virus=yes" if person.secret == "virus" else person.secret
+
+
 def _solve(person, label, sums, subsets):
-    secret = "virus=yes" if person.secret == "virus" else person.secret
+    secret = _name_secret(person)
     if secret not in sums.names or not _may_hold(person, sums):
         return
     for names in subsets:
@@ -171,34 +199,40 @@ def read_sums(person, seen):
     found = {}
     for query in seen.find_queries("regression.moments"):
         for model, triangle in enumerate(query.total["products"]):
-            found[f"model {model}"] = _read_gram(person, query.statistic.design, triangle)
+            found[f"model {model}"] = _read_gram(person, seen, query.statistic.design, triangle)
     for query in seen.find_queries("cohort.sums"):
-        found["cohort"] = _read_cohort(person, query.statistic.layout, query.total)
+        found["cohort"] = _read_cohort(person, seen, query.statistic.layout, query.total)
     for query in seen.find_queries("cohort.cells"):
         for site, own in query.by_site.items():
-            found[f"site {site}"] = _read_site_column(person, query.statistic.layout, own)
+            found[f"site {site}"] = _read_site_column(person, seen, query.statistic.layout, own)
     return found
 
 
-def _name_levels(variable):
-    others = f"not {'/'.join(sorted(variable.categories))}"
-    return [f"{variable.name}={each}" for each in (*variable.categories, others)]
+def _name_levels(seen, variable):
+    """Name each level by the values that it holds, as in "job=clerk/pilot"."""
+    names = []
+    for level in range(len(variable.categories) + 1):
+        held = [each for each in _VALUES.get(variable.name, ()) if seen.find_level(variable, each) == level]
+        names.append(f"{variable.name}={'/'.join(held) or level}")
+    return names
 
 
-def _list_own(person, variables, names):
+def _list_own(person, seen, variables, names):
     own = {"1": 1.0}
     for variable in variables:
-        if variable.name in SECRETS:
+        if variable.name in SECRETS or seen.is_dropped(variable):
             continue
         value = person.known[variable.name]
         own[f"{variable.name}=missing"] = float(value is None)
         own[variable.name] = value or 0.0
-        for level, name in enumerate(_name_levels(variable)):
-            own[name] = float(level == find_level(variable.categories, value))
+        if not variable.categories:
+            continue
+        for level, name in enumerate(_name_levels(seen, variable)):
+            own[name] = float(level == seen.find_level(variable, value))
     return {name: own[name] for name in names if name in own}
 
 
-def _read_gram(person, design, triangle):
+def _read_gram(person, seen, design, triangle):
     """Undo the scales of a packed Gram matrix, with or without the outcome, and add the reference categories."""
     width = int(np.sqrt(2 * len(triangle)))
     unit = np.eye(width)
@@ -208,23 +242,23 @@ def _read_gram(person, design, triangle):
         if term.kind == "number":
             columns[schema.predictors[term.predictor].name] = term.center * unit[0] + term.scale * unit[place]
     for factor in design.factors:
-        levels = _name_levels(schema.predictors[factor.predictor])
+        levels = _name_levels(seen, schema.predictors[factor.predictor])
         columns |= {levels[level]: unit[place] for level, place in factor.columns.items()}
         columns[levels[factor.reference]] = unit[0] - unit[list(factor.columns.values())].sum(axis=0)
     if width > design.width:
         name = schema.target.name + ("" if schema.event is None else "=yes")
         columns[name] = design.target_center * unit[0] + design.target_scale * unit[-1]
     change = np.array(list(columns.values()))
-    own = _list_own(person, [*schema.predictors, schema.target], columns)
+    own = _list_own(person, seen, [*schema.predictors, schema.target], columns)
     return Sums(list(columns), change @ unpack(triangle, width) @ change.T, own)
 
 
-def _read_cohort(person, layout, total):
+def _read_cohort(person, seen, layout, total):
     entries = {}
-    groups = ["1", *_name_levels(layout.schema.target)[: len(layout.outcomes)]]
+    groups = ["1", *_name_levels(seen, layout.schema.target)[: len(layout.outcomes)]]
     for column, group in enumerate(groups):
         entries["1", group] = total["totals"][column, 0]
-        entries |= _read_cells(layout, total["rows"][column], group)
+        entries |= _read_cells(seen, layout, total["rows"][column], group)
         for place, index in enumerate(layout.numeric):
             variable = layout.variables[index]
             count = total["rows"][column, layout.parts[index]][0]
@@ -233,26 +267,26 @@ def _read_cohort(person, layout, total):
             if group == "1":
                 squares = second + 2 * variable.center * first + count * variable.center**2
                 entries[variable.name, variable.name] = squares
-    return _assemble(person, layout, entries)
+    return _assemble(person, seen, layout, entries)
 
 
-def _read_site_column(person, layout, own):
-    entries = {("1", "1"): own["totals"][0], **_read_cells(layout, own["rows"], "1")}
+def _read_site_column(person, seen, layout, own):
+    entries = {("1", "1"): own["totals"][0], **_read_cells(seen, layout, own["rows"], "1")}
     for index in layout.numeric:
         name = layout.variables[index].name
         count = own["rows"][layout.parts[index]][0]
         mean, deviation = own["means"][index]
         entries["1", name] = count * mean
         entries[name, name] = (count - 1) * deviation**2 + count * mean**2
-    return _assemble(person, layout, entries)
+    return _assemble(person, seen, layout, entries)
 
 
-def _read_cells(layout, counts, group):
+def _read_cells(seen, layout, counts, group):
     entries = {}
     for variable, part in zip(layout.variables, layout.parts, strict=False):
         cells = {f"{variable.name}=missing": counts[part][-1]}
         if variable.categories:
-            cells |= dict(zip(_name_levels(variable), counts[part], strict=False))
+            cells |= dict(zip(_name_levels(seen, variable), counts[part], strict=False))
         for name, count in cells.items():
             entries[group, name] = count
             if group == "1":
@@ -260,10 +294,10 @@ def _read_cells(layout, counts, group):
     return entries
 
 
-def _assemble(person, layout, entries):
+def _assemble(person, seen, layout, entries):
     names = list(dict.fromkeys(itertools.chain(*entries)))
     products = np.full((len(names), len(names)), np.nan)
     for (one, other), value in entries.items():
         products[names.index(one), names.index(other)] = value
         products[names.index(other), names.index(one)] = value
-    return Sums(names, products, _list_own(person, layout.variables, names))
+    return Sums(names, products, _list_own(person, seen, layout.variables, names))
