@@ -96,8 +96,8 @@ def test_a_rare_listed_other_or_missing_category_counts_as_the_most_frequent(ask
 
 
 def test_many_rows_of_one_person_do_not_make_a_category_frequent(ask):
-    table = make_table() | {"patient": ["P0"] * 6 + [f"P{row}" for row in range(6, ROWS)]}
-    table["job"][:6] = ["pilot"] * 6
+    table = make_table() | {"patient": ["P0"] * 7 + [f"P{row}" for row in range(7, ROWS)]}
+    table["job"][:7] = ["pilot"] * 7
     (update,) = ask(table, make_recipe([AGE, JOB, SICK]), person="patient")
     assert update[3] == 0
 
