@@ -1,4 +1,4 @@
-"""New keys of clients that have lost theirs."""
+"""New keys of clients that have lost theirs, and keys that a site's rules pin."""
 
 from __future__ import annotations
 
@@ -58,3 +58,25 @@ def test_altered_and_foreign_cards_are_refused(clients, tmp_path):
     ):
         with pytest.raises(Refused, match=why):
             accept_card(each, clients[0])
+
+
+def test_an_unpinned_key_is_refused_although_recipe_or_certificate_vouch_for_it(clients):
+    own = replace(clients[0], pinned=frozenset([clients[1].signer.public]))
+    accept_card(make_card(clients[2]), own)
+    for members in (None, [each.signer.public for each in clients]):
+        own = replace(own, members=members)
+        require_member(own, 0, own.signer.public)
+        require_member(own, 1, clients[1].signer.public)
+        with pytest.raises(Refused, match="rule `members` does not list"):
+            require_member(own, 2, clients[2].signer.public)
+
+
+@pytest.mark.parametrize(("number", "owner"), [(2, 1), (2, 0), (0, 2)])
+def test_a_pinned_key_stands_for_one_site(clients, number, owner):
+    keys = [each.signer.public for each in clients]
+    members = keys.copy()
+    members[number] = keys[owner]
+    own = replace(clients[0], pinned=frozenset(keys), members=members)
+    require_member(own, 1, keys[1])
+    with pytest.raises(Refused, match=r"^`members`: "):
+        require_member(own, number, keys[owner])
