@@ -25,7 +25,7 @@ def select_events(site: Site, last: int, only_problems: bool) -> list[dict[str, 
         if training is not None:
             line["training"] = training.name
             has_request = is_shown and event["text"] == "offered"
-            if training.state == "asked":
+            if training.is_waiting:
                 has_request = place == latest[training.id]
             if has_request:
                 line |= _describe_training(site, training)
@@ -37,7 +37,7 @@ def select_events(site: Site, last: int, only_problems: bool) -> list[dict[str, 
 def _describe_training(site: Site, training: Training) -> dict[str, Any]:
     """Return the keys that an event gets about its training."""
     found: dict[str, Any] = {"id": training.id, "request": read_request(site, training), "readers": training.readers}
-    if training.state == "asked":
+    if training.is_waiting:
         found["notes"] = [each for each in (training.details, training.warning) if each]
         found["approve"] = format_approval(site, training)
     return found

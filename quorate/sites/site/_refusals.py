@@ -8,8 +8,8 @@ from quorate.tasks.data_gate import DataGate
 from quorate.tasks.data_gate._uses import RowsRefused
 
 FIXED_TEXT = (
-    "`min_people`, `min_cell` or `people_per_term` does not allow the rows that the recipe selects, or they don't fit"
-    " it; the site's log has the details, and says what its operator can allow"
+    "`min_people`, `min_cell`, `people_per_term` or `similar_studies` does not allow the rows that the recipe selects,"
+    " or they don't fit it; the site's log has the details, and says what its operator can approve or allow"
 )
 
 

@@ -29,10 +29,10 @@ def make_site_completion(recipe: Recipe, data: Path, clients: Client, shard: Ten
     read_unfiltered = None
     if recipe.task_properties.reads_table and recipe.tables["task"].get("rows"):
         read_unfiltered = cache(partial(_read_unfiltered, recipe, data))
-    return lambda site: replace(_identify_people(clients, shard, site), read_unfiltered=read_unfiltered)
+    return lambda site: replace(identify_people(clients, shard, site), read_unfiltered=read_unfiltered)
 
 
-def _identify_people(clients: Client, shard: Tensor, site: Site) -> Site:
+def identify_people(clients: Client, shard: Tensor, site: Site) -> Site:
     """Return a site whose records say which person each row belongs to; rows with a blank person share one id."""
     training = clients.training
     test_data = clients.evaluator.find_test_data(site.number, shard)

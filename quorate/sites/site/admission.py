@@ -15,7 +15,7 @@ from typing import Any
 
 from quorate.core.errors import DataError, Forbidden, QuorateError
 from quorate.core.files import parse_toml
-from quorate.federated.client import make_client
+from quorate.federated.client import Client, make_client
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.common_task import is_settled
 from quorate.runs.federation.handshake import load_federated_training
@@ -23,6 +23,7 @@ from quorate.runs.recipe.readers import MEASURES, readers
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.sites.site import violations
 from quorate.sites.site._column_uses import find_use_violations, limit_selection, list_used_columns
+from quorate.sites.site._overlaps.guard import Held, OverlapGuard
 from quorate.sites.site._planned_messages import describe_request
 from quorate.sites.site._refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate.sites.site.account import compute_spent
@@ -34,6 +35,7 @@ from quorate.sites.site.site import Spent, Training
 from quorate.sites.site.study_rules import require_allowed
 from quorate.sites.site.usage import Usage, measure_rows, measure_usage
 from quorate.tasks.columns.counting import own_columns
+from quorate.tasks.columns.kinds import Column
 from quorate.tasks.data import readable
 from quorate.tasks.data_gate import DataGate, DataRefused, DataRules, list_pretrained_models
 from quorate.tasks.data_gate._uses import require_no_key
@@ -57,6 +59,7 @@ class Attempt(ExitStack):
     def admit(self) -> tuple[Recipe, DataGate] | None:
         """Return the recipe and the open data gate; None if a person has to decide first."""
         place, rules, training = self._place, self._rules, self._training
+        training.overlap = None
         whole = _check_text(place, rules, training)
         has_code, must_ask = violations.runs_code(whole), rules.approve == "ask" and not training.approver
         if has_code and not must_ask:  # code may read data as soon as it is imported
@@ -83,6 +86,8 @@ class Attempt(ExitStack):
         training.details = "" if training.why == error.problem[:LONGEST_REASON] else whole[:LONGEST_REASON]
         if error.problem == FIXED_TEXT:
             training.details = str(error.hint)[:LONGEST_REASON]
+        if isinstance(error, Held):
+            training.overlap = error.overlap
         if isinstance(error, Forbidden | DataRefused):
             training.state, training.decided_by = "refused", "rules"
         else:
@@ -177,10 +182,22 @@ def check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, g
     Raises:
         QuorateError: if it can't be loaded, or breaks rules.
     """
-    usage = clients = None
     number = ClientIdentity.load(place.bundle).number
+    overlaps = OverlapGuard(place.site, rules, training, recipe, gate)
+    with overlaps.reading():
+        target, clients = _check_task(place, rules, training, recipe, gate, number)
+    overlaps.admit_offer(target, clients, number)
+
+
+def _check_task(
+    place: Place, rules: Rules, training: Training, recipe: Recipe, gate: DataGate, number: int
+) -> tuple[Column | None, Client | None]:
+    """Check the task on its own; return its target if the columns are not agreed yet, and its client if it loads."""
+    usage = clients = target = None
     if not is_settled(recipe):
-        usage = measure_rows(gate, *own_columns(recipe.tables["task"], recipe.folder, place.data))
+        columns, name = own_columns(recipe.tables["task"], recipe.folder, place.data)
+        usage = measure_rows(gate, columns, name)
+        target = columns[name]
     try:
         loaded = load_federated_training(recipe, place.data)
         loaded.task.train.require_all()
@@ -202,6 +219,7 @@ def check_data(place: Place, rules: Rules, training: Training, recipe: Recipe, g
         names = ", ".join(f"`{name}`" for name in gate.unknown)
         misspelt = f"the rules name the column {names}, which its files don't have"
         training.warning = "; ".join(filter(None, (misspelt, training.warning)))
+    return target, clients
 
 
 def record_data(training: Training, rules: Rules, gate: DataGate, usage: Usage) -> None:

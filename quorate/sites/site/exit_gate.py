@@ -35,6 +35,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site import _update_rules, costs, study_rules, violations
 from quorate.sites.site._content_rules import find_support, judge_support
 from quorate.sites.site._model_inputs import protect_inputs
+from quorate.sites.site._overlaps.guard import OverlapChecks
 from quorate.sites.site._study_rows import make_site_completion
 from quorate.sites.site.account import Account, Entries, Entry, today
 from quorate.sites.site.limits import describe_excess
@@ -87,6 +88,7 @@ class SiteGate(ExitGate):
         admitted: Is called when the training's task is loaded and may connect.
         sends_columns: Is called with the description of the site's columns before it is sent.
         queries: The file in which the answered queries for statistics are counted; None: they are counted in memory.
+        overlaps: Compares the people behind messages with those of earlier runs; None: the site remembers none.
     """
 
     def __init__(
@@ -100,6 +102,7 @@ class SiteGate(ExitGate):
         admitted: Callable[[Usage], None] = lambda usage: None,
         sends_columns: Callable[[Sequence[SharedColumn]], None] = lambda shared: None,
         queries: Path | None = None,
+        overlaps: OverlapChecks | None = None,
     ) -> None:
         """Set up the gate that enforces a site's rules on all outgoing messages of one training run."""
         self._rules, self._recipe, self._training, self._account, self._data = rules, recipe, training, account, data
@@ -117,6 +120,7 @@ class SiteGate(ExitGate):
         self._counts_are_paid: bool | None = None  # None: the training's own task is loaded
         self._no_measures = ""  # why measures of a model's quality stay at the site
         self._queries = study_rules.AnsweredQueries(queries)
+        self._overlaps = overlaps or OverlapChecks()
         self._computed = list[tuple[Statistic, Contribution]]()  # the answer in preparation
         self._bound: Callable[[], study_rules.PeopleBound] = lambda: study_rules.PeopleBound((0,))
         self._logged = set[str]()  # lines on statistics
@@ -137,6 +141,7 @@ class SiteGate(ExitGate):
         if self._rules.person and not self._noise:
             given = self._recipe.tables["task"].get("categories") or {}
             shared = drop_personal_categories(self._data, columns, shared, given)
+        self._overlaps.admit_columns(columns[target])
         self.last = Passage(rows.people, self._charge_account())
         self._sends_columns(shared)
         return shared
@@ -166,6 +171,7 @@ class SiteGate(ExitGate):
         _update_rules.require_safe_model(recipe, rules, self._training, self._account.read().values(), self._usage)
         clients = protect_inputs(clients, number, shard, recipe, rules, self._log)
         self._admitted(self._usage)
+        self._overlaps.admit_task(clients, number, shard)
         self._bound = cache(partial(study_rules.bound_people, clients, number, shard))
         clients = replace(
             clients,
@@ -237,6 +243,7 @@ class SiteGate(ExitGate):
         """Compute a client's reply under the site's rules for its kind: update, statistic, metric or keys."""
         kind = task.request.kind
         if kind in KINDS or kind.startswith(MASKS):  # keys and shares, by which others complete a sum
+            self._overlaps.admit_masks(task.request)
             self.last = Passage()
             return compute(task)
         if self._rules.until is not None and date.today() > self._rules.until:
@@ -290,7 +297,11 @@ class SiteGate(ExitGate):
         if not self._queries.add(statistic, hash_query(request.kind, request.tensors)):
             return Reason.MAX_QUERIES
         support = find_support(self._clients, task, statistic)
-        return judge_support(support, rules)
+        reason = judge_support(support, rules)
+        if reason is None and support is not None and support.screened is not None:
+            assert self._clients.schema is not None
+            self._overlaps.admit_screened(support.screened.train, self._clients.schema, support.folds)
+        return reason
 
     def _describe_answer(self, reply: InMemoryReply, statistic: Statistic, contribution: Contribution) -> Passage:
         """Return the record of a released statistic: its people, its protection, and what the server can read."""
@@ -312,6 +323,7 @@ class SiteGate(ExitGate):
             people = min(self._count_planned(self._clients, task), default=people)
             # This ends no training: a later request may allow more steps.
             self._require_people(people, f"the update of round {task.request.round + 1} would rest on", Refused)
+            self._overlaps.admit_update(self._clients, task)
             _update_rules.require_all_rows(self._clients, task, self._recipe, self._rules)
         memory, reply = compute(task)
         is_opened = self._clients.openings is not None  # to the auditor that `admit` has checked

@@ -10,6 +10,20 @@ from pydantic import BaseModel, ConfigDict, Field
 State = Literal["offered", "asked", "refused", "accepted", "cancelled", "training", "ended", "failed"]
 
 
+class Overlap(BaseModel):
+    """What the operator has been shown about a study that is similar to earlier ones, and can approve.
+
+    Args:
+        recipe: a hash of the recipe, which is the same for a repeated run.
+        files: the SHA-256 of each file that was read, by its path.
+        covers: "rows" for a changed filter, the ids of the similar training runs, and the changes of sites.
+    """
+
+    recipe: str
+    files: dict[str, str]
+    covers: tuple[str, ...]
+
+
 class Training(BaseModel):
     """A site's record of one training run.
 
@@ -23,6 +37,8 @@ class Training(BaseModel):
         details: the whole error, which stays at the site.
         decided_by: "rules", or who has approved or refused it.
         approved_by: who has approved it, even if the rules have refused it afterwards.
+        overlap: why the rules refuse it until a person approves; `details` has it in words.
+        approved_overlaps: the overlaps that a person has approved, also for repetitions on the same files.
         offered, decided, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
         task: the kind of task.
         reads_table, has_sequences: what the task declares, so that reports need not import it; see
@@ -56,6 +72,8 @@ class Training(BaseModel):
     details: str = ""
     decided_by: str = ""
     approved_by: str = ""
+    overlap: Overlap | None = None
+    approved_overlaps: tuple[Overlap, ...] = ()
     offered: str = ""
     decided: str = ""
     started: str = ""
@@ -85,6 +103,12 @@ class Training(BaseModel):
         """The person who has approved the training run; "" if nobody has."""
         by_person = self.decided_by not in ("", "rules") and self.state != "refused"  # as version 0.3 recorded it
         return self.approved_by or (self.decided_by if by_person else "")
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a person has to decide. The server hears of an overlap only as a refusal."""
+        is_held = self.state == "refused" and self.decided_by == "rules" and self.overlap is not None
+        return self.state == "asked" or is_held
 
     @property
     def can_be_checked_again(self) -> bool:

@@ -102,6 +102,8 @@ class Rules(BaseModel):
         delta: the delta at which these limits hold, regardless of a recipe's `delta`.
         trust_server_noise: whether to count noise that the server claims to add, which this site can't verify.
         approve: "ask": a person approves each training run; "rules": runs that satisfy the rules start automatically.
+        similar_studies: "ask": a study waits for a person's approval if its `rows` are new for a table that has been
+            asked about, or if it differs from earlier ones by a few people or sites; "allow": it does not.
         until: the day after which no training begins.
         hours: times of day during which this site takes part, such as "20:00-06:00"; None: always.
         cpu: maximum fraction of this machine's processors to use.
@@ -142,6 +144,7 @@ class Rules(BaseModel):
     delta: float = Field(default=DELTA, gt=0, le=_LARGEST_DELTA)
     trust_server_noise: bool = True
     approve: Literal["ask", "rules"] = "ask"
+    similar_studies: Literal["ask", "allow"] = "ask"
     until: date | None = None
     hours: str | None = None
     cpu: float = Field(default=1.0, gt=0, le=1)

@@ -14,6 +14,15 @@ def sentences(rules: Rules) -> Iterator[str]:
         "ask": "A person at this site approves each training before it begins.",
         "rules": "A training run that satisfies all rules starts automatically; nobody is asked.",
     }[rules.approve]
+    if rules.similar_studies == "allow" or rules.min_cell == 1:
+        yield "Studies may differ by single people, whose values the difference of their results can reveal."
+    elif rules.limits_epsilon:
+        yield "After a choice of rows has been refused, another one for the same table waits for a person's approval."
+    else:
+        yield (
+            "A study always waits for a person's approval if it chooses other rows of a table than earlier studies, or"
+            f" differs from them by fewer than {rules.min_cell} {rules.counted}."
+        )
     yield f"Only these kinds of training are possible: {_join_names(rules.tasks)}."
     if rules.purposes:
         yield f"Each training has to be for one of these purposes: {_join_names(rules.purposes)}."

@@ -9,6 +9,7 @@ Files:
         `sha256`, the `numbers` that it holds besides, such as a loss, the `people` that it rests on, and its
         `protection`; of statistics, also their `content` in words.
     account.json: the privacy account; see `quorate.sites.site.account`.
+    people/: whom the site has answered about; see `quorate.sites.site._overlaps.memory`.
     restorations.jsonl: the `time` of each start at which a copy of the account has shown that the home was older.
     attending: locked while a process attends.
 """
@@ -154,9 +155,16 @@ class Site:
             self._require_unique_name(training)
         if training.state not in ("asked", "accepted") and not (training.state == "refused" and training.decided_by):
             raise RecipeError(f"the training `{training.name}` is not waiting for a decision: it is {training.state}")
-        if training.state == "refused" and training.decided_by == "rules":
+        if training.state == "refused" and training.decided_by == "rules" and not training.is_waiting:
             raise RecipeError(f"`{training.name}` can't begin here: {training.details or training.why}", HINT)
-        training.decided_by, training.decided = who or getpass.getuser(), now()
+        if refuse:
+            training.approved_overlaps = ()
+        elif training.overlap is not None:
+            training.approved_overlaps += (training.overlap,)
+        training.overlap = None
+        training.details = ""
+        training.decided_by = who or getpass.getuser()
+        training.decided = now()
         training.approved_by = "" if refuse else training.decided_by
         training.state = "refused" if refuse else "accepted"
         training.why = (why or "a person at this site has refused") if refuse else ""
@@ -169,7 +177,7 @@ class Site:
         for other in self.trainings():
             if other.name != training.name or other.recipe_sha256 == training.recipe_sha256:
                 continue
-            if other.state != "ended" and other.decided_by != "rules":
+            if other.state != "ended" and (other.decided_by != "rules" or other.is_waiting):
                 raise RecipeError(
                     f"the server has offered different recipes under the name `{training.name}`",
                     f"read the request in `quorate federation log`, and approve it by its id, such as {training.id}",

@@ -25,6 +25,7 @@ from quorate.runs.federation.home import private_home
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.officer import report as officer_report
 from quorate.sites.site import violations
+from quorate.sites.site._overlaps.guard import OverlapGuard
 from quorate.sites.site._request import describe_features
 from quorate.sites.site.account import Account
 from quorate.sites.site.admission import LONGEST_REASON, Attempt, check_data, record_data
@@ -147,8 +148,12 @@ class _Recorder:
                 self._training.request |= describe_features(self._gate.task_settings["features"], "Settled encoding")
             self._site.save(self._training)
 
-        id, queries = self._training.id, self._site.queries(self._training.id)
-        self._gate = SiteGate(self._rules, recipe, id, account, data, self.log, note_data, self._note_columns, queries)
+        id = self._training.id
+        queries = self._site.queries(id)
+        overlaps = OverlapGuard(self._site, self._rules, self._training, recipe, data)
+        self._gate = SiteGate(
+            self._rules, recipe, id, account, data, self.log, note_data, self._note_columns, queries, overlaps
+        )
         return self._gate
 
     def _note_columns(self, shared: Sequence[SharedColumn]) -> None:

@@ -1,0 +1,8 @@
+"""A site remembers which people it has answered about, so that the difference of two studies can't isolate a few.
+
+- `sets`: the sets of people that a study's answers rest on.
+- `memory`: the files in the site's home.
+- `filters`: the conditions of `rows` that each table has been asked about.
+- `differences`: the search for combinations of sets that leave only a few people.
+- `guard`: the checks at admission and at the exit gate, and the operator's approvals.
+"""

@@ -1,0 +1,345 @@
+"""Holds a study that is too similar to earlier ones until the site's operator has seen the overlap and approved it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+from torch import Tensor
+
+from quorate.core.errors import QuorateError
+from quorate.core.files import parse_toml
+from quorate.federated import Request
+from quorate.federated.client import Client, ClientTask
+from quorate.federated.statistics import MASKS
+from quorate.runs.recipe.recipe import Recipe
+from quorate.sites.site._overlaps import sets
+from quorate.sites.site._overlaps.differences import Sets, count_isolated, find_near_pairs
+from quorate.sites.site._overlaps.filters import Filter, find_other_filters, normalize_filter
+from quorate.sites.site._overlaps.memory import SLOTS, Answer, KnownSet, Members, Memory, SummedWith, open_memory
+from quorate.sites.site._overlaps.sets import RowSet
+from quorate.sites.site._refusals import FIXED_TEXT, conceal, refuse_selection
+from quorate.sites.site._request import format_approval
+from quorate.sites.site.records import Overlap, Training
+from quorate.sites.site.rules import RuleBroken, Rules
+from quorate.sites.site.site import Site
+from quorate.tasks.columns.kinds import Column
+from quorate.tasks.data_gate import DataGate
+from quorate.tasks.records import Integers, Records, Schema
+
+_MOST_SHOWN = 6  # findings in one message
+
+
+class Held(RuleBroken):
+    """A study waits for the operator. The server can't tell this from a refusal of the selected rows."""
+
+    overlap: Overlap
+
+
+class Finding(NamedTuple):
+    """A reason to hold a study: a sentence for the operator, and the items of `Overlap.covers` that approve it."""
+
+    text: str
+    covers: frozenset[str]
+
+
+class OverlapChecks:
+    """The calls of an exit gate, each before the first message that it concerns; here, for a gate without a home."""
+
+    def admit_columns(self, target: Column) -> None:
+        """Check and record the rows that the agreement on columns counts."""
+
+    def admit_task(self, clients: Client, number: int, shard: Tensor) -> None:
+        """Check and record the rows of a loaded task."""
+
+    def admit_screened(self, rows: Records, schema: Schema, fold: Integers | None = None) -> None:
+        """Check and record the screened training rows of a regression, their categories, and their folds (n,)."""
+
+    def admit_update(self, clients: Client, task: ClientTask) -> None:
+        """Check and record the rows of a first update that is the gradient of a single batch."""
+
+    def admit_masks(self, request: Request) -> None:
+        """Check and record the sites of a study's sum, if the request names them."""
+
+
+class OverlapGuard(OverlapChecks):
+    """Compares one training run with a site's memory. Its methods raise `Held`, or `DataError` if that is damaged."""
+
+    def __init__(self, site: Site, rules: Rules, training: Training, recipe: Recipe, data: DataGate) -> None:
+        self._site = site
+        self._rules = rules
+        self._training = training
+        self._recipe = recipe
+        self._data = data
+        self._min_cell = max(rules.min_cell, recipe.study.min_cell)
+        self._rows = normalize_filter(recipe.tables["task"])
+        self._admitted = set[bytes]()  # hashes of origins, which spare most queries the memory
+        self._answers = dict[str, Answer]()  # of this process, by id
+        self._is_split = False
+        self._has_sites = False
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Count the filter as asked if the data fail a check in this context, since a refusal is an answer, too."""
+        with self._open():  # reports damage before anything depends on the data
+            pass
+        try:
+            yield
+        except QuorateError as error:
+            is_refused = conceal(error, self._data).problem == FIXED_TEXT
+            if not (is_refused or self._data.has_filtered):
+                raise
+            with self._open() as memory:
+                if not self._select_unapproved(memory, self._compare_filter(memory)):
+                    self._record_filter(memory, is_refused)
+                elif not is_refused:
+                    raise refuse_selection("; ".join(filter(None, (error.problem, error.hint)))) from error
+            raise
+
+    def admit_offer(self, target: Column | None, clients: Client | None, number: int) -> None:
+        """Check what can be known before a run, and record its filter, so that the next offer is compared with it.
+
+        Args:
+            target: The target of the selected rows, if the sites have yet to agree on columns.
+            clients: The client with the task as this site alone loads it, if it can.
+        """
+        with self._open() as memory:
+            findings = self._select_unapproved(memory, self._compare_filter(memory))
+            groups = []
+            if target is not None:
+                groups.append(sets.list_counted(target))
+            # The agreed columns may differ from the site's own, which must not hold the repetition of a study.
+            is_repeated = target is not None and self._recipe_hash in memory.index.recipes
+            if clients is not None and memory.index.answers and not is_repeated:
+                shard = clients.training.shards[0]
+                groups.append(sets.list_study_sets(clients, number, shard, with_cells=bool(findings)))
+            remarks = list[str]()
+            for group in filter(None, map(self._select_remembered, groups)):
+                answer, members = self._identify(memory, group)
+                findings += self._select_unapproved(memory, self._compare_sets(memory, answer, members))
+                if findings and not remarks:
+                    remarks += _describe_nearest(memory, members, self._rules.counted)
+            self._hold(findings, remarks)
+            self._record_filter(memory)
+
+    def admit_columns(self, target: Column) -> None:
+        """Check and record the rows that the agreement on columns counts."""
+        self._admit(sets.list_counted(target))
+
+    def admit_task(self, clients: Client, number: int, shard: Tensor) -> None:
+        """Check and record the rows of a loaded task."""
+        if self._rules.limits_epsilon:
+            return
+        found = sets.list_study_sets(clients, number, shard, with_cells=False)
+        everybody, trained_on, *_ = found
+        self._is_split = len(trained_on.origins) < len(everybody.origins)
+        self._admit(found)
+        with self._open() as memory:
+            memory.index.recipes.add(self._recipe_hash)
+            memory.save()
+
+    def admit_screened(self, rows: Records, schema: Schema, fold: Integers | None = None) -> None:
+        """Check and record the screened training rows of a regression, their categories, and their folds (n,)."""
+        self._admit(sets.list_fitted_sets(rows, schema, fold))
+
+    def admit_update(self, clients: Client, task: ClientTask) -> None:
+        """Check and record the rows of a first update that is the gradient of a single batch."""
+        if task.request.round or self._recipe.privacy.example_noise_multiplier:
+            return
+        for work in clients.plan_work(task):
+            if len(work.sizes) == 1:
+                origins = sets.find_origins(clients.training.task.train, next(iter(work.batches)).indices)
+                self._admit([RowSet("train", "the rows of the first update", origins)])
+
+    def admit_masks(self, request: Request) -> None:
+        """Check and record the sites of a study's sum, if the request names them."""
+        if request.kind != f"{MASKS}survivors" or not self._answers:
+            return
+        from quorate.privacy.secure_aggregation._pairwise_graph import SURVIVED
+
+        sites = set(np.flatnonzero(request.tensors["stages"][0].numpy() == SURVIVED).tolist())
+        digests = {each.digest for answer in self._answers.values() for each in answer.sets}
+        with self._open() as memory:
+            for each in memory.index.sums:
+                if each.sites == sites:
+                    digests -= each.digests
+            if digests:
+                summed = SummedWith(training=self._training.id, name=self._training.name, digests=digests, sites=sites)
+                self._hold(self._select_unapproved(memory, self._compare_sites(memory, summed)))
+                memory.index.sums.append(summed)
+                memory.save()
+        self._has_sites = True
+
+    def _open(self) -> AbstractContextManager[Memory]:
+        return open_memory(self._site, self._data.rules.root)
+
+    def _select_remembered(self, group: Sequence[RowSet]) -> list[RowSet]:
+        """Return the sets that have rows; none if every message has differential privacy."""
+        return [each for each in group if len(each.origins) and not self._rules.limits_epsilon]
+
+    def _admit(self, group: Sequence[RowSet]) -> None:
+        """Check sets of people, and record them unless the study is held."""
+        group = self._select_remembered(group)
+        seen = b"".join(hashlib.sha256(each.role.encode() + each.origins.tobytes()).digest() for each in group)
+        if not group or seen in self._admitted:
+            return
+        with self._open() as memory:
+            answer, members = self._identify(memory, group)
+            findings = self._select_unapproved(memory, self._compare_filter(memory))
+            findings += self._select_unapproved(memory, self._compare_sets(memory, answer, members))
+            self._hold(findings)
+            self._record_filter(memory)
+            if all(each.id != answer.id for each in memory.index.answers):
+                memory.add(answer, members)
+        self._admitted.add(seen)
+        self._answers[answer.id] = answer
+
+    def _identify(self, memory: Memory, group: Sequence[RowSet]) -> tuple[Answer, Members]:
+        """Express sets in the memory's own numbers of people. The first set holds the people of all others."""
+        origins = np.unique(group[0].origins)
+        key = bytes.fromhex(memory.index.key)
+        if self._rules.person:
+            hashes = self._data.identities.hash_people(origins, key)
+        else:
+            hashes = self._data.identities.hash_rows(origins, key, memory.choose_columns)
+        numbers = memory.number_people(hashes)
+        known = []
+        counts = np.zeros((len(group), memory.slots), dtype=np.int32)
+        for index, each in enumerate(group):
+            places = np.searchsorted(origins, each.origins)
+            known.append(KnownSet(role=each.role, label=each.label, digest=int(hashes[places].sum())))
+            counts[index] = np.bincount(numbers[places] % SLOTS, minlength=memory.slots)
+        id = _hash_json(sorted((each.role, each.digest) for each in known))
+        answer = Answer(
+            id=id, training=self._training.id, name=self._training.name, is_split=self._is_split, sets=known
+        )
+        return answer, Members(counts, np.packbits(np.bincount(numbers) > 0))
+
+    def _compare_filter(self, memory: Memory) -> Iterator[Finding]:
+        """Yield a finding if the recipe's tables have been asked about only with other filters."""
+        others = find_other_filters(self._rows, self._data.files, memory.index.filters)
+        if self._rules.limits_epsilon:  # only refusals have no noise
+            others = [each for each in others if each.is_refused and self._rows]
+        if others and self._min_cell > 1:
+            text = f"its `rows` differ from those of `{others[-1].name}`, which has asked about the same table"
+            yield Finding(text, frozenset(["rows"]))
+
+    def _record_filter(self, memory: Memory, is_refused: bool = False) -> None:
+        """Remember that the files that have been read were asked about with the recipe's filter."""
+        if not (self._rows or self._recipe.task_properties.reads_table):
+            return
+        tables = {*self._data.files, *self._data.files.values()}
+        known = memory.index.filters
+        if tables and not any(each.rows == self._rows and tables <= each.tables for each in known):
+            known.append(Filter(name=self._training.name, rows=self._rows, tables=tables, is_refused=is_refused))
+            memory.save()
+
+    def _compare_sets(self, memory: Memory, answer: Answer, members: Members) -> Iterator[Finding]:
+        """Yield the ways in which new sets and earlier ones isolate a few people."""
+        answers = memory.index.answers
+        known = {(each.role, each.digest) for other in answers for each in other.sets}
+        known |= {("screened", digest) for role, digest in known if role == "train"}
+        unknown = [index for index, each in enumerate(answer.sets) if (each.role, each.digest) not in known]
+        if not unknown:
+            return
+        others = [each for each in answers if each.training != answer.training or each.id not in self._answers]
+        earlier = [each for each in others if each.is_counted == answer.is_counted]
+        new = Sets(answer, members.counts)
+        limits = sorted({self._rules.min_cell, self._min_cell} - {1})  # under a larger one, more sets count as small
+        counted = self._rules.counted
+        has_pair = False
+        for other in earlier:
+            old = Sets(other, memory.read_members(other).counts)
+            pairs = [pair for limit in limits for pair in find_near_pairs(new, old, unknown, limit)]
+            if pairs:
+                has_pair = True
+                pair = min(pairs, key=lambda each: each.people)
+                text = f"{pair.new.label}, and {pair.old.label} in `{other.name}`, differ by {pair.people} of the"
+                yield Finding(f"{text} {counted}", frozenset([other.training]))
+        if has_pair:
+            return
+        for limit in limits:
+            people = count_isolated(new, earlier, memory, limit)
+            if people:
+                names = ", ".join(list(dict.fromkeys(f"`{each.name}`" for each in earlier))[-_MOST_SHOWN:])
+                text = f"together with earlier studies, most recently {names}, it isolates {people} of the {counted}"
+                yield Finding(text, frozenset(each.training for each in earlier))
+
+    def _compare_sites(self, memory: Memory, summed: SummedWith) -> Iterator[Finding]:
+        """Yield a finding for each earlier sum of the same people whose sites differ by fewer than `min_sites`."""
+        if self._rules.site_sums:
+            return
+        for each in memory.index.sums:
+            if self._has_sites and each.training == summed.training:  # the masks refuse this themselves
+                continue
+            changed = sorted(each.sites ^ summed.sites)
+            if each.digests & summed.digests and 0 < len(changed) < self._rules.min_sites:
+                text = (
+                    f"`{each.name}` has summed the same {self._rules.counted} with other sites, so the difference is a"
+                    f" sum of only {len(changed)} of the sites, which needs `site_sums = true`"
+                )
+                yield Finding(text, frozenset([f"sites {changed}"]))
+
+    def _select_unapproved(self, memory: Memory, findings: Iterator[Finding]) -> list[Finding]:
+        """Return the findings that the operator has not approved for this recipe and these files, in any run."""
+        if self._rules.similar_studies == "allow" or self._training.id in memory.index.begun_before:
+            return []
+        found = list(findings)
+        if not found:
+            return []
+        approved = set[str]()
+        for training in self._site.trainings():
+            for overlap in training.approved_overlaps:
+                is_same = all(self._data.files.get(path, sha) == sha for path, sha in overlap.files.items())
+                if is_same and overlap.recipe == self._recipe_hash:
+                    approved.update(overlap.covers)
+        return [each for each in found if not each.covers <= approved]
+
+    def _hold(self, findings: Sequence[Finding], remarks: Sequence[str] = ()) -> None:
+        """Raise `Held` if there are findings."""
+        if not findings:
+            return
+        texts = list(dict.fromkeys(each.text for each in findings))
+        if len(texts) > _MOST_SHOWN:
+            texts[_MOST_SHOWN:] = [f"and {len(texts) - _MOST_SHOWN} more overlaps"]
+        command = format_approval(self._site, self._training)
+        error = Held(
+            FIXED_TEXT,
+            f"it waits for you, as the difference of two studies can reveal a person: {'; '.join([*texts, *remarks])}."
+            f' To allow it: {command}; the rule `similar_studies = "allow"` never asks',
+        )
+        covers = sorted({item for each in findings for item in each.covers})
+        error.overlap = Overlap(recipe=self._recipe_hash, files=dict(self._data.files), covers=tuple(covers))
+        raise error
+
+    @cached_property
+    def _recipe_hash(self) -> str:
+        """A hash of the recipe, which is the same for a repeated run."""
+        whole = parse_toml(self._site.recipe(self._training.id).read_text(encoding="utf-8"))
+        whole.pop("name", None)
+        return _hash_json(whole)
+
+
+def _describe_nearest(memory: Memory, members: Members, counted: str) -> Iterator[str]:
+    """Yield a sentence on the overlap with the earlier study whose people are the most similar, if there is one."""
+    overlaps = []
+    for answer in memory.index.answers:
+        other = memory.read_members(answer).everybody
+        length = min(len(other), len(members.everybody))
+        shared = int(np.bitwise_count(other[:length] & members.everybody[:length]).sum())
+        added = int(np.bitwise_count(members.everybody).sum()) - shared
+        dropped = int(np.bitwise_count(other).sum()) - shared
+        text = f"it shares {shared:,} {counted} with `{answer.name}`, adds {added:,} and leaves out {dropped:,}"
+        overlaps.append((added + dropped, text))
+    if overlaps:
+        yield min(overlaps)[1]
+
+
+def _hash_json(value: object) -> str:
+    """Return a hash of plain data."""
+    return hashlib.sha256(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest()[:32]

@@ -1,0 +1,136 @@
+"""The sets of people that a study's answers rest on."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from quorate.federated.client import Client
+from quorate.sites.site._study_rows import identify_people
+from quorate.statistics._support import get_people
+from quorate.tasks import Data
+from quorate.tasks.columns.kinds import Column
+from quorate.tasks.data_gate.people import NOBODY
+from quorate.tasks.records import Floats, Integers, Records, Schema, Variable
+
+Role = Literal["counted", "all", "screened", "train", "test", "fold", "cell", "input"]
+"""What a set is to its study: the rows of the agreement on columns, all rows, a regression's training rows before its
+screening, a part of a split, or a category of a regression ("cell") or of a trained model ("input")."""
+CELLS = ("cell", "input")
+
+
+class RowSet(NamedTuple):
+    """Rows whose sum the server may learn.
+
+    Args:
+        label: A noun phrase for the site's operator, without values of the data.
+        origins: The person (n,) of each row.
+    """
+
+    role: Role
+    label: str
+    origins: Integers
+
+
+def list_counted(target: Column) -> list[RowSet]:
+    """Return the set that the agreement on columns counts: the rows with a target."""
+    if target.origins is None:
+        return []
+    origins = target.origins.amax(dim=1).numpy()
+    return [RowSet("counted", "the selected rows", origins[target.values.is_not_null().to_numpy()])]
+
+
+def list_study_sets(clients: Client, number: int, shard: Tensor, with_cells: bool) -> list[RowSet]:
+    """Return the sets of a loaded task, beginning with all its rows.
+
+    Args:
+        with_cells: Whether to include categories. Those of a regression are final only after its screening.
+    """
+    task = clients.training.task
+    if task.records is None or task.train.origins is None:
+        return _list_sample_sets(clients, number, shard)
+    schema = task.records.schema
+    site = identify_people(clients, shard, clients.build_site(number, shard, {}))
+    if clients.trains:
+        return [*_list_sample_sets(clients, number, shard), *list_cells(site.train, schema, "input")]
+    train = _select_complete(site.train, schema)
+    test = _select_complete(site.test, schema)
+    found = [
+        RowSet("all", "the complete rows", np.concatenate([get_people(train), get_people(test)])),
+        RowSet("screened", "the training rows", get_people(train)),
+        RowSet("test", "the test rows", get_people(test)),
+    ]
+    if with_cells:
+        found += list_cells(train, schema, "cell")
+    return found
+
+
+def _list_sample_sets(clients: Client, number: int, shard: Tensor) -> list[RowSet]:
+    """Return the splits of the samples of a model that is trained by gradients."""
+    task = clients.training.task
+    trained_on = clients.local(number, 0, shard, {}).shard
+    tested = clients.evaluator.find_test_data(number, shard)
+    test = find_origins(task.test, None)
+    everybody = np.concatenate([find_origins(task.train, shard), test])
+    if tested.how == "held out":
+        test = find_origins(task.train, tested.positions)
+    found = [
+        RowSet("all", "the rows", everybody),
+        RowSet("train", "the training rows", find_origins(task.train, trained_on)),
+        RowSet("test", "the test rows", test),
+    ]
+    if clients.study.folds and clients.schema is not None:
+        folds = clients.fold_rows.assigned[trained_on]
+        for fold in range(clients.study.folds):
+            found.append(RowSet("fold", f"fold {fold + 1}", find_origins(task.train, trained_on[folds == fold])))
+    return found
+
+
+def find_origins(data: Data, positions: Tensor | None) -> Integers:
+    """Return the people behind the samples at `positions`, or behind all; nobody if the task does not name them."""
+    if data.absent or data.origins is None:
+        return np.empty(0, dtype=np.int64)
+    if positions is None:
+        positions = torch.arange(len(data))
+    origins = data.origins[positions.cpu()]
+    return origins[origins != NOBODY].numpy()
+
+
+def list_fitted_sets(train: Records, schema: Schema, fold: Integers | None) -> list[RowSet]:
+    """Return the sets behind a regression's sums, given its screened rows and the fold (n,) of each."""
+    people = get_people(train)
+    found = [RowSet("train", "the training rows", people), *list_cells(train, schema, "cell")]
+    if fold is not None and len(np.unique(fold)) > 1:
+        found += [RowSet("fold", f"fold {each + 1}", people[fold == each]) for each in np.unique(fold)]
+    return found
+
+
+def list_cells(records: Records, schema: Schema, role: Role) -> Iterator[RowSet]:
+    """Yield the rows of each category, class and value of a two-valued number, and those that have or lack a value."""
+    people = get_people(records)
+    for variable, values in _list_columns(records, schema):
+        is_missing = np.isnan(values)
+        levels = np.unique(values[~is_missing])
+        if variable.categories or len(levels) == 2:
+            for level in levels:
+                yield RowSet(role, f"a category of `{variable.name}`", people[values == level])
+        if is_missing.any():
+            yield RowSet(role, f"the rows without `{variable.name}`", people[is_missing])
+            yield RowSet(role, f"the rows with `{variable.name}`", people[~is_missing])
+
+
+def _list_columns(records: Records, schema: Schema) -> Iterator[tuple[Variable, Floats]]:
+    """Yield the predictors, the target and the time, each with its values (n,)."""
+    yield from zip(schema.predictors, records.values.T, strict=True)
+    yield schema.target, records.target
+    if schema.time is not None:
+        yield schema.time, records.time
+
+
+def _select_complete(records: Records, schema: Schema) -> Records:
+    """Return the rows without a missing value."""
+    return records.select(~np.any([np.isnan(values) for _, values in _list_columns(records, schema)], axis=0))
