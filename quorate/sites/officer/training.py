@@ -27,6 +27,10 @@ _ROWS_SENT = (
 _NO_NOISE = "No. Nothing limits what the model may reveal about a single row."
 _LISTED = 100  # messages that are printed; the file beside the page holds all
 _GUESSING = 0.5  # share of right answers about membership
+_MEMORY = (
+    "a pseudonym of each person, with its key, and the studies and categories that they were counted in, so that two"
+    " studies can't single anybody out. These are personal data. They never leave this site"
+)
 
 
 def training_page(subject: Subject, found: Processing, reference: str) -> str:
@@ -322,6 +326,9 @@ def _stored_data_section(found: Processing) -> str:
         ("At the server", f"{'; '.join(at_server)} (folder runs/{found.training.name} of its queue)"),
         ("At the other sites", at_others),
     ]
+    memory = found.home.absolute() / "people"
+    if memory.exists():
+        rows.insert(1, ("At this site, for all trainings", f"{memory}\n{_MEMORY}"))
     note = "Nothing is deleted automatically. People have to carry out the entry “What is kept, and for how long”."
     return page.section("What is still stored", page.table((), rows, "facts"), page.paragraph(note))
 

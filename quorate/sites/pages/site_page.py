@@ -123,7 +123,7 @@ class _View:
             budgets, unknown = [], [f"No training can begin here: {error.problem}; {error.hint}."]
         alerts = list(dict.fromkeys([*unknown, *self._alerts(trainings, problems, invalid, budgets)]))
         charged = set() if unknown else {each.training for each in self.site.account().values()}
-        asked = [each for each in trainings if each.state == "asked"][::-1]
+        asked = [each for each in trainings if each.is_waiting][::-1]
         title = f"{identity.name} in {identity.federation}"
         return f"({len(alerts) + len(asked)}) {title}" if alerts or asked else title, markup.render_template(
             "site.html",
