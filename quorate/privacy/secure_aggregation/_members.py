@@ -20,6 +20,10 @@ _FILE, _EARLIER, _NAMES = "members", "earlier members", "names of members"
 _PINNED = "numbers of pinned members"
 
 
+class UnpinnedKey(Refused):
+    """The server names a public key that the site's rule `members` does not allow for that client."""
+
+
 def require_member(own: Participant, number: int, identity: bytes) -> None:
     """Verify a client's public key against the recipe's `members`, or else its first seen or certificate-signed key.
 
@@ -57,11 +61,11 @@ def _require_pinned(own: Participant, number: int, identity: bytes) -> None:
         return
     is_own = identity == own.signer.public
     if is_own != (number == own.number):
-        raise Refused(f"`members`: the server confuses this site's public key with another, as client {number}")
+        raise UnpinnedKey(f"`members`: the server confuses this site's public key with another, as client {number}")
     if is_own:
         return
     if identity not in own.pinned:
-        raise Refused(
+        raise UnpinnedKey(
             f"the site's rule `members` does not list the public key {identity.hex()} of client {number}",
             "ask that site, not the server, for the output of `quorate federation key BUNDLE`",
         )
@@ -70,7 +74,7 @@ def _require_pinned(own: Participant, number: int, identity: bytes) -> None:
     if earlier is None:
         own.vault.write(_PINNED, json.dumps(numbers | {identity.hex(): number}).encode())
     elif earlier != number:
-        raise Refused(f"`members`: clients {earlier} and {number} have the same public key, so they are one site")
+        raise UnpinnedKey(f"`members`: clients {earlier} and {number} have the same public key, so they are one site")
 
 
 def make_card(own: Participant) -> bytes:

@@ -7,10 +7,15 @@ from typing import Any
 
 from quorate.federated.statistics.catalog import trains_model
 from quorate.runs.federation.common_task import is_settled
+from quorate.runs.recipe._definition import SETTINGS
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site import violations
 from quorate.sites.site._request import describe_settings
+from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.rules import Rules
+
+_TECHNICAL = ("cluster", "simulator", "processes", "record", "federation")
+"""Tables whose many defaults would bury the request."""
 
 
 def describe_request(whole: Mapping[str, Any], recipe: Recipe, rules: Rules) -> dict[str, str]:
@@ -19,7 +24,14 @@ def describe_request(whole: Mapping[str, Any], recipe: Recipe, rules: Rules) -> 
     Args:
         whole: The recipe's tables, as the server has sent them.
     """
-    main, others = describe_settings({**whole, "task": recipe.tables["task"], "program": recipe.tables["program"]})
+    shown = {**whole, "task": recipe.tables["task"], "program": recipe.tables["program"]}
+    for name in _TECHNICAL:
+        defaults = SETTINGS[name]().model_dump(mode="json")
+        table = whole.get(name)
+        if isinstance(table, Mapping):
+            shown[name] = {key: each for key, each in table.items() if each != defaults.get(key)}
+    main, others = describe_settings(shown)
+    others["Not listed"] = "settings that have their default value"
     if not is_settled(recipe):
         main.setdefault("Predictors", "all other columns that this site's rules allow")
         main["Encoding"] = "the server settles categories and scales of these columns later, from the sites' counts"
@@ -39,15 +51,15 @@ def _list_contents(recipe: Recipe, rules: Rules) -> Iterator[str]:
         yield "names of columns and of frequent categories, and a histogram of each column"
     if trains:
         yield "an update of the model in each round"
+        if not rules.limits_epsilon or (rules.trust_server_noise and server_adds_noise(recipe.privacy)):
+            yield "the training loss"
     if recipe.privacy.auditors:
         yield "each update for an auditor, who can read it"
     if rules.limits_epsilon:  # the exit gate withholds all that has no noise
         return
     if recipe.federation.compare_data:
         yield "which columns differ from those of others"
-    if trains:
-        yield "the training loss"
-    else:
+    if not trains:
         yield "the regression's sums over the rows, in each iteration"
     yield "measures of the model's quality, with histograms of its predictions"
     if recipe.study.folds or recipe.study.leave_one_site_out:

@@ -1,6 +1,6 @@
 """What a recipe asks of a site, as its log, its live page and the officer's report show it.
 
-Every setting of the recipe appears in full. The server's texts are quoted, and their invisible characters escaped.
+No value is shortened. The server's texts are quoted, and their invisible characters escaped.
 """
 
 from __future__ import annotations

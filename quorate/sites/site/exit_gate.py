@@ -36,6 +36,7 @@ from quorate.sites.site import _update_rules, costs, study_rules, violations
 from quorate.sites.site._content_rules import find_support, judge_support
 from quorate.sites.site._model_inputs import protect_inputs
 from quorate.sites.site._overlaps.guard import OverlapChecks
+from quorate.sites.site._pinned_keys import compute_among_members
 from quorate.sites.site._study_rows import make_site_completion
 from quorate.sites.site.account import Account, Entries, Entry, today
 from quorate.sites.site.limits import describe_excess
@@ -241,6 +242,7 @@ class SiteGate(ExitGate):
 
     def release_reply(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
         """Compute a client's reply under the site's rules for its kind: update, statistic, metric or keys."""
+        compute = partial(compute_among_members, compute)
         kind = task.request.kind
         if kind in KINDS or kind.startswith(MASKS):  # keys and shares, by which others complete a sum
             self._overlaps.admit_masks(task.request)
