@@ -578,7 +578,9 @@ class Client:
                     value = self._select_measured(own).coarsen_accuracy(value)
         except QuorateError as error:
             return error
-        numbers = {"samples": float(len(shard)), "steps": 0.0, "loss": 0.0}
+        numbers = {"samples": 0.0, "steps": 0.0, "loss": 0.0}
+        if self.trains:
+            numbers["samples"] = float(len(shard))
         numbers |= {} if value is None else {"value": value, "rises": float(self.evaluator.rises)}
         return task.memory, InMemoryReply(task.client, request.round, {}, numbers, request.kind)
 

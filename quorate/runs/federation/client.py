@@ -340,6 +340,8 @@ async def run_with_task(
         **known,
         **describe_reading(recipe),
     }
+    if not clients.trains:  # minus the complete rows, it would count the few that have missing values
+        del facts["samples"]
     limits, hashes = request_limits(clients), configuration_hashes(recipe)
     runtime = ClientRuntime(handle, limits, hashes, facts, problem, enter, accepted, compare, sends, gate.release_error)
     if secrets is not None:

@@ -73,6 +73,7 @@ def sentences(rules: Rules) -> Iterator[str]:
         yield "The server is trusted to name the other sites: their public keys are not pinned."
     else:
         yield f"Secure aggregation accepts only sites with these public keys: {_join_names(rules.members)}."
+    yield from _describe_columns(rules)
     if rules.auditors:
         yield f"Auditors with these public keys may read this site's own updates: {_join_names(rules.auditors)}."
     if rules.encrypted_rows:
@@ -107,6 +108,14 @@ def sentences(rules: Rules) -> Iterator[str]:
         yield f"A training computes with {rules.threads} threads."
     if rules.line is not None:
         yield f"They send and receive at most {units.size(rules.line)} per second."
+
+
+def _describe_columns(rules: Rules) -> Iterator[str]:
+    """Yield the sentences on what allowed columns may be used for."""
+    if rules.max_levels < 1 and rules.min_cell > 1:
+        yield f"A column with more than {100 * rules.max_levels:g} values for 100 {rules.counted} gives no categories."
+    if rules.limits_epsilon and rules.exact_counts:
+        yield f"The server may count rows by these columns without noise: {_join_names(rules.exact_counts)}."
 
 
 def _join_names(names: Sequence[str]) -> str:

@@ -193,7 +193,7 @@ def test_a_task_that_trains_by_its_own_code_needs_the_rule_for_code_and_meets_th
     assert len(ward.take_part(id, rounds(1), code=(digest,))) == 1
     assert not ward.take_part(id, rounds(1, steps=1.0), code=(digest,))  # which its code would ignore
     assert not ward.take_part(id, rounds(1), code=(digest,), min_people=201)
-    assert "`min_people = 201`" in ward.site.load(id).why
+    assert "`min_people = 201`" in ward.site.load(id).details
 
 
 def test_an_approval_survives_a_missing_file(ward):
