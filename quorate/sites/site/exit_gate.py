@@ -33,16 +33,18 @@ from quorate.runs.federation.common_task import is_counting
 from quorate.runs.federation.exit_gate import Compute, Describe, ExitGate
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site import _update_rules, costs, study_rules, violations
+from quorate.sites.site._column_uses import describe_columns
 from quorate.sites.site._content_rules import find_support, judge_support
 from quorate.sites.site._model_inputs import protect_inputs
 from quorate.sites.site._overlaps.guard import OverlapChecks
 from quorate.sites.site._pinned_keys import compute_among_members
+from quorate.sites.site._refusals import conceal, refuse_selection
 from quorate.sites.site._study_rows import make_site_completion
 from quorate.sites.site.account import Account, Entries, Entry, today
 from quorate.sites.site.limits import describe_excess
 from quorate.sites.site.redaction import redact
 from quorate.sites.site.rules import RuleBroken, Rules
-from quorate.sites.site.usage import Usage, drop_personal_categories, measure_rows, measure_usage
+from quorate.sites.site.usage import Usage, measure_rows, measure_usage
 from quorate.statistics import Contribution, Disclosure, Statistic
 from quorate.tasks import Data
 from quorate.tasks.data_gate import DataGate
@@ -132,16 +134,14 @@ class SiteGate(ExitGate):
 
     def release_error(self, error: QuorateError) -> str:
         """Return a redacted text of the error that may be sent to the server."""
-        return redact(error, self._recipe)
+        return redact(conceal(error, self._data), self._recipe)
 
     def release_columns(self, columns: ByName[Column], target: str, describe: Describe) -> list[SharedColumn]:
         """Return the column descriptions that may leave the site, after checking rules and charging privacy."""
         rows = self._rows = self._usage = measure_rows(self._data, columns, target)
         self._require_people(rows.people, "its table has")
-        shared = describe(rows.samples_per_person)
-        if self._rules.person and not self._noise:
-            given = self._recipe.tables["task"].get("categories") or {}
-            shared = drop_personal_categories(self._data, columns, shared, given)
+        given = self._recipe.tables["task"].get("categories") or {}
+        shared = describe_columns(self._data, columns, describe, given, has_noise=bool(self._noise))
         self._overlaps.admit_columns(columns[target])
         self.last = Passage(rows.people, self._charge_account())
         self._sends_columns(shared)
@@ -383,7 +383,10 @@ class SiteGate(ExitGate):
         rules = self._rules
         if people < rules.min_people:
             self._log(Problem(f"{subject} {people} {rules.counted}"))  # the server does not learn the number
-            raise error(f"`min_people = {rules.min_people}`, and {subject} fewer {rules.counted}")
+            problem = f"`min_people = {rules.min_people}`, and {subject} fewer {rules.counted}"
+            if error is RuleBroken:
+                raise refuse_selection(problem)
+            raise error(problem)
 
     def _charge_account(self, is_update: bool = False) -> tuple[str, ...]:
         """Charge the privacy account for the message in preparation, and return the kinds of noise that protect it.
