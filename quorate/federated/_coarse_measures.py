@@ -17,21 +17,21 @@ class MeasuredRows(NamedTuple):
 
     Args:
         positions: Their indices (n,) in `data`.
-        group_size: The number of people whom the client's messages must not tell apart; 1: metrics are exact.
+        group_sizes: The result of `list_group_sizes`; empty: metrics are exact.
     """
 
     data: Data
     positions: Tensor
-    group_size: int
+    group_sizes: tuple[int, ...]
 
     @classmethod
-    def select(cls, own: ClientTestData, train: Data, others: Data, group_size: int) -> MeasuredRows:
+    def select(cls, own: ClientTestData, train: Data, others: Data, group_sizes: tuple[int, ...]) -> MeasuredRows:
         """Return a client's samples, which are held out of `train`, or else are among `others`."""
         if own.how == "held out":
-            return cls(train, own.positions, group_size)
+            return cls(train, own.positions, group_sizes)
         if own.how == "labels":
-            return cls(others, torch.arange(len(others)), group_size)
-        return cls(others, own.positions, group_size)
+            return cls(others, torch.arange(len(others)), group_sizes)
+        return cls(others, own.positions, group_sizes)
 
     @property
     def people(self) -> Tensor:
@@ -42,16 +42,19 @@ class MeasuredRows(NamedTuple):
 
     def coarsen_accuracy(self, accuracy: float) -> float:
         """Return the accuracy that may be sent."""
-        if self.group_size < 2:
-            return accuracy
-        return coarsen_accuracy(accuracy, len(self.people.unique()), self.group_size)
+        for size in self.group_sizes:
+            accuracy = coarsen_accuracy(accuracy, len(self.people.unique()), size)
+        return accuracy
 
     def coarsen_scores(self, is_hit: Tensor, scores: Tensor) -> tuple[Tensor, Tensor]:
         """Return the outcomes (n,) and scores (n,) that a histogram may count; none if the people are too few."""
-        if self.group_size < 2:
+        if not self.group_sizes:
             return is_hit, scores
         people = self.people.numpy()
-        if count_distinct(people) < self.group_size:
+        if count_distinct(people) < max(self.group_sizes):
             return is_hit[:0], scores[:0]
-        hits, coarse = coarsen_by_class(is_hit.double().cpu().numpy(), scores.cpu().numpy(), people, self.group_size)
+        hits = is_hit.double().cpu().numpy()
+        coarse = scores.cpu().numpy()
+        for size in self.group_sizes:
+            hits, coarse = coarsen_by_class(hits, coarse, people, size)
         return torch.from_numpy(hits == 1), torch.from_numpy(coarse)

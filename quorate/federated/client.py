@@ -122,7 +122,7 @@ class Client:
         study: The recipe's [study].
         disclosure: Returns the limits of a site's own rules on its statistics; the recipe's `min_cell` holds as well.
         complete_site: Adds to a client's records what only its gates know, such as the person of each row.
-        group_size: The number of people to which accuracies and histograms in replies are coarsened; 1: they are exact.
+        group_sizes: The numbers of people by which accuracies and histograms in replies are coarsened in turn.
         on_contribution: Is called with each answer to a query, before it is encoded.
         own_models: The parameters (d,) that clients have trained alone, by client. A query compares the federated model
             with them; they are lost if the client is started again.
@@ -148,7 +148,7 @@ class Client:
     on_contribution: OnContribution = lambda statistic, contribution: None
     own_models: dict[int, Tensor] = field(default_factory=dict, compare=False)
     complete_site: Callable[[Site], Site] = lambda site: site
-    group_size: int = 1
+    group_sizes: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         """Adapt the algorithm and the exchanges to the model, as the server does."""
@@ -180,7 +180,7 @@ class Client:
         """
         assert self.schema is not None
         own = self.disclosure()
-        disclosure = replace(own, min_cell=max(own.min_cell, self.study.min_cell))
+        disclosure = replace(own, min_cell=max(own.min_cell, self.study.min_cell), own_min_cell=own.min_cell)
         trained_on, tested = self._training_indices(client, shard), self.evaluator.find_test_data(client, shard)
         personal = partial(self.personal, memory=memory)
         alone = self.own_models.get(client)
@@ -279,7 +279,7 @@ class Client:
     def _select_measured(self, own: ClientTestData, validation: Data | None = None) -> MeasuredRows:
         """Return the samples of a client's evaluation data; `validation` takes the place of the task's test data."""
         task = self.training.task
-        return MeasuredRows.select(own, task.train, task.test if validation is None else validation, self.group_size)
+        return MeasuredRows.select(own, task.train, task.test if validation is None else validation, self.group_sizes)
 
     def _sum_measure(self, task: ClientTask, pooled: PooledMeasure) -> Tensor:
         """Return a client's partial sums for the pooled metric, computed with the model that it has received."""

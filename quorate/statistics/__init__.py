@@ -37,6 +37,7 @@ class Disclosure:
         min_sites: The smallest number of sites with people in a category; 1 if the server may derive a site's sums.
         min_pair: The smallest number of people, other than 0, who share two categories of different predictors.
         max_leverage: The largest share that one person may have in any combination of a model's columns.
+        own_min_cell: The `min_cell` of the site's rules alone, which no recipe changes.
     """
 
     min_cell: int = 5
@@ -45,6 +46,7 @@ class Disclosure:
     min_sites: int = 1
     min_pair: int = 1
     max_leverage: float = 1.0
+    own_min_cell: int = 1
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -28,7 +30,17 @@ class Exits(NamedTuple):
     support: tuple[int, ...] = ()
 
 
-def coarsen_exits(part: Integers, time: Floats, people: Integers, size: int) -> Exits:
+def coarsen_exits(part: Integers, time: Floats, people: Integers, sizes: Sequence[int]) -> Exits:
+    """Group the rows (n,) by the first of `sizes`, and then the members of those groups by the next one."""
+    exits = _group_exits(part, time, people, sizes[0])
+    for previous, size in pairwise(sizes):
+        group = np.repeat(np.arange(len(exits.rows)), exits.rows.astype(np.int64))
+        members = group * previous + np.arange(len(group)) % previous
+        exits = _group_exits(exits.part[group], exits.time[group], members, size)
+    return exits
+
+
+def _group_exits(part: Integers, time: Floats, people: Integers, size: int) -> Exits:
     """Round each part's number of people to groups of `size`, and place these at quantiles of its coarsened times.
 
     Large parts are rounded, too. Otherwise the cohort's total minus that of a curve would be one site's small count.

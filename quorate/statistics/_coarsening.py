@@ -28,6 +28,20 @@ def find_group_size(limits: Disclosure) -> int:
     return limits.min_cell if limits.has_rules else 1
 
 
+def list_group_sizes(limits: Disclosure) -> tuple[int, ...]:
+    """Return the sizes by which a site coarsens, one after the other; none if its answers are exact."""
+    return order_group_sizes(limits.own_min_cell, limits.min_cell) if limits.has_rules else ()
+
+
+def order_group_sizes(of_rules: int, of_recipe: int) -> tuple[int, ...]:
+    """Return the sizes above 1 by which a site with rules coarsens, given both values of `min_cell`.
+
+    A recipe's higher `min_cell` is applied to the result of the site's own. Groups of 5 true rows in one run, and of 6
+    in the next, would differ by one person.
+    """
+    return tuple(sorted(each for each in {of_rules, max(of_rules, of_recipe)} if each > 1))
+
+
 def count_distinct(people: Integers) -> int:
     """Return the number of different ids (n,)."""
     return len(np.unique(people))

@@ -22,7 +22,7 @@ from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic
 from quorate.statistics._coarse_exits import Exits, coarsen_exits
-from quorate.statistics._coarsening import find_group_size
+from quorate.statistics._coarsening import find_group_size, list_group_sizes
 from quorate.statistics._support import Support, get_people
 from quorate.statistics.cohort_counts import join_records, weigh_people
 from quorate.statistics.results import Estimate, SurvivalCurve
@@ -130,9 +130,9 @@ def _list_exits(site: Site, schema: Schema, group: int | None) -> Exits:
     if group is not None:
         missing = len(schema.predictors[group].categories) + 1
         part += 2 * np.nan_to_num(records.values[:, group], nan=missing).astype(np.int64)
-    size = find_group_size(site.disclosure)
-    if size > 1:
-        return coarsen_exits(part, records.time, get_people(records), size)
+    sizes = list_group_sizes(site.disclosure)
+    if sizes:
+        return coarsen_exits(part, records.time, get_people(records), sizes)
     person_in_part = np.unique(records.person * (part.max(initial=0) + 1) + part, return_inverse=True)[1]
     return Exits(part, records.time, np.ones(len(records)), weigh_people(person_in_part), support=(1,))
 
@@ -293,7 +293,8 @@ def estimate_curves(
         notes.append(
             "Sites with rules rounded their events and censorings in each curve to groups of `min_cell` people with one"
             " time each, and left out rows without a valid time. Numbers at risk and the log-rank test are therefore"
-            " approximate, and intervals don't include this error."
+            " approximate, and intervals don't include this error. It is large if a curve has only a few groups at each"
+            " site."
         )
     if len(parts) > 1 and rule.min_cell > 1:
         notes.append("The curve of all rows has only the times that the curves of all groups have.")

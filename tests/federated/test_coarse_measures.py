@@ -8,7 +8,7 @@ from quorate.federated._coarse_measures import MeasuredRows
 from quorate.federated.pooled_measures import list_pooled_measures
 from quorate.tasks.records import Schema, Variable
 
-ROWS = MeasuredRows(SimpleNamespace(origins=None), torch.arange(50), 5)
+ROWS = MeasuredRows(SimpleNamespace(origins=None), torch.arange(50), (5,))
 
 
 def test_accuracies_with_no_error_and_with_a_few_look_alike():

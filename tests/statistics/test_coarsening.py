@@ -159,3 +159,17 @@ def test_a_sites_only_person_in_a_curve_is_not_counted():
     site.train.values[:, 1] = np.arange(200) == 0
     _, (total,) = estimate_curves([site], curves_by="arm", times=(100.0, 400.0))
     assert not total["rows"][1].any()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("min_cell", [6, 7, 11])
+def test_a_recipes_higher_min_cell_tells_no_more_than_the_sites_own(min_cell):
+    limits = replace(RULES, min_cell=min_cell, own_min_cell=5, min_sites=1)
+    received = []
+    for events in range(38, 43):
+        site = replace(make_site(0), disclosure=limits)
+        site.train.values[:] = 0
+        site.train.time[:] = 10
+        site.train.target[:] = np.arange(200) < events
+        received.append((evaluate([site])[1], estimate_curves([site])[1]))
+    np.testing.assert_equal(received[1:], received[:-1])

@@ -46,6 +46,7 @@ from quorate.sites.site.redaction import redact
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.usage import Usage, measure_rows, measure_usage
 from quorate.statistics import Contribution, Disclosure, Statistic
+from quorate.statistics._coarsening import order_group_sizes
 from quorate.tasks import Data
 from quorate.tasks.data_gate import DataGate
 
@@ -177,7 +178,7 @@ class SiteGate(ExitGate):
         clients = replace(
             clients,
             disclosure=self._find_disclosure,
-            group_size=max(rules.min_cell, clients.study.min_cell),
+            group_sizes=order_group_sizes(rules.min_cell, clients.study.min_cell),
             on_contribution=self._note_contribution,
             complete_site=make_site_completion(recipe, self._data.rules.folder, clients, shard),
         )

@@ -5,7 +5,15 @@ from __future__ import annotations
 import numpy as np
 from scipy import special
 
-from quorate.statistics._coarsening import coarsen_by_class, coarsen_values, count_distinct, count_sharing, number_cells
+from quorate.statistics import Disclosure
+from quorate.statistics._coarsening import (
+    coarsen_by_class,
+    coarsen_values,
+    count_distinct,
+    count_sharing,
+    list_group_sizes,
+    number_cells,
+)
 from quorate.statistics.evaluation.predictions import Outcome, Rows
 from quorate.statistics.evaluation.slope import compute_logits
 from quorate.tasks.records import Floats, Integers
@@ -13,10 +21,15 @@ from quorate.tasks.records import Floats, Integers
 _FREQUENT = 0.3  # the share of one value from which a numeric target is protected like classes
 
 
-def coarsen_rows(rows: Rows, outcome: Outcome, size: int) -> Rows:
+def coarsen_rows(rows: Rows, outcome: Outcome, limits: Disclosure) -> Rows:
+    """Return the rows from which a site with these limits answers; the exact ones unless it has rules."""
+    for size in list_group_sizes(limits):
+        rows = _group_rows(rows, outcome, size)
+    return rows
+
+
+def _group_rows(rows: Rows, outcome: Outcome, size: int) -> Rows:
     """Return rows whose values are those of groups of at least `size` people; no rows if there are fewer people."""
-    if size < 2:
-        return rows
     people = rows._people
     if count_distinct(people) < size:
         return Rows(rows.target[:0], rows.predicted[:0], rows.person[:0], rows.time[:0])

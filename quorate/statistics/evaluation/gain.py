@@ -13,7 +13,7 @@ from typing import ClassVar
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes, Site
-from quorate.statistics._coarsening import coarsen_values, find_group_size
+from quorate.statistics._coarsening import coarsen_values, find_group_size, list_group_sizes
 from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation._coarse_rows import coarsen_rows
 from quorate.statistics.evaluation.classes import compute_brier_scores
@@ -98,14 +98,16 @@ class PairedDifference(EvaluationStatistic):
         """Return the rounded difference and its bounds (3,) at a site with rules; NaN if it has too few groups."""
         outcome = self.source.outcome
         size = site.disclosure.min_cell
-        models = [coarsen_rows(each, outcome, size) for each in (federated, own)]
+        models = [coarsen_rows(each, outcome, site.disclosure) for each in (federated, own)]
         counts = disclosure.count_people(models[1], outcome)
         if disclosure._has_few_groups(counts, size) or not disclosure.allows_measures(counts, site.disclosure):
             return disclosure.encode_estimate(None)
         if outcome in ("binary", "survival"):  # a paired comparison needs the same outcomes for both models
-            models = [
-                each._replace(predicted=coarsen_values(each.predicted, each._people, size)) for each in (federated, own)
-            ]
+            models = [federated, own]
+            for step in list_group_sizes(site.disclosure):
+                models = [
+                    each._replace(predicted=coarsen_values(each.predicted, each._people, step)) for each in models
+                ]
         numbers = disclosure.encode_estimate(estimate_difference(models[0], models[1], outcome))
         if outcome in ("number", "count"):
             return np.array([float(f"{each:.2g}") for each in numbers])

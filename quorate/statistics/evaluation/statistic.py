@@ -8,7 +8,6 @@ from typing import ClassVar
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Query, Shapes, Site
-from quorate.statistics._coarsening import find_group_size
 from quorate.statistics._support import Support
 from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation._coarse_rows import coarsen_rows, count_support
@@ -86,7 +85,7 @@ class EvaluationStatistic:
     def _read_rows(self, site: Site, arguments: Arrays) -> Rows:
         """Return the rows from which a site answers, which are coarsened if it has rules."""
         rows = self.source.read(site, arguments)
-        return coarsen_rows(rows, self.source.outcome, find_group_size(site.disclosure))
+        return coarsen_rows(rows, self.source.outcome, site.disclosure)
 
     def _contribute(self, summed: Arrays, own: Arrays, rows: Rows, covers: Floats) -> Contribution:
         """Return the answer with a site's report; its sums are 0 if the server has found too few sites with rows."""
