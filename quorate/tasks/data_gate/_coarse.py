@@ -4,7 +4,7 @@ Rows form groups of at least `min_cell` people, and each group has one value. Th
 a server asks for, so no entry of a histogram, and no difference of entries, rests on fewer people.
 
 The sizes of the groups are blurred before they are rounded: with rounding alone, 40 rows here and 39 complete rows in a
-regression would reveal the last one. The random numbers follow from the site's files, so a repetition gives the same
+regression would reveal the last one. The random numbers follow from the site's table, so a repetition gives the same
 counts. All columns get the same length, so that their average is no better than one. This is no differential privacy.
 """
 
@@ -141,4 +141,4 @@ def find_coarsener(origins: Tensor | None, rows: int) -> Coarsener | None:
     people = np.arange(rows)
     if origins is not None:
         people = origins.amax(dim=1).numpy()
-    return Coarsener(people, gate.rules.group_size, min(gate.files.values(), default=""))
+    return Coarsener(people, gate.rules.group_size, gate.secret)

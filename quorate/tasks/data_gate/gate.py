@@ -65,6 +65,7 @@ class DataGate:
         withheld: The columns of the same files that were kept back.
         models: The pretrained models that were loaded.
         identities: The people, rows and files that origins stand for.
+        secret: A hash of allowed cells of the first table that was read, which seeds the blurring of counts.
         has_filtered: Whether a task has selected rows by their values, on which its errors may then depend.
     """
 
@@ -76,6 +77,7 @@ class DataGate:
         self.columns: tuple[str, ...] = ()
         self.withheld: tuple[str, ...] = ()
         self.models: tuple[str, ...] = ()
+        self.secret = ""
         self.has_filtered = False
         self.identities = Identities()
         self._seen = set[str]()

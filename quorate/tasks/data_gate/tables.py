@@ -8,6 +8,7 @@ columns are dropped at once, so that the encoding and the rows to leave out foll
 from __future__ import annotations
 
 import csv
+import hashlib
 import io
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -77,6 +78,8 @@ def read_guarded(
         if table.origins is not None and len(table) and not gate.rules.person:
             gate.identities.note_table(int(table.origins[0, 0]), table.columns)
         table = table if as_written else keep_table_rows(table, is_code)
+    if gate.rules.group_size > 1 and not gate.secret:
+        gate.secret = _hash_cells(table)
 
     def line_number(row: int) -> int:
         """Return a row's line number in the file, which may re-read the file through the gate."""
@@ -84,6 +87,14 @@ def read_guarded(
             return table.place(row)
 
     return replace(table, place=line_number)
+
+
+def _hash_cells(table: Table) -> str:
+    """Return a hash of a table's cells; unlike the file's, it does not depend on forbidden columns."""
+    digest = hashlib.sha256()
+    for cells in table.columns.values():
+        digest.update("\n".join(cells.as_text().drop_nulls().to_list()).encode())
+    return digest.hexdigest()
 
 
 class _Choice(NamedTuple):
