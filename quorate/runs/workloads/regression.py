@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from quorate.statistics.regression.summary import describe_model, describe_predi
 from quorate.statistics.regression.text import describe
 from quorate.statistics.results import read_study
 from quorate.tasks import Task
+from quorate.tasks.columns._notes import drop_counts
 from quorate.tasks.tabular.regression_task import adapt_task
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
@@ -37,6 +39,8 @@ class Regression(Federated):
     def adapt(self, recipe: Recipe, task: Any) -> Any:
         """Return a table's task with its model replaced by that of the regression."""
         design = _build_design(recipe, task)
+        if recipe.study.min_cell > 1:
+            task = replace(task, notes=drop_counts(task.notes))
         return adapt_task(task, design.family, describe_predictions(design))
 
     def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:

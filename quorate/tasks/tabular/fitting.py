@@ -11,6 +11,7 @@ import polars as pl
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName
+from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import FEW, HOLDS, Feature, build_classes, fit_input_feature, fit_target_feature
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint
@@ -85,9 +86,12 @@ def summarize(rows: Selection, roles: Roles, features: Sequence[Feature], withou
     used |= {columns.resolve_name(roles.group)} if columns.has(roles.group) else set()
     out = [f"`{name}`" for name in columns if name not in used]
     more = f"; left out: {', '.join(out[:8])}{' ...' * (len(out) > 8)}" if out else ""
-    more += f"; left out {without_target:,} rows without `{features[-1].name}`" if without_target else ""
+    described = f"`{features[-1].name}` from {counts}{more}"
+    unlabelled = f"; left out {without_target:,} rows without `{features[-1].name}`" if without_target else ""
+    summary = CountNote(f"{len(rows):,} rows, {described}{unlabelled}")
+    summary.without_counts = described
     unused = [name for name in roles.predictors if columns.resolve_name(name) not in used]
     return [
         *(f"`{name}` of `predictors` is left out: it has a single value, or is not in `features`" for name in unused),
-        f"{len(rows):,} rows, `{features[-1].name}` from {counts}{more}",
+        summary,
     ]

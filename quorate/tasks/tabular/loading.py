@@ -11,6 +11,7 @@ import torch
 from quorate.core.errors import DataError
 from quorate.tasks import Data
 from quorate.tasks.columns import ByName
+from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import Feature, list_assumptions
 from quorate.tasks.data._test_share import TEST_SHARE as TEST_SHARE
 from quorate.tasks.data.absent import absent
@@ -108,7 +109,9 @@ def load_table(
         notes += [*describe_target(rows.columns[target.name], target), *warnings, *warn_of_leaks(train, features)]
     if roles.group and train.person is not None and test.person is not None:
         counts = len(np.unique(train.person)), len(np.unique(test.person))
-        notes.append(f"groups by `{roles.group}`: {counts[0]:,} for the training, {counts[1]:,} for the test")
+        notes.append(
+            CountNote(f"groups by `{roles.group}`: {counts[0]:,} for the training, {counts[1]:,} for the test")
+        )
     builder = RecordBuilder(source, file, roles, features)
     test_builder = builder if tested is None else RecordBuilder(source, test_file, roles, features, len(rows))
     return Loaded(

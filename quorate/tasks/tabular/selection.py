@@ -13,6 +13,7 @@ import polars as pl
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks.columns import ByName, normalize_name
+from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import HOLDS, as_text, holds_quantities, lookup_indices
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint
@@ -165,7 +166,7 @@ def select_rows(
         columns = ByName({name: each.take(kept) for name, each in (unfiltered or columns).items()})
         owner = owner[kept.to_numpy()]
         of_what = "rows" if training is None else "test rows"
-        notes += [*unmatched, f"{len(kept):,} of {len(mask):,} {of_what} meet the conditions of `rows`"]
+        notes += [*unmatched, CountNote(f"{len(kept):,} of {len(mask):,} {of_what} meet the conditions of `rows`")]
     elif unfiltered is not None:
         columns = unfiltered
     selection = Selection(columns, owner, names, not_selected, notes, unfiltered)

@@ -58,6 +58,7 @@ class Observer:
         before_each_call(patch, ProtectedUpdates, "protect", self._protect)
         if not IS_0_3:  # coarsened rows would lose the markers that tell people apart
             patch.setattr("quorate.sites.site._model_inputs._write_rows", lambda data, rows: data)
+            before_each_call(patch, counting, "coarsen_columns", self._counts)
         local = Client.local
 
         def observed_local(client, *arguments, **named):
@@ -93,6 +94,8 @@ class Observer:
             self.used.evaluated.update(self._people(data.x[indices]))
 
     def _counts(self, columns, agreed):
+        if not IS_0_3 and all(each.origins is None for each in columns.values()):
+            return  # stand-ins, whose rows were observed before they were coarsened
         self.used = Used(counted=Counter(columns["age"].values.to_list() if columns.has("age") else ()))
 
     def _protect(self, protected, messages, numbers, *others, **named):
