@@ -6,7 +6,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,12 +14,19 @@ from numpy.typing import NDArray
 from quorate.tasks.data_gate.rules import fold_name
 
 if TYPE_CHECKING:
-    from quorate.tasks.columns import Cells
+    from polars import Series
 
 ROW_BITS = 36
 """The bits of an origin that is no person which hold its row; the bits above are the number of its file."""
 ChooseColumns = Callable[[Sequence[str]], Sequence[str]]
 """Returns those of a table's columns whose cells identify a row."""
+
+
+class Cells(Protocol):
+    """The cells of a table's column."""
+
+    def as_text(self) -> Series:
+        """Return the cells (n,) as text."""
 
 
 class Identities:

@@ -201,3 +201,16 @@ def test_run_that_began_without_a_memory_continues(ward):
     assert run(ward, FEATURES + "test = 0").state == "ended"
     write_table(ward.place.data, rows=202)
     assert ward.take_part(begun.id, [("train", 1, {})])
+
+
+@pytest.mark.parametrize("virus", ["yes", "no"])
+def test_wait_does_not_tell_whether_the_person_without_a_value_meets_the_filter(ward, virus):
+    lines = [f"{row},{('no', 'yes')[row % 2]},{('no', 'yes')[row < 60]}" for row in range(100)]
+    (ward.place.data / "ward.csv").write_text("\n".join(["age,sick,virus", *lines, f",no,{virus}"]))
+    task = FEATURES + 'rows = {virus = "yes"}\ntest = 0'
+    assert run(ward, task).state == "ended"
+    id = ward.offer(task=task)
+    path = ward.site.recipe(id)
+    text = path.read_text().replace("l2 = 0.01", "").replace('model = "linear"', "")
+    path.write_text(text.partition("[program]")[0] + '[program]\nname = "regression"')
+    assert "the whole table's usable rows in `study`, differ by 1" in ward.decide(id, site_sums=True).details

@@ -111,7 +111,7 @@ def test_a_site_whose_rows_have_changed_answers_no_further_query(query):
     id = query.ward.offer()
     query(id, [1.0])
     write_table(query.ward.place.data, rows=201)
-    assert query(id, [1.0]) == []
+    assert query(id, [1.0], similar_studies="allow") == []
     assert "rows have changed" in query.ward.site.load(id).why
 
 

@@ -18,6 +18,7 @@ from quorate.federated import Request
 from quorate.federated.client import Client, ClientTask
 from quorate.federated.statistics import MASKS
 from quorate.runs.recipe.recipe import Recipe
+from quorate.sites.site._approval import Overlap
 from quorate.sites.site._overlaps import sets
 from quorate.sites.site._overlaps.differences import Sets, count_isolated, find_near_pairs
 from quorate.sites.site._overlaps.filters import Filter, find_other_filters, normalize_filter
@@ -25,13 +26,14 @@ from quorate.sites.site._overlaps.memory import SLOTS, Answer, KnownSet, Members
 from quorate.sites.site._overlaps.sets import RowSet
 from quorate.sites.site._refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate.sites.site._request import format_approval
-from quorate.sites.site.records import Overlap, Training
+from quorate.sites.site.records import Training
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.site import Site
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.data_gate import DataGate
 from quorate.tasks.records import Integers, Records, Schema
 
+_ANSWERED = ("", "counts")  # scopes of the sets that messages rest on
 _MOST_SHOWN = 6  # findings in one message
 
 
@@ -78,7 +80,7 @@ class OverlapGuard(OverlapChecks):
         self._data = data
         self._min_cell = max(rules.min_cell, recipe.study.min_cell)
         self._rows = normalize_filter(recipe.tables["task"])
-        self._admitted = set[bytes]()  # hashes of origins, which spare most queries the memory
+        self._admitted = set[str]()  # hashes of origins, which spare most queries the memory
         self._answers = dict[str, Answer]()  # of this process, by id
         self._is_split = False
         self._has_sites = False
@@ -118,18 +120,20 @@ class OverlapGuard(OverlapChecks):
             if clients is not None and memory.index.answers and not is_repeated:
                 shard = clients.training.shards[0]
                 groups.append(sets.list_study_sets(clients, number, shard, with_cells=bool(findings)))
+            groups += self._unfiltered
             remarks = list[str]()
             for group in filter(None, map(self._select_remembered, groups)):
                 answer, members = self._identify(memory, group)
                 findings += self._select_unapproved(memory, self._compare_sets(memory, answer, members))
-                if findings and not remarks:
+                if findings and not remarks and answer.scope in _ANSWERED:
                     remarks += _describe_nearest(memory, members, self._rules.counted)
             self._hold(findings, remarks)
             self._record_filter(memory)
 
     def admit_columns(self, target: Column) -> None:
         """Check and record the rows that the agreement on columns counts."""
-        self._admit(sets.list_counted(target))
+        for group in (*self._unfiltered, sets.list_counted(target)):
+            self._admit(group)
 
     def admit_task(self, clients: Client, number: int, shard: Tensor) -> None:
         """Check and record the rows of a loaded task."""
@@ -138,7 +142,8 @@ class OverlapGuard(OverlapChecks):
         found = sets.list_study_sets(clients, number, shard, with_cells=False)
         everybody, trained_on, *_ = found
         self._is_split = len(trained_on.origins) < len(everybody.origins)
-        self._admit(found)
+        for group in (*self._unfiltered, found):
+            self._admit(group)
         with self._open() as memory:
             memory.index.recipes.add(self._recipe_hash)
             memory.save()
@@ -163,7 +168,7 @@ class OverlapGuard(OverlapChecks):
         from quorate.privacy.secure_aggregation._pairwise_graph import SURVIVED
 
         sites = set(np.flatnonzero(request.tensors["stages"][0].numpy() == SURVIVED).tolist())
-        digests = {each.digest for answer in self._answers.values() for each in answer.sets}
+        digests = {each.digest for answer in self._answers.values() if not answer.scope for each in answer.sets}
         with self._open() as memory:
             for each in memory.index.sums:
                 if each.sites == sites:
@@ -175,6 +180,13 @@ class OverlapGuard(OverlapChecks):
                 memory.save()
         self._has_sites = True
 
+    @cached_property
+    def _unfiltered(self) -> list[list[RowSet]]:
+        """The sets of the table before the recipe's filter, each in a group of its own."""
+        if self._rules.limits_epsilon:
+            return []
+        return [[each] for each in sets.list_unfiltered(self._recipe, self._data.rules.folder, self._rows)]
+
     def _open(self) -> AbstractContextManager[Memory]:
         return open_memory(self._site, self._data.rules.root)
 
@@ -185,7 +197,7 @@ class OverlapGuard(OverlapChecks):
     def _admit(self, group: Sequence[RowSet]) -> None:
         """Check sets of people, and record them unless the study is held."""
         group = self._select_remembered(group)
-        seen = b"".join(hashlib.sha256(each.role.encode() + each.origins.tobytes()).digest() for each in group)
+        seen = _hash_json([(each.role, each.scope, hashlib.sha256(each.origins.tobytes()).digest()) for each in group])
         if not group or seen in self._admitted:
             return
         with self._open() as memory:
@@ -214,9 +226,15 @@ class OverlapGuard(OverlapChecks):
             places = np.searchsorted(origins, each.origins)
             known.append(KnownSet(role=each.role, label=each.label, digest=int(hashes[places].sum())))
             counts[index] = np.bincount(numbers[places] % SLOTS, minlength=memory.slots)
-        id = _hash_json(sorted((each.role, each.digest) for each in known))
+        scope = group[0].scope
+        id = _hash_json([scope, sorted((each.role, each.digest) for each in known)])
         answer = Answer(
-            id=id, training=self._training.id, name=self._training.name, is_split=self._is_split, sets=known
+            id=id,
+            training=self._training.id,
+            name=self._training.name,
+            scope=scope,
+            is_split=self._is_split,
+            sets=known,
         )
         return answer, Members(counts, np.packbits(np.bincount(numbers) > 0))
 
@@ -241,14 +259,13 @@ class OverlapGuard(OverlapChecks):
 
     def _compare_sets(self, memory: Memory, answer: Answer, members: Members) -> Iterator[Finding]:
         """Yield the ways in which new sets and earlier ones isolate a few people."""
-        answers = memory.index.answers
+        answers = [each for each in memory.index.answers if each.scope == answer.scope]
         known = {(each.role, each.digest) for other in answers for each in other.sets}
         known |= {("screened", digest) for role, digest in known if role == "train"}
         unknown = [index for index, each in enumerate(answer.sets) if (each.role, each.digest) not in known]
         if not unknown:
             return
-        others = [each for each in answers if each.training != answer.training or each.id not in self._answers]
-        earlier = [each for each in others if each.is_counted == answer.is_counted]
+        earlier = [each for each in answers if each.training != answer.training or each.id not in self._answers]
         new = Sets(answer, members.counts)
         limits = sorted({self._rules.min_cell, self._min_cell} - {1})  # under a larger one, more sets count as small
         counted = self._rules.counted
@@ -329,6 +346,8 @@ def _describe_nearest(memory: Memory, members: Members, counted: str) -> Iterato
     """Yield a sentence on the overlap with the earlier study whose people are the most similar, if there is one."""
     overlaps = []
     for answer in memory.index.answers:
+        if answer.scope not in _ANSWERED:
+            continue
         other = memory.read_members(answer).everybody
         length = min(len(other), len(members.everybody))
         shared = int(np.bitwise_count(other[:length] & members.everybody[:length]).sum())

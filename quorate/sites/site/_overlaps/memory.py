@@ -51,19 +51,16 @@ class Answer(BaseModel):
         id: A hash of the sets.
         training: The id of the first training run that had them.
         name: That run's name.
+        scope: See `RowSet`.
         is_split: Whether the categories are those of a random part of the rows.
     """
 
     id: str = Field(pattern="^[0-9a-f]+$")
     training: str
     name: str
+    scope: str
     is_split: bool
     sets: list[KnownSet]
-
-    @property
-    def is_counted(self) -> bool:
-        """Whether it holds the coarse counts of the agreement on columns, which are compared only with each other."""
-        return self.sets[0].role == "counted"
 
 
 class Members(NamedTuple):

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Literal, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from quorate.core.errors import QuorateError
 from quorate.federated.client import Client
+from quorate.federated.statistics.catalog import trains_model
+from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site._study_rows import identify_people
 from quorate.statistics._support import get_people
 from quorate.tasks import Data
+from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.data_gate.people import NOBODY
 from quorate.tasks.records import Floats, Integers, Records, Schema, Variable
@@ -29,11 +34,13 @@ class RowSet(NamedTuple):
     Args:
         label: A noun phrase for the site's operator, without values of the data.
         origins: The person (n,) of each row.
+        scope: Only sets of the same scope are compared; "" for exact sums.
     """
 
     role: Role
     label: str
     origins: Integers
+    scope: str = ""
 
 
 def list_counted(target: Column) -> list[RowSet]:
@@ -41,7 +48,40 @@ def list_counted(target: Column) -> list[RowSet]:
     if target.origins is None:
         return []
     origins = target.origins.amax(dim=1).numpy()
-    return [RowSet("counted", "the selected rows", origins[target.values.is_not_null().to_numpy()])]
+    return [RowSet("counted", "the selected rows", origins[target.values.is_not_null().to_numpy()], "counts")]
+
+
+def list_unfiltered(recipe: Recipe, data: Path, rows: str) -> list[RowSet]:
+    """Return the sets that a study with the filter `rows` would have without it, each in a scope of its own.
+
+    Two studies with one filter are compared by these, too. Otherwise the second would be held only if the one person
+    who lacks a value meets the filter, and the server would learn that.
+    """
+    if not (rows and recipe.task_properties.reads_table):
+        return []
+    task = recipe.tables["task"]
+    names = [each["name"] for each in task.get("features", ())[:-1]] or list(task.get("predictors") or ())
+    if names and task.get("time"):
+        names.append(task["time"])
+    try:
+        columns, target = own_columns(
+            {**task, "rows": {}, "time": "", "predictors": names or None}, recipe.folder, data
+        )
+    except QuorateError:  # such as a user's task without these settings
+        return []
+    origins = columns[target].origins
+    if origins is None:
+        return []
+    people = origins.amax(dim=1).numpy()
+    is_used = np.ones(len(people), dtype=np.bool_)
+    if not trains_model(recipe.program.keywords):
+        for column in columns.values():
+            if column.kind not in ("text", "key", "ignore") and not column.is_empty:
+                is_used &= column.values.is_not_null().to_numpy()
+    return [
+        RowSet("counted", "the whole table's rows with a target", people, f"counts before {rows}"),
+        RowSet("all", "the whole table's usable rows", people[is_used], f"sums before {rows}"),
+    ]
 
 
 def list_study_sets(clients: Client, number: int, shard: Tensor, with_cells: bool) -> list[RowSet]:
