@@ -121,7 +121,7 @@ def _list_empty_cells(sums):
 
 def _count_rows(person, seen):
     """Return the totals of rows that the server can read in different places."""
-    counts = {"handshakes": sum(facts["samples"] for facts in dict(seen.transcript.facts).values())}
+    counts = {"handshakes": sum(facts.get("samples", 0) for facts in dict(seen.transcript.facts).values())}
     for kind in ("train", "evaluate"):
         last = {each.site: each.numbers.get("samples", 0) for each in seen.transcript.replies if each.kind == kind}
         counts[f"replies to {kind}"] = sum(last.values())
