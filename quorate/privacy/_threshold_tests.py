@@ -78,12 +78,12 @@ def encode_counts(own: Counts, steps: int, slots: int, key: bytes, place: int, s
 
 def decode_verdicts(messages: Iterable[Floats]) -> tuple[NDArray[np.bool_], Integers]:
     """Return whether each test (tests,) has passed, and a proof (2,) that is valid if all have."""
-    total = np.zeros((), dtype=np.int64)
+    total: Integers = np.zeros((), dtype=np.int64)
     for message in messages:
         packed = np.nan_to_num(message).clip(0, _PRIME**2).astype(np.int64)
         total = total + np.stack(np.divmod(packed, _PRIME), axis=-1)
     total %= _PRIME
-    is_token = ~total[:, :, 0].any(axis=-1)
+    is_token = np.asarray(~total[:, :, 0].any(axis=-1))
     tokens = total[np.arange(len(total)), is_token.argmax(axis=1), 1]
     return np.asarray(is_token.any(axis=1)), join_proofs(tokens)
 

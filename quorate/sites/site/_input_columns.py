@@ -66,15 +66,6 @@ def has_common_target(rows: Rows, target: Feature, min_cell: int) -> bool:
     return low <= high
 
 
-def clear_constant_columns(x: Floats, features: Sequence[Feature]) -> Floats:
-    """Return inputs (n, d) with 0 for each predictor that is the same in all rows, and so may identify the site."""
-    cleared = x.copy()
-    for _, place in locate_inputs(features):
-        if (x[:, place] == x[:1, place]).all():
-            cleared[:, place] = 0
-    return cleared
-
-
 def _coarsen_category(x: Floats, reference: Floats, people: Integers, feature: Feature, min_cell: int) -> Floats:
     """Return one-hot inputs in which rare categories, also "other" and "missing", are the most frequent one."""
     levels = _decode_levels(reference)
@@ -86,7 +77,7 @@ def _coarsen_category(x: Floats, reference: Floats, people: Integers, feature: F
 
 def _decode_levels(one_hot: Floats) -> Integers:
     """Return the index (n,) of each row's input that is 1; the number of inputs if there is none."""
-    return np.where(one_hot.any(axis=1), one_hot.argmax(axis=1), one_hot.shape[1])
+    return np.asarray(np.where(one_hot.any(axis=1), one_hot.argmax(axis=1), one_hot.shape[1]))
 
 
 def _merge_levels(levels: Integers, people: Integers, names: Sequence[str], min_cell: int) -> Integers:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import numpy as np
 import torch
@@ -13,19 +14,20 @@ from torch import Tensor
 from quorate.federated.client import Client
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site._even_batches import find_row_weights, use_even_batches
-from quorate.sites.site._input_columns import Rows, clear_constant_columns, coarsen_columns, locate_inputs
+from quorate.sites.site._input_columns import Rows, coarsen_columns, locate_inputs
 from quorate.sites.site._input_rows import repair_rows, require_common_target
+from quorate.sites.site._study_rows import read_whole_table
 from quorate.sites.site._update_rules import find_min_cell, uses_dp_sgd
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.tasks import Data, Task
 from quorate.tasks.columns.encoding import Feature
-from quorate.tasks.records import Integers
+from quorate.tasks.records import Integers, Records
 
 _USUAL_WEIGHT_RATIO = 100  # of two classes, which is allowed however few rows a site has
 
 
 def protect_inputs(
-    clients: Client, number: int, shard: Tensor, recipe: Recipe, rules: Rules, log: Callable[[str], None]
+    clients: Client, number: int, shard: Tensor, recipe: Recipe, rules: Rules, data: Path, log: Callable[[str], None]
 ) -> Client:
     """Return a client function none of whose inputs rests on a few people; `clients` if the recipe needs no repair.
 
@@ -50,7 +52,7 @@ def protect_inputs(
             _assign_rows(rows, fold, repair_rows(original.select(fold), features, min_cell, rules.max_leverage))
     coarsener.note_changes("training", original, rows)
     if clients.protected is not None and not rules.site_sums and not uses_dp_sgd(recipe):
-        _hide_site(rows, trained_on, features, log)
+        _hide_site(rows, trained_on, features, read_whole_table(recipe, data), log)
     task = replace(task, train=_write_rows(task.train, rows), test=coarsener.coarsen_data("test", task.test))
     if task.validation is not None:
         task = replace(task, validation=coarsener.coarsen_data("validation", task.validation))
@@ -58,7 +60,7 @@ def protect_inputs(
     if uses_dp_sgd(recipe):
         return clients
     _require_moderate_weights(task, positions, min_cell)
-    if clients.protected is not None and clients.protected.has_proofs:  # the gate allows only full batches
+    if clients.protected is not None and clients.protected.has_proofs:  # the verifier needs the batches
         return clients
     if clients.settings.batch != "full" and clients.settings.batch < min_cell:
         log(f"`min_cell = {min_cell}`: this site's batches have at least {min_cell} rows")
@@ -121,15 +123,20 @@ def _split_folds(clients: Client, trained_on: Integers) -> list[Integers]:
     return [trained_on[folds == each] for each in np.unique(folds)]
 
 
-def _hide_site(rows: Rows, trained_on: Integers, features: Sequence[Feature], log: Callable[[str], None]) -> None:
-    """Clear the constant predictors of the training rows in place, since their gradient may be this site's own."""
-    before = rows.x[trained_on]
-    after = clear_constant_columns(before, features)
-    rows.x[trained_on] = after
-    is_cleared = (before != after).any(axis=0)
-    names = ", ".join(f"`{each.name}`" for each, place in locate_inputs(features) if is_cleared[place].any())
+def _hide_site(
+    rows: Rows, trained_on: Integers, features: Sequence[Feature], table: Records, log: Callable[[str], None]
+) -> None:
+    """Clear, in place, the predictors with one value in the whole table, since their gradient may be this site's own.
+
+    A column that a filter or the coarsening has made constant stays: it does not name the site.
+    """
+    names = []
+    for (feature, place), values in zip(locate_inputs(features), table.values.T, strict=True):
+        if len(np.unique(values[~np.isnan(values)])) == 1 and rows.x[trained_on, place].any():
+            rows.x[trained_on, place] = 0
+            names.append(f"`{feature.name}`")
     if names:
-        log(f"`site_sums = false`: this site trains without the columns that are constant here: {names}")
+        log(f"`site_sums = false`: this site trains without the columns that are constant here: {', '.join(names)}")
 
 
 def _require_moderate_weights(task: Task, positions: Tensor, min_cell: int) -> None:

@@ -28,7 +28,7 @@ def make_site_completion(recipe: Recipe, data: Path, clients: Client, shard: Ten
     """Return the function `Client.complete_site` of a site with rules, given its settled recipe and data folder."""
     read_unfiltered = None
     if recipe.task_properties.reads_table and recipe.tables["task"].get("rows"):
-        read_unfiltered = cache(partial(_read_unfiltered, recipe, data))
+        read_unfiltered = cache(partial(read_whole_table, recipe, data))
     return lambda site: replace(identify_people(clients, shard, site), read_unfiltered=read_unfiltered)
 
 
@@ -50,7 +50,7 @@ def _add_origins(records: Records, data: Data, first_id: int) -> Records:
     return identify_records(records, origins.amax(dim=1).numpy())
 
 
-def _read_unfiltered(recipe: Recipe, data: Path) -> Records:
+def read_whole_table(recipe: Recipe, data: Path) -> Records:
     """Return the records of the table without the recipe's filter.
 
     A number that fails a condition on its own column counts as missing, so that a filter can exclude extreme values.
@@ -60,7 +60,7 @@ def _read_unfiltered(recipe: Recipe, data: Path) -> Records:
     time = [Feature(name=task["time"], kind="number")] if task.get("time") else []
     names = [each.name for each in (*predictors, *time)]
     columns, _ = own_columns({**task, "rows": {}, "time": "", "predictors": names}, recipe.folder, data)
-    conditions = parse_conditions(task["rows"])
+    conditions = parse_conditions(task.get("rows") or {})
 
     def read(feature: Feature) -> Floats:
         values = original_values(columns[feature.name], feature)

@@ -94,8 +94,6 @@ def require_all_rows(clients: Client, task: ClientTask, recipe: Recipe, rules: R
             raise Refused(f"{rule}, and the update of round {request.round + 1} would rest on a part of an epoch")
         if all(size == rows for size in work.sizes):
             continue
-        if clients.protected is not None and clients.protected.has_proofs:
-            raise RuleBroken(f'{rule}, and the server knows the batches of encrypted proofs: they need batch = "full"')
         if _compute_decay(work, clients.training.task.l2) > _MAX_DECAY:
             raise RuleBroken(f"{rule}, and with this `lr`, weight decay leaves only the last batches in an update")
 

@@ -171,7 +171,7 @@ class SiteGate(ExitGate):
         study_rules.require_allowed(clients, number, shard, rules)
         self.task_settings = recipe.tables["task"]
         _update_rules.require_safe_model(recipe, rules, self._training, self._account.read().values(), self._usage)
-        clients = protect_inputs(clients, number, shard, recipe, rules, self._log)
+        clients = protect_inputs(clients, number, shard, recipe, rules, self._data.rules.folder, self._log)
         self._admitted(self._usage)
         self._overlaps.admit_task(clients, number, shard)
         self._bound = cache(partial(study_rules.bound_people, clients, number, shard))

@@ -56,11 +56,13 @@ class _Census:
     def _table(self) -> Records:
         """The rows that decide what is empty or extreme.
 
-        Under a filter, these are the rows of the whole table. Otherwise, a verdict would tell whether the filter has
-        kept an unusual person.
+        At a site with rules, these include the rows that a filter or missing values leave out. Otherwise, a verdict
+        would tell whether an unusual person is among those.
         """
-        if self._site.read_unfiltered is None:
+        if not self._recoding.has_rules:
             return self._rows
+        if self._site.read_unfiltered is None:
+            return self._site.train
         return self._recoding.recode(self._scope.schema, self._site.read_unfiltered())
 
     @cached_property
@@ -170,7 +172,7 @@ class _Census:
         """Return which of the predictors, the target and the time (p + 2,) single out a few people."""
         limits = self._site.disclosure
         found = find_isolating_variables(self._scope, self._recoding, self._table, limits)
-        if not found and self._table is not self._rows:
+        if not found and len(self._table) != len(self._rows):
             found = find_isolating_variables(self._scope, self._recoding, self._rows, limits)
         return np.isin(np.arange(len(self._scope.schema.predictors) + 2), list(found))
 

@@ -206,6 +206,14 @@ def test_a_column_that_names_the_site_is_trained_only_with_site_sums(tmp_path, s
     assert (before.parameters - after.parameters)[:3].any() == site_sums
 
 
+def test_a_column_whose_other_value_is_rare_is_still_trained(tmp_path):
+    table = pl.DataFrame(make_table() | {"smoker": ["yes"] + ["no"] * (ROWS - 1)}).write_csv()
+    smoker = {"name": "smoker", "kind": "category", "categories": ["no", "yes"]}
+    recipe = make_recipe([smoker, AGE, SICK], privacy={"secure_aggregation": True})
+    before, after, *_ = Federation(tmp_path, [table] * 3).run(tomli_w.dumps(recipe)).transcript.rounds
+    assert (before.parameters != after.parameters)[:2].tolist() == [True, False]
+
+
 ALGORITHM = """
 from dataclasses import dataclass
 from quorate.federated.algorithms import Averaging, Outcome
