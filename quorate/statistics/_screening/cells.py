@@ -8,16 +8,26 @@ from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Floats, Integers, Records, Schema
 
 
-def mark_cells(schema: Schema, records: Records, study: Records) -> Mask:
-    """Return the cells (n, cells) of each row, given the study's rows, which decide how numbers are divided."""
+def mark_cells(schema: Schema, records: Records, study: Records, table: Records) -> Mask:
+    """Return the cells (n, cells) of each row, given the rows that decide how numbers are divided."""
     blocks = [np.empty((len(records), 0), dtype=bool)]
     for index, variable in enumerate(schema.predictors):
         values = records.values[:, index]
         if variable.categories:
             blocks.append(values[:, None] == np.arange(len(variable.categories) + 1))
         else:
-            blocks.append(mark_numbers(values, study.values[:, index]))
+            blocks.append(mark_numbers(values, choose_basis(study.values[:, index], table.values[:, index])))
     return np.hstack(blocks)
+
+
+def choose_basis(study: Floats, table: Floats) -> Floats:
+    """Return the values by which a numeric column is divided: the study's, or if they are constant the whole table's.
+
+    The cells are then the same, whether or not the study has the one person with another value.
+    """
+    if len(study) and np.ptp(study) > 0:
+        return study
+    return table[np.isfinite(table)]
 
 
 def mark_numbers(values: Floats, study: Floats) -> Mask:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cached_property
+from operator import attrgetter
 
 import numpy as np
 
 from quorate.privacy._threshold_tests import Counts
 from quorate.statistics._leverage import ISOLATED
 from quorate.statistics._screening.cells import (
+    choose_basis,
     count_people,
     count_shared_people,
     mark_cells,
@@ -49,7 +51,7 @@ class _Census:
         self._recoding = site.recoding
         self._rows = scope.select_complete(site.train)
         self._people = get_people(self._rows)
-        self._cells = mark_cells(scope.schema, self._rows, self._rows)
+        self._cells = mark_cells(scope.schema, self._rows, self._rows, self._table)
         self._outcomes = self._mark_outcomes(self._rows)
 
     @cached_property
@@ -103,9 +105,8 @@ class _Census:
         if self._scope.classes == 2:
             is_event = records.target == self._scope.schema.event
             return np.column_stack([~is_event, is_event])
-        if design is None:
-            return mark_numbers(records.target, self._rows.target)
-        return mark_numbers(design.read_outcome(records), design.read_outcome(self._rows))
+        read = attrgetter("target") if design is None else design.read_outcome
+        return mark_numbers(read(records), choose_basis(read(self._rows), read(self._table)))
 
     def _require(self, counts: Integers, least: int, is_used: Mask | bool = True) -> Counts:
         """Return the part of tests that counts are not small. If a site has rules, a count of 0 is small, too."""
@@ -185,7 +186,7 @@ class _Census:
 
     def _count_pairs(self) -> Counts:
         """Count the people behind each entry of the Hessian, whose weights are functions of all their predictors."""
-        table_cells = mark_cells(self._scope.schema, self._table, self._rows)
+        table_cells = mark_cells(self._scope.schema, self._table, self._rows, self._table)
         occurs = self._count_in_pairs(np.arange(len(table_cells)), table_cells) > 0
         is_used = self._is_used[self._scope.pairs].all(axis=1)
         return self._require(self._count_in_pairs(self._people, self._cells), self._recoding.min_pair, occurs & is_used)

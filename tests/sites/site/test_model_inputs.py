@@ -64,7 +64,9 @@ def ask(ward, monkeypatch):
         pl.DataFrame(table).write_csv(ward.place.data / FILE)
         id = ward.offer()
         ward.site.recipe(id).write_text(tomli_w.dumps(recipe | {"workers": 3}))
-        ward.take_part(id, [("train", round, numbers) for round, numbers in enumerate(requests)], **rules)
+        ward.take_part(
+            id, [("train", round, numbers) for round, numbers in enumerate(requests)], similar_studies="allow", **rules
+        )
         run.why = ward.site.load(id).why
         return list(updates)
 

@@ -8,6 +8,7 @@ import statsmodels.api as sm
 
 from quorate.core.errors import DataError
 from quorate.statistics import Disclosure
+from quorate.statistics._screening.remedies import Remedies
 from quorate.statistics.regression.weights import compute_parameters
 from tests.statistics.screening.wards import PILOT, ROWS, RULES, Wards
 
@@ -111,6 +112,24 @@ def test_a_verdict_does_not_tell_whether_a_filter_has_kept_an_outlier(wards, kee
     wards.dose[0] = 1e4
     wards.is_selected = np.append(keeps_first, is_first(200)[1:])
     assert wards.screen().recoding.is_dropped(2)
+
+
+def test_no_single_verdict_tells_whether_a_filter_has_kept_the_one_person_with_a_dose(monkeypatch):
+    verdicts = []
+    apply = Remedies.apply
+
+    def record(self, stage, failed):
+        verdicts[-1].append({name: each.tolist() for name, each in failed.items()})
+        apply(self, stage, failed)
+
+    monkeypatch.setattr(Remedies, "apply", record)
+    for keeps_first in (False, True):
+        verdicts.append([])
+        wards = Wards()
+        wards.dose = 7.0 * is_first(1)
+        wards.is_selected = np.append(keeps_first, is_first(200)[1:])
+        wards.screen()
+    assert verdicts[0] == verdicts[1] != []
 
 
 @pytest.mark.parametrize(("people", "is_merged"), [(0, False), (1, True), (3, False)])

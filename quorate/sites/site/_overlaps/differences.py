@@ -129,7 +129,7 @@ def _find_sparse(vectors: Floats, min_cell: int) -> Floats:
     for _ in range(_SEARCHES):
         weights = generator.uniform(0.1, 1, basis.shape[1])
         pivots = qr(basis * weights, mode="r", pivoting=True)[1][: len(basis)]
-        found.append(_select_sparse(np.linalg.solve(basis[:, pivots], basis), min_cell))
+        found.append(_select_sparse(np.asarray(np.linalg.solve(basis[:, pivots], basis)), min_cell))
     return np.vstack(found)
 
 
