@@ -68,7 +68,7 @@ class _Sites:
 
     def __init__(self, group, population, value, is_guarded):
         person = draw_person(random.Random(group))
-        rules = {} if is_guarded else {"min_cell": 1}
+        rules = {} if is_guarded else {"min_cell": 1, "site_sums": True}
         if person.rows > 1:
             rules["person"] = "patient"
         folder = Path(mkdtemp(prefix="quorate-"))
@@ -96,7 +96,7 @@ class Case:
     """A marked person and two studies.
 
     Args:
-        is_guarded: Whether the sites have default rules; otherwise rules and recipes have `min_cell = 1`.
+        is_guarded: Whether the sites have default rules; otherwise they allow `site_sums` and `min_cell = 1`.
     """
 
     def __init__(self, seed, is_guarded=True):
@@ -173,7 +173,7 @@ def main():
     parser.add_argument("start", type=int, help="the first seed")
     parser.add_argument("stop", type=int, help="the seed after the last one")
     parser.add_argument("step", type=int, nargs="?", default=1, help="the distance between two seeds")
-    parser.add_argument("--unguarded", action="store_true", help="set min_cell = 1 in rules and recipes")
+    parser.add_argument("--unguarded", action="store_true", help="switch the guards off by the rules")
     parser.add_argument("--recipes", action="store_true", help="print the recipes of successful cases")
     options = parser.parse_args()
     gc.freeze()  # collections need not visit the imported modules
