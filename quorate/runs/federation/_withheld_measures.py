@@ -37,7 +37,7 @@ def align_with_test_metrics(validation: Validation, clients: Client, parameters:
     """
     pooled = validation.pooled
     test = clients.training.task.test
-    if not pooled.note or test.absent or pooled.rows not in (None, len(test)):
+    if not pooled.note or clients.training.task.train.absent or not len(test) or pooled.rows not in (None, len(test)):
         return validation
     exact = _evaluate_server_rows(clients, parameters)
     missing = exact.measures.keys() - pooled.measures.keys()
