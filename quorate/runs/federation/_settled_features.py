@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from quorate.core.errors import Forbidden
+from quorate.tasks.readers.tables import normalize_name
 
 
 def require_requested_columns(task: Mapping[str, Any], target: str, features: object) -> None:
@@ -17,8 +18,6 @@ def require_requested_columns(task: Mapping[str, Any], target: str, features: ob
     Raises:
         Forbidden: With a text that depends on the recipe and the features alone.
     """
-    from quorate.tasks.columns import normalize_name
-
     hint = "ask the server's operator for a recipe that names the columns"
     if not isinstance(features, list) or not features or not all(isinstance(each, dict) for each in features):
         raise Forbidden("the server has settled `features` that are not a list of columns", hint)
