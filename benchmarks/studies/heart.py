@@ -8,7 +8,8 @@ Reading: Four hospitals compute a table of patient characteristics (the cohort t
 heart disease, and validate it, without sharing rows. An error is the difference from pandas, statsmodels or
 scikit-learn on all rows in one table. Cells and sites that the study withholds for privacy are not compared; some other
 values are rounded for privacy, and printed odds ratios for display. SD is the column's standard deviation.
-Leave-one-site-out predicts each hospital's patients with a model that is fitted on the other three.
+Leave-one-site-out predicts each hospital's patients with a model that is fitted on the other three; it takes the
+place of the manual's folds.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ def follow_manual(folder: Path, data: Path) -> int:
     """Write the page's files and type its commands; return the number of commands after the certificates."""
     page = PAGE.read_text()
     for text, name in re.findall(r"```toml\n(# (\w+\.toml)\n.*?)```", page, re.DOTALL):
-        (folder / name).write_text(text)
+        (folder / name).write_text(text.replace("folds = 5", "leave_one_site_out = true"))
     lines = [line for block in re.findall(r"```sh\n(.*?)```", page, re.DOTALL) for line in block.splitlines()]
     last = max(number for number, line in enumerate(lines) if line.startswith("quorate federation invite"))
     environment = os.environ | {"OMP_NUM_THREADS": "1", "QUORATE_DATA": str(data)}

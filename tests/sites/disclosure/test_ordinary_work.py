@@ -58,7 +58,7 @@ def test_heart_study_of_the_manual_matches_statsmodels(tmp_path, data_folder, se
     federation = Federation(tmp_path, tables, site_file=read_listing("site.toml"), real_masks=True, **rules)
     for place, path in zip(federation.places, paths, strict=True):
         (place.data / FILE).rename(place.data / path.name)
-    outcome = federation.run(read_listing("study.toml").replace("leave_one_site_out = true", setting))
+    outcome = federation.run(read_listing("study.toml").replace("folds = 5", setting))
     assert not ordinary.list_differences(outcome, fit_heart_study(paths)), ordinary.collect_messages(outcome)
     assert outcome.study.cohort is not None, outcome.study.notes
     measures = {each.design: each.pooled.measures for each in outcome.study.validations}
