@@ -18,7 +18,7 @@ from quorate.sites.site._refusals import FIXED_TEXT
 from quorate.sites.site.admission import Attempt
 from quorate.statistics._support import IdentifiedRecords
 from quorate.tasks.records import Schema, Variable
-from tests.sites.disclosure.federation import Federation
+from tests.sites.disclosure.federation import Federation, format_recipe
 from tests.sites.site.ward_site import FEATURES, make_rules, write_table
 
 pytestmark = pytest.mark.integration
@@ -136,6 +136,21 @@ def test_regression_waits_if_a_predictor_lacks_one_value(tmp_path):
     federation.places[0].site.decide(held.id, refuse=False, who="Ann")
     assert federation.run(recipe % "a").state == "finished"
     assert federation.run(recipe % "b").state == "finished"
+
+
+def test_regression_waits_if_a_number_equals_an_earlier_one_but_for_one_person(tmp_path):
+    chance = random.Random(0)
+    tables = [[{name: round(chance.random(), 3) for name in "ay"} for _ in range(30)] for _ in range(3)]
+    tables = [[row | {"checked": row["a"]} for row in table] for table in tables]
+    tables[0][0]["checked"] += 0.1
+    federation = Federation(tmp_path, tables)
+    first, second = (
+        federation.run(format_recipe({"target": "y", "predictors": [name]}, {"name": "regression"}))
+        for name in ("a", "checked")
+    )
+    assert (first.state, second.state) == ("finished", "refused")
+    assert "the values of `checked`, and the values of `a`" in federation.places[0].site.load(second.id).details
+    assert not [each for each in second.transcript.queries if "regression" in each.statistic.name]
 
 
 @pytest.mark.parametrize("size", [90, 3 * SLOTS])

@@ -120,6 +120,7 @@ class OverlapGuard(OverlapChecks):
             if clients is not None and memory.index.answers and not is_repeated:
                 shard = clients.training.shards[0]
                 groups.append(sets.list_study_sets(clients, number, shard, with_cells=bool(findings)))
+                groups.append(sets.list_trained_numbers(clients, number, shard))
             groups += self._unfiltered
             remarks = list[str]()
             for group in filter(None, map(self._select_remembered, groups)):
@@ -142,7 +143,7 @@ class OverlapGuard(OverlapChecks):
         found = sets.list_study_sets(clients, number, shard, with_cells=False)
         everybody, trained_on, *_ = found
         self._is_split = len(trained_on.origins) < len(everybody.origins)
-        for group in (*self._unfiltered, found):
+        for group in (*self._unfiltered, found, sets.list_trained_numbers(clients, number, shard)):
             self._admit(group)
         with self._open() as memory:
             memory.index.recipes.add(self._recipe_hash)
@@ -151,6 +152,7 @@ class OverlapGuard(OverlapChecks):
     def admit_screened(self, rows: Records, schema: Schema, fold: Integers | None = None) -> None:
         """Check and record the screened training rows of a regression, their categories, and their folds (n,)."""
         self._admit(sets.list_fitted_sets(rows, schema, fold))
+        self._admit(sets.list_numbers(rows, schema))
 
     def admit_update(self, clients: Client, task: ClientTask) -> None:
         """Check and record the rows of a first update that is the gradient of a single batch."""
@@ -224,8 +226,10 @@ class OverlapGuard(OverlapChecks):
         counts = np.zeros((len(group), memory.slots), dtype=np.int32)
         for index, each in enumerate(group):
             places = np.searchsorted(origins, each.origins)
-            known.append(KnownSet(role=each.role, label=each.label, digest=int(hashes[places].sum())))
-            counts[index] = np.bincount(numbers[places] % SLOTS, minlength=memory.slots)
+            weights = np.ones(len(places), dtype=np.int64) if each.weights is None else each.weights
+            digest = int((hashes[places] * weights.astype(np.uint64)).sum())
+            known.append(KnownSet(role=each.role, label=each.label, digest=digest))
+            counts[index] = np.bincount(numbers[places] % SLOTS, weights, memory.slots).astype(np.int64)
         scope = group[0].scope
         id = _hash_json([scope, sorted((each.role, each.digest) for each in known)])
         answer = Answer(
@@ -278,7 +282,7 @@ class OverlapGuard(OverlapChecks):
                 pair = min(pairs, key=lambda each: each.people)
                 text = f"{pair.new.label}, and {pair.old.label} in `{other.name}`, differ by {pair.people} of the"
                 yield Finding(f"{text} {counted}", frozenset([other.training]))
-        if has_pair:
+        if has_pair or answer.scope == sets.VALUES:
             return
         for limit in limits:
             people = count_isolated(new, earlier, memory, limit)

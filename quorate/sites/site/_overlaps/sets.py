@@ -22,10 +22,15 @@ from quorate.tasks.columns.kinds import Column
 from quorate.tasks.data_gate.people import NOBODY
 from quorate.tasks.records import Floats, Integers, Records, Schema, Variable
 
-Role = Literal["counted", "all", "screened", "train", "test", "fold", "cell", "input"]
+Role = Literal["counted", "all", "screened", "train", "test", "fold", "cell", "input", "values"]
 """What a set is to its study: the rows of the agreement on columns, all rows, a regression's training rows before its
-screening, a part of a split, or a category of a regression ("cell") or of a trained model ("input")."""
+screening, a part of a split, a category of a regression ("cell") or of a trained model ("input"), or a numeric
+column."""
 CELLS = ("cell", "input")
+VALUES = "values"
+"""The scope of numeric columns. Their weights are hashes, so only pairs of them are compared."""
+
+_HASH_PRIME = 65_521
 
 
 class RowSet(NamedTuple):
@@ -35,12 +40,14 @@ class RowSet(NamedTuple):
         label: A noun phrase for the site's operator, without values of the data.
         origins: The person (n,) of each row.
         scope: Only sets of the same scope are compared; "" for exact sums.
+        weights: How often each row (n,) counts; None: once.
     """
 
     role: Role
     label: str
     origins: Integers
     scope: str = ""
+    weights: Integers | None = None
 
 
 def list_counted(target: Column) -> list[RowSet]:
@@ -161,6 +168,30 @@ def list_cells(records: Records, schema: Schema, role: Role) -> Iterator[RowSet]
         if is_missing.any():
             yield RowSet(role, f"the rows without `{variable.name}`", people[is_missing])
             yield RowSet(role, f"the rows with `{variable.name}`", people[~is_missing])
+
+
+def list_numbers(records: Records, schema: Schema) -> list[RowSet]:
+    """Return a set for each numeric column with more than two values, whose rows are weighted by a hash of theirs.
+
+    Two such sets differ by one person if a value was corrected, or if two columns are equal for everybody else.
+    """
+    found = []
+    for variable, values in _list_columns(records, schema):
+        if variable.categories or len(np.unique(values[~np.isnan(values)])) <= 2:
+            continue
+        bits = (np.nan_to_num(values).astype(np.float64) + 0.0).view(np.uint64)
+        weights = (bits % _HASH_PRIME).astype(np.int64)
+        found.append(RowSet("values", f"the values of `{variable.name}`", get_people(records), VALUES, weights))
+    return found
+
+
+def list_trained_numbers(clients: Client, number: int, shard: Tensor) -> list[RowSet]:
+    """Return `list_numbers` of the rows of a table on which a model is trained by gradients; otherwise none."""
+    task = clients.training.task
+    if not clients.trains or task.records is None or task.train.origins is None:
+        return []
+    site = identify_people(clients, shard, clients.build_site(number, shard, {}))
+    return list_numbers(site.train, task.records.schema)
 
 
 def _list_columns(records: Records, schema: Schema) -> Iterator[tuple[Variable, Floats]]:
