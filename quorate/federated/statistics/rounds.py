@@ -214,7 +214,7 @@ class StatisticsRounds:
                 raise StatisticsUnavailable(
                     f"not all sites of the study have answered a query for `{format.statistic.name}`:"
                     f" {_format_missing(missing)}",
-                    "the sites' logs have the details; `quorate resume` continues the run",
+                    "the sites' logs have the details; once the cause is removed, `quorate resume` continues the run",
                 )
             if "refusal" in causes:  # a server that is restored from a backup repeats numbers that sites have used
                 self._attempts.skip(2**refusals)

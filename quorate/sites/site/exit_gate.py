@@ -303,6 +303,8 @@ class SiteGate(ExitGate):
         reason = judge_support(support, rules)
         if reason is None and support is not None and support.screened is not None:
             assert self._clients.schema is not None
+            if support.screened.read_unfiltered is not None:
+                self._overlaps.admit_unfiltered(support.screened.read_unfiltered(), self._clients.schema)
             self._overlaps.admit_screened(support.screened.train, self._clients.schema, support.folds)
         return reason
 

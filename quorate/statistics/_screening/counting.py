@@ -65,7 +65,7 @@ class _Census:
             return self._rows
         if self._site.read_unfiltered is None:
             return self._site.train
-        return self._recoding.recode(self._scope.schema, self._site.read_unfiltered())
+        return self._site.read_unfiltered()
 
     @cached_property
     def _is_tested_number(self) -> Mask:

@@ -119,6 +119,9 @@ class Recoding:
         parts["train"] = self.recode(schema, site.train)
         parts["test"] = self.recode(schema, site.test)
         parts["disclosure"] = replace(site.disclosure, min_cell=max(self.min_cell, site.disclosure.min_cell))
+        read_unfiltered = site.read_unfiltered
+        if read_unfiltered is not None:
+            parts["read_unfiltered"] = lambda: self.recode(schema, read_unfiltered())
         return RecodedSite(**parts, recoding=self)
 
 

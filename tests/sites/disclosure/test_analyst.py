@@ -18,6 +18,11 @@ def test_analyst_never_succeeds_although_many_studies_finish():
     assert states.count(["finished", "finished"]) >= 0.25 * len(states)
 
 
+@pytest.mark.parametrize("seed", [360, 661], ids=["the only dose", "the only pilot in another category"])
+def test_no_verdict_or_hold_tells_whether_a_person_meets_a_filter(seed):
+    assert not Case(seed).play().successes
+
+
 @pytest.mark.parametrize(
     ("seed", "solvers"),
     [

@@ -194,9 +194,9 @@ def test_sum_of_the_same_people_with_one_more_site_is_held(ward):
 @pytest.mark.parametrize("pattern", ["index.json", "hashes.bin", "*.npz"])
 def test_damaged_memory_refuses_with_a_hint(ward, pattern):
     answer(ward, range(50))
-    (path,) = (ward.site.home / "people").glob(pattern)
-    assert not path.stat().st_mode & 0o077
-    path.write_bytes(path.read_bytes()[:-8])
+    for path in (ward.site.home / "people").glob(pattern):
+        assert not path.stat().st_mode & 0o077
+        path.write_bytes(path.read_bytes()[:-8])
     with pytest.raises(DataError, match="is damaged"):
         answer(ward, range(49))
     assert "restore the folder" in run(ward).details

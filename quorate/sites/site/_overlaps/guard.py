@@ -26,6 +26,7 @@ from quorate.sites.site._overlaps.memory import SLOTS, Answer, KnownSet, Members
 from quorate.sites.site._overlaps.sets import RowSet
 from quorate.sites.site._refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate.sites.site._request import format_approval
+from quorate.sites.site._study_rows import read_whole_table
 from quorate.sites.site.records import Training
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.site import Site
@@ -61,6 +62,9 @@ class OverlapChecks:
 
     def admit_screened(self, rows: Records, schema: Schema, fold: Integers | None = None) -> None:
         """Check and record the screened training rows of a regression, their categories, and their folds (n,)."""
+
+    def admit_unfiltered(self, table: Records, schema: Schema) -> None:
+        """Check and record the recoded categories of the whole table, before `admit_screened` of a filtered study."""
 
     def admit_update(self, clients: Client, task: ClientTask) -> None:
         """Check and record the rows of a first update that is the gradient of a single batch."""
@@ -121,6 +125,7 @@ class OverlapGuard(OverlapChecks):
                 shard = clients.training.shards[0]
                 groups.append(sets.list_study_sets(clients, number, shard, with_cells=bool(findings)))
                 groups.append(sets.list_trained_numbers(clients, number, shard))
+                groups += self._list_unfiltered_inputs(clients)
             groups += self._unfiltered
             remarks = list[str]()
             for group in filter(None, map(self._select_remembered, groups)):
@@ -143,7 +148,8 @@ class OverlapGuard(OverlapChecks):
         found = sets.list_study_sets(clients, number, shard, with_cells=False)
         everybody, trained_on, *_ = found
         self._is_split = len(trained_on.origins) < len(everybody.origins)
-        for group in (*self._unfiltered, found, sets.list_trained_numbers(clients, number, shard)):
+        numbers = sets.list_trained_numbers(clients, number, shard)
+        for group in (*self._unfiltered, *self._list_unfiltered_inputs(clients), found, numbers):
             self._admit(group)
         with self._open() as memory:
             memory.index.recipes.add(self._recipe_hash)
@@ -153,6 +159,11 @@ class OverlapGuard(OverlapChecks):
         """Check and record the screened training rows of a regression, their categories, and their folds (n,)."""
         self._admit(sets.list_fitted_sets(rows, schema, fold))
         self._admit(sets.list_numbers(rows, schema))
+
+    def admit_unfiltered(self, table: Records, schema: Schema) -> None:
+        """Check and record the recoded categories of the whole table, before `admit_screened` of a filtered study."""
+        for group in sets.list_table_cells(table, schema, "cell", self._rows):
+            self._admit(group)
 
     def admit_update(self, clients: Client, task: ClientTask) -> None:
         """Check and record the rows of a first update that is the gradient of a single batch."""
@@ -188,6 +199,15 @@ class OverlapGuard(OverlapChecks):
         if self._rules.limits_epsilon:
             return []
         return [[each] for each in sets.list_unfiltered(self._recipe, self._data.rules.folder, self._rows)]
+
+    def _list_unfiltered_inputs(self, clients: Client) -> list[list[RowSet]]:
+        """Return the sets of a trained model's inputs before the recipe's filter; none without a filter."""
+        task = clients.training.task
+        if not (self._rows and clients.trains) or task.records is None or self._rules.limits_epsilon:
+            return []
+        recipe = self._recipe.with_task({"features": task.settled["features"]})
+        table = read_whole_table(recipe, self._data.rules.folder)
+        return sets.list_table_cells(table, task.records.schema, "input", self._rows)
 
     def _open(self) -> AbstractContextManager[Memory]:
         return open_memory(self._site, self._data.rules.root)
@@ -282,7 +302,7 @@ class OverlapGuard(OverlapChecks):
                 pair = min(pairs, key=lambda each: each.people)
                 text = f"{pair.new.label}, and {pair.old.label} in `{other.name}`, differ by {pair.people} of the"
                 yield Finding(f"{text} {counted}", frozenset([other.training]))
-        if has_pair or answer.scope == sets.VALUES:
+        if has_pair or answer.sets[0].role == sets.VALUES:
             return
         for limit in limits:
             people = count_isolated(new, earlier, memory, limit)

@@ -194,6 +194,18 @@ def list_trained_numbers(clients: Client, number: int, shard: Tensor) -> list[Ro
     return list_numbers(site.train, task.records.schema)
 
 
+def list_table_cells(table: Records, schema: Schema, role: Role, rows: str) -> list[list[RowSet]]:
+    """Return the categories and the numeric columns of the whole table of a study with the filter `rows`.
+
+    As with `list_unfiltered`, a hold must not tell whether the one person who changes category meets the filter.
+    """
+    cells = [RowSet("all", "the rows", get_people(table)), *list_cells(table, schema, role)]
+    return [
+        [each._replace(label=f"{each.label} (whole table)", scope=f"{kind} before {rows}") for each in group]
+        for kind, group in (("cells", cells), (VALUES, list_numbers(table, schema)))
+    ]
+
+
 def _list_columns(records: Records, schema: Schema) -> Iterator[tuple[Variable, Floats]]:
     """Yield the predictors, the target and the time, each with its values (n,)."""
     yield from zip(schema.predictors, records.values.T, strict=True)
