@@ -21,7 +21,7 @@ PREFIX = "screened."
 
 _USED_RECODING = "study recoding"  # an entry of the run's vault
 
-Part: TypeAlias = Literal["model", "table", "curves"]
+Part: TypeAlias = Literal["model", "counts", "curves"]
 
 
 def add_screening(scope: Scope, of_model: Sequence[Statistic], of_cohort: Sequence[Statistic]) -> list[Statistic]:
@@ -30,7 +30,7 @@ def add_screening(scope: Scope, of_model: Sequence[Statistic], of_cohort: Sequen
     for stage in (CELLS, COMBINATIONS):
         found += [queries.SealedTests(scope, stage), queries.OpenTests(scope, stage)]
     parts: list[tuple[Statistic, Part]] = [(each, "model") for each in of_model]
-    parts += [(each, "table" if isinstance(each, CohortSums | CohortCells) else "curves") for each in of_cohort]
+    parts += [(each, "counts" if isinstance(each, CohortSums | CohortCells) else "curves") for each in of_cohort]
     for statistic, part in parts:
         found += [Unscreened(statistic, scope, part), Screened(statistic, scope, part)]
     return found
@@ -99,9 +99,9 @@ class Unscreened:
         """Return the site's rows if they pass all tests without the help of other sites; otherwise None."""
         schema = self.scope.schema
         rows = self.scope.select_complete(site.train)
-        if not len(rows) or (self.part == "table" and len(rows) < len(site.train) + len(site.test)):
+        if not len(rows) or (self.part == "counts" and len(rows) < len(site.train) + len(site.test)):
             return None
-        recoding = replace(Recoding.begin(schema, site.disclosure), has_outcome_columns=self.part == "table")
+        recoding = replace(Recoding.begin(schema, site.disclosure), has_outcome_columns=self.part == "counts")
         for index, variable in enumerate(schema.predictors):
             unlisted = len(variable.categories)
             may_be_empty = range(unlisted + 1) if site.disclosure.min_sites == 1 else [unlisted]
@@ -138,7 +138,7 @@ class Screened(Unscreened):
         if self.part == "model" or recoded.recoding.describes_all_rows:
             return recoded
         rows = self.scope.select_complete(recoded.train)
-        if self.part == "table" and not recoded.recoding.has_outcome_columns:
+        if self.part == "counts" and not recoded.recoding.has_outcome_columns:
             rows = replace(rows, target=np.zeros(len(rows)))
         return replace(
             recoded,
