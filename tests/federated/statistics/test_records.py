@@ -53,4 +53,4 @@ def test_each_test_row_belongs_to_one_site_and_is_predicted_by_the_model(held_ou
 def test_the_stricter_min_cell_holds(recipe, rule):
     function = clients(training(), study=StudySettings(min_cell=recipe))
     site = replace(function, disclosure=lambda: Disclosure(rule, 20)).build_site(0, torch.arange(9), {})
-    assert site.disclosure == Disclosure(8, 20)
+    assert site.disclosure == Disclosure(8, 20, own_min_cell=rule)
