@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 import numpy as np
@@ -87,6 +87,7 @@ def deviations(
         where: the file in which the site describes its columns.
     """
     agreed = [SharedColumn.model_validate(each) for each in summed["columns"]]
+    exact = columns
     columns = coarsen_columns(columns, agreed)  # the server hears which columns deviate
     found = list[Difference]()
     for (each, mine), (_, all_sites) in zip(
@@ -96,8 +97,11 @@ def deviations(
     ):
         others = np.maximum(all_sites - mine, 0)
         if min(mine.sum(), others.sum()) >= _LEAST_ROWS:
-            compare = _compare_categories if each.kind == "category" else _compare_numbers
-            found += next(([one] for one in compare(columns[each.name], each, mine, others, where)), [])
+            if each.kind == "category":
+                differences = _compare_categories(columns[each.name], each, mine, others, where)
+            else:
+                differences = _compare_numbers(columns[each.name], exact[each.name], each, mine, others, where)
+            found += islice(differences, 1)
             found += _compare_missing_rate(each, mine, others, where)
     for name, kinds in (mixed or {}).items():
         found += _compare_kind(columns[name], kinds, where) if columns.has(name) else []
@@ -122,14 +126,18 @@ def list_suspect_columns(columns: ByName[Column], features: Sequence[Feature], w
 
 
 def _find_sentinel_value(column: Column, numbers: np.ndarray, where: str) -> list[Difference]:
-    """Find a frequent smallest or largest number that is far from all others, such as 0 or 999 for "not measured"."""
+    """Find a frequent smallest or largest number that is far from all others, such as 0 or 999 for "not measured".
+
+    Args:
+        numbers: The column's values, or their coarse stand-ins.
+    """
     found = list[Difference]()
     for value in (numbers.min(), numbers.max()):
         rest = numbers[numbers != value]
-        if len(numbers) - len(rest) < max(LEAST, _HEAP * len(numbers)) or len(rest) < _LEAST_ROWS:
+        if (column.values == value).sum() < max(LEAST, _HEAP * len(numbers)) or len(rest) < _LEAST_ROWS:
             continue
         gap = np.abs(rest - value).min()
-        if len(np.unique(rest)) > FEW:
+        if column.values.drop_nulls().n_unique() - 1 > FEW:
             is_far = gap > np.ptp(np.quantile(rest, [0.25, 0.75]))
         else:
             is_far = gap > np.ptp(rest) > 0 and re.fullmatch(r"-?9+", f"{value:g}") is not None
@@ -169,9 +177,13 @@ def _compare_kind(column: Column, kinds: Mapping[str, int], where: str) -> list[
 
 
 def _compare_numbers(
-    column: Column, agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str
+    column: Column, exact: Column, agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str
 ) -> Iterator[Difference]:
-    """Yield how a number or date column differs from other sites': unit, repeated values, unknown values, median."""
+    """Yield how a number or date column differs from other sites': unit, repeated values, unknown values, median.
+
+    Args:
+        exact: The column before a site with rules has coarsened it. The values of its groups are no codes.
+    """
     if min(mine[:-1].sum(), others[:-1].sum()) < _LEAST_ROWS:
         return
     name, numbers = agreed.name, column.values.drop_nulls().to_numpy()
@@ -186,7 +198,7 @@ def _compare_numbers(
             is_unit = max(factor, 1 / factor) >= OTHER_UNIT
             hint = setting_hint(f"factor = {_format_conversion_factor(1 / factor)}", name, where)
             yield Difference(public, problem, hint, "unlikely" if is_unit else "odd")
-    yield from _find_sentinel_value(column, numbers, where)
+    yield from _find_sentinel_value(exact, numbers, where)
     values, rows = np.unique(numbers, return_counts=True)
     mode = values[rows.argmax()]
     their_share = others[np.searchsorted(agreed.edges, mode, side="right")] / others[:-1].sum()
@@ -199,7 +211,7 @@ def _compare_numbers(
             column, numbers, mode, f"; at the other sites, in at most {their_share:.0%}", where
         )
     strange = np.where(others[:-1] == 0, mine[:-1], 0)
-    has_codes = column.values.n_unique() <= FEW and (others[:-1] > 0).sum() <= FEW
+    has_codes = exact.values.n_unique() <= FEW and (others[:-1] > 0).sum() <= FEW
     if has_codes and strange.sum() >= _STRANGE * mine[:-1].sum():
         place = np.searchsorted(agreed.edges, numbers, side="right")
         example = numbers[place == strange.argmax()][0]

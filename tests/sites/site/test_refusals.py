@@ -131,3 +131,18 @@ def test_agreement_shows_no_small_count_and_keeps_a_rare_column(tmp_path):
     assert all((counts.round() % 5 == 0).all() for _, counts in heard.counts)
     assert all(facts.get("samples") != 120 for _, facts in heard.facts)
     assert all(reply.numbers.get("samples") != 120 for reply in heard.replies)
+
+
+@pytest.mark.parametrize("size", [120, 400])
+def test_groups_are_not_mistaken_for_codes_but_a_real_code_is_found(tmp_path, size):
+    chance = random.Random(0)
+
+    def draw_row():
+        numbers = {"days": chance.randint(5, 900), "crp": round(chance.lognormvariate(1, 1), 1)}
+        return numbers | {"weight": round(chance.gauss(80, 12), 1), "sick": chance.choice(["no", "yes"])}
+
+    tables = [[draw_row() for _ in range(size)] for _ in range(3)]
+    for row in tables[0][:20]:
+        row["weight"] = 999
+    log = Federation(tmp_path, tables).run(REGRESSION.format("")).transcript.log
+    assert [line.partition(": ")[2] for line in log if "may not fit" in line] == ["`weight` has one value very often"]
