@@ -138,6 +138,31 @@ def test_regression_waits_if_a_predictor_lacks_one_value(tmp_path):
     assert federation.run(recipe % "b").state == "finished"
 
 
+def test_a_trained_model_may_follow_a_regression_with_missing_values(tmp_path):
+    chance = random.Random(0)
+    tables = [[{name: round(chance.random(), 3) for name in "aby"} for _ in range(100)] for _ in range(3)]
+    tables = [[row | {"b": None} for row in table[:10]] + table[10:] for table in tables]
+    federation = Federation(tmp_path, tables)
+    assert federation.run(format_recipe({"target": "y"}, {"name": "regression"})).state == "finished"
+    program = {"name": "federated", "rounds": 1, "batch": 16}
+    outcome = federation.run(format_recipe({"target": "y"}, program, optimizer={"name": "sgd", "lr": 0.1}))
+    assert outcome.state == "finished", [place.site.load(outcome.id).details for place in federation.places]
+
+
+def test_one_approval_covers_the_earlier_studies_of_the_same_people(tmp_path):
+    chance = random.Random(0)
+    tables = [[{name: round(chance.random(), 3) for name in "aby"} for _ in range(30)] for _ in range(3)]
+    tables[0][0]["a"] = 1.1
+    federation = Federation(tmp_path, tables)
+    for predictors in (["a"], ["a", "b"]):
+        federation.run(format_recipe({"target": "y", "predictors": predictors}, {"name": "regression"}))
+    recipe = format_recipe({"target": "y", "rows": {"a": {"max": 1}}}, {"name": "regression"})
+    held = federation.run(recipe)
+    for place in federation.places:
+        place.site.decide(held.id, refuse=False, who="Ann")
+    assert federation.run(recipe).state == "finished"
+
+
 def test_regression_waits_if_a_number_equals_an_earlier_one_but_for_one_person(tmp_path):
     chance = random.Random(0)
     tables = [[{name: round(chance.random(), 3) for name in "ay"} for _ in range(30)] for _ in range(3)]

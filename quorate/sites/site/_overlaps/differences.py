@@ -20,6 +20,7 @@ _MOST_COMBINED = 600  # the latest different sets, whose span is searched; pairs
 _SEARCHES = 3  # choices of pivots
 _FIRST_SLOTS = 256  # which tell most pairs of sets apart
 _ZERO = 1e-6
+_ONLY_EVALUATED = ("all", "test")  # sets with test rows, of which no sum by column leaves
 
 
 class Sets(NamedTuple):
@@ -80,7 +81,8 @@ def count_isolated(new: Sets, earlier: Sequence[Answer], memory: Memory, min_cel
     if people:
         return people
     everything = _gather_sets(new.answer, earlier, memory, with_cells=True)
-    return _count_newly_isolated(new.counts.astype(np.float64), everything, min_cell)
+    has_sums = [each.role not in _ONLY_EVALUATED for each in new.answer.sets]
+    return _count_newly_isolated(new.counts[has_sums].astype(np.float64), everything, min_cell)
 
 
 def _gather_sets(new: Answer, earlier: Sequence[Answer], memory: Memory, with_cells: bool) -> Floats:
@@ -93,10 +95,13 @@ def _gather_sets(new: Answer, earlier: Sequence[Answer], memory: Memory, with_ce
     found = dict[int, Floats]()
     for answer in reversed(earlier):
         is_comparable = not answer.is_split or any(each.digest in trained_on for each in answer.sets)
+        skipped = _ONLY_EVALUATED if with_cells else ()
         wanted = {
             each.digest: index
             for index, each in enumerate(answer.sets)
-            if each.digest not in found and (each.role not in CELLS or (with_cells and is_comparable))
+            if each.digest not in found
+            and each.role not in skipped
+            and (each.role not in CELLS or (with_cells and is_comparable))
         }
         if wanted and len(found) < _MOST_COMBINED:
             counts = memory.read_members(answer).counts

@@ -293,22 +293,29 @@ class OverlapGuard(OverlapChecks):
         new = Sets(answer, members.counts)
         limits = sorted({self._rules.min_cell, self._min_cell} - {1})  # under a larger one, more sets count as small
         counted = self._rules.counted
+        has_values = answer.sets[0].role == sets.VALUES
         has_pair = False
         for other in earlier:
-            old = Sets(other, memory.read_members(other).counts)
+            known_members = memory.read_members(other)
+            if has_values and not np.array_equal(known_members.everybody, members.everybody):
+                continue  # other people are found, and approved, as such
+            old = Sets(other, known_members.counts)
             pairs = [pair for limit in limits for pair in find_near_pairs(new, old, unknown, limit)]
             if pairs:
                 has_pair = True
                 pair = min(pairs, key=lambda each: each.people)
                 text = f"{pair.new.label}, and {pair.old.label} in `{other.name}`, differ by {pair.people} of the"
                 yield Finding(f"{text} {counted}", frozenset([other.training]))
-        if has_pair or answer.sets[0].role == sets.VALUES:
+        if has_pair or has_values:
             return
         for limit in limits:
             people = count_isolated(new, earlier, memory, limit)
             if people:
                 names = ", ".join(list(dict.fromkeys(f"`{each.name}`" for each in earlier))[-_MOST_SHOWN:])
-                text = f"together with earlier studies, most recently {names}, it isolates {people} of the {counted}"
+                text = (
+                    f"together with earlier studies, most recently {names}, it isolates {people} of the {counted}, if"
+                    " sums over their rows, splits and categories are added and subtracted"
+                )
                 yield Finding(text, frozenset(each.training for each in earlier))
 
     def _compare_sites(self, memory: Memory, summed: SummedWith) -> Iterator[Finding]:
