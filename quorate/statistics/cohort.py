@@ -152,7 +152,8 @@ def _plan_sites(layout: Layout, rule: CellRule, pooled: _Pooled, sums: Answers, 
     for index, own in zip(layout.numeric, flags[:, layout.size : -1].T, strict=True):
         flag, std = pooled.mean_flags[0, index], pooled.means[0, index, 1]
         arguments["means"][numbers, index] = withhold_means(own, flag, closed)
-        means[index] = np.isnan(flag) or (np.isnan(own).any() and (own != 0).sum() == 1)
+        has_extreme_value = (own < 0).any()
+        means[index] = has_extreme_value or np.isnan(flag) or (np.isnan(own).any() and (own != 0).sum() == 1)
         arguments["spread"][index] = 2.0 ** np.round(np.log2(std)) if std > 0 and not means[index] else 0.0
     return _Plan(arguments, cells, means, is_closed)
 

@@ -9,6 +9,7 @@ from itertools import accumulate, pairwise
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Shapes, Site
+from quorate.statistics._leverage import find_isolating_columns
 from quorate.statistics._screening.recoding import RecodedSite
 from quorate.statistics._support import Support, get_people
 from quorate.statistics.suppression import CellRule, Mask, round_coarsely
@@ -18,6 +19,8 @@ MOST_OUTCOMES = 10
 """The largest number of classes for which the table has a column each."""
 LEFT_OUT = ("left out: no outcome", "left out: not selected")
 """The names of the rows that count `Site.without_target` and `Site.not_selected`."""
+_MAX_SHARE = 0.95  # of a site's variance; a person with more can be read from mean and standard deviation
+_EXTREME = -1.0  # the flag of such a mean, which no pooled mean can hide either
 _BUCKETS = 13  # among which the values of a numeric column are divided, to see in a sum whether few differ
 
 
@@ -126,6 +129,9 @@ def _build_own_column(layout: Layout, site: Site, min_cell: int) -> _OwnColumn:
             present = ~np.isnan(values[index])
             _, which = np.unique(values[index][present], return_inverse=True)
             flags[place] = rule.flag_mean(np.bincount(which, weigh_people(person[present])).astype(np.float64))
+            is_checked = flags[place] > 0 and rule.min_cell > 1 and not site.disclosure.has_rules  # else it is screened
+            if is_checked and find_isolating_columns(values[index][present, None], person[present], 2, _MAX_SHARE):
+                flags[place] = _EXTREME
     if site.disclosure.has_rules and rule.min_cell > 1:
         flags[flags == 1] = np.nan  # or the server would learn whether a single person differs
     return _OwnColumn(records, rows, people, hidden, flags, is_closed)

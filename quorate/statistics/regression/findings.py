@@ -94,10 +94,12 @@ def _check_rows(fit: Fit, labels: Labels, min_cell: int) -> Iterator[str]:
     design = fit.model.problem.design
     if missing := describe_missing(design, fit.moments, min_cell):
         lost = format_count(fit.count("rows") - fit.model.problem.rows, min_cell)
+        heading = "Missing values"
         if design.recoding is not None and design.recoding.has_rules:  # these sites round down
             lost = f"at least {lost}"
+            heading = "Missing values, at least"
         yield (
-            f"Only complete rows are used, which leaves out {lost} rows and can bias the estimates. Missing values:"
+            f"Only complete rows are used, which leaves out {lost} rows and can bias the estimates. {heading}:"
             f" {missing} rows."
         )
     if design.family == "poisson" and design.schema.time is not None and (zeros := fit.count("zero_times")):

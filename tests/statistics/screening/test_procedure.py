@@ -176,3 +176,11 @@ def test_a_small_site_has_no_effect_and_no_warning_that_states_its_outcomes(ward
     found = wards.summarize()
     assert {each.note for each in found.coefficients if each.variable in ("", "site")} == {"withheld"}
     assert not [each for each in found.warnings if "site[" in each or "separation" in each]
+
+
+def test_without_rules_no_published_mean_includes_an_extreme_person(wards):
+    wards.dose[0] = 1e4
+    wards.screen(Disclosure())
+    table = wards.describe()
+    (row,) = [each for each in table.rows if each.variable == "dose"]
+    assert [column.site for column, cell in zip(table.columns, row.cells, strict=True) if cell.std] == [1, 2]
