@@ -12,7 +12,7 @@ import numpy as np
 
 from quorate.sites.site._input_columns import Rows, coarsen_columns, has_common_target, locate_inputs
 from quorate.sites.site._refusals import refuse_selection
-from quorate.statistics._leverage import find_isolated_rows
+from quorate.statistics._leverage import ISOLATED, find_isolated_rows
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.records import Floats, Integers
 
@@ -29,6 +29,8 @@ def repair_rows(rows: Rows, features: Sequence[Feature], min_cell: int, max_leve
     Raises:
         RuleBroken: If no value of the target is frequent, or no predictor would remain.
     """
+    if max_leverage < 1:
+        rows = _replace_exceptions(rows, features, min_cell)
     require_common_target(rows, features[-1], min_cell)
     rows = coarsen_columns(rows, rows, features, min_cell)
     places = [place for _, place in locate_inputs(features)]
@@ -54,6 +56,27 @@ def require_common_target(rows: Rows, target: Feature, min_cell: int) -> None:
             f"`min_cell = {min_cell}`, and too few people share a class or a range of the target:"
             " use more rows, fewer classes or fewer `folds`"
         )
+
+
+def _replace_exceptions(rows: Rows, features: Sequence[Feature], min_cell: int) -> Rows:
+    """Replace the few rows that break an equation between numeric columns.
+
+    This precedes the clipping of tails. Such a row can move one column's limit, and then all clipped rows break the
+    equation a little, which hides the row from the search but not from the server.
+    """
+    numbers = [rows.x[:, [place.start]] for feature, place in locate_inputs(features) if feature.kind != "category"]
+    if not features[-1].categories:
+        numbers.append(rows.y[:, None])
+    varied = [each for each in numbers if np.ptp(each) > 0]
+    ordinary = [each for each in varied if not len(find_isolated_rows(each, rows.people, min_cell, ISOLATED))]
+    if len(ordinary) < 2:
+        return rows
+    is_exception = np.zeros(len(rows.y), dtype=bool)
+    for columns in _choose_columns(np.hstack(ordinary), len(np.unique(rows.people))):
+        is_exception[find_isolated_rows(columns, rows.people, min_cell, ISOLATED)] = True
+    if is_exception.mean() > 0.5:  # `repair_rows` then clears columns
+        return rows
+    return _replace_rows(rows, np.flatnonzero(is_exception))
 
 
 def _replace_isolated(rows: Rows, features: Sequence[Feature], min_cell: int, max_leverage: float) -> Rows | None:

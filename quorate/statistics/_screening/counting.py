@@ -33,7 +33,7 @@ def count_for_tests(scope: Scope, site: RecodedSite, stage: int) -> dict[str, Co
         return census.count_cells()
     counts = census.count_combinations()
     if scope.models.folds:
-        counts |= census.count_folds(counts["pairs"])
+        counts |= census.count_folds(counts["pairs"], counts["leverage"])
     return counts
 
 
@@ -191,7 +191,7 @@ class _Census:
         is_used = self._is_used[self._scope.pairs].all(axis=1)
         return self._require(self._count_in_pairs(self._people, self._cells), self._recoding.min_pair, occurs & is_used)
 
-    def count_folds(self, pairs: Counts) -> dict[str, Counts]:
+    def count_folds(self, pairs: Counts, leverage: Counts) -> dict[str, Counts]:
         """Count the people in each fold, whose sums are the difference of two models', and in each model's pairs."""
         recoding = self._recoding
         fold = self._scope.models.assign_folds(self._site, self._rows, self._scope.schema)
@@ -199,7 +199,10 @@ class _Census:
         by_fold = count_shared_people(self._people, np.hstack([self._cells, self._outcomes]), in_fold)
         is_used = np.append(self._is_used, self._is_outcome_used)[:, None] & recoding.has_folds
         without_fold = [self._count_in_pairs(self._people[~each], self._cells[~each]) for each in in_fold.T]
-        is_unsafe = any(self._is_unsafe_fold(self._rows.select(each)) for each in in_fold.T if each.any())
+        # While a column singles somebody out, a verdict on the folds would tell whether the study has this person.
+        is_unsafe = leverage.is_required.any() or any(
+            self._is_unsafe_fold(self._rows.select(each)) for each in in_fold.T if each.any()
+        )
         return {
             "fold_sites": self._require(in_fold.any(axis=0).astype(np.int64), recoding.min_sites, recoding.has_folds),
             "fold_cells": self._require(by_fold, recoding.min_pair, is_used),

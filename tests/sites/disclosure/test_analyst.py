@@ -18,8 +18,10 @@ def test_analyst_never_succeeds_although_many_studies_finish():
     assert states.count(["finished", "finished"]) >= 0.25 * len(states)
 
 
-@pytest.mark.parametrize("seed", [360, 661], ids=["the only dose", "the only pilot in another category"])
-def test_no_verdict_or_hold_tells_whether_a_person_meets_a_filter(seed):
+@pytest.mark.parametrize(
+    "seed", [360, 661, 1498, 1988], ids=["only dose", "regrouped pilot", "clipped columns", "outlier in a fold"]
+)
+def test_analyst_does_not_succeed_where_two_guards_meet(seed):
     assert not Case(seed).play().successes
 
 
