@@ -31,6 +31,7 @@ _STRANGE = 0.2  # share of numbers that the others don't have at all
 _MISSING = 0.3  # difference of the shares of missing values
 _HEAP = 0.02  # fraction of the rows from which a repeated outlier may be a code for a missing value
 _LARGE_HEAP = 0.3  # the same for any number, above the others' share
+_APPROXIMATE = " (by approximate counts, which leave out what fewer than `min_cell` people have)"
 _SHOWN = 5  # categories in a message
 
 
@@ -103,6 +104,8 @@ def deviations(
                 differences = _compare_numbers(columns[each.name], exact[each.name], each, mine, others, where)
             found += islice(differences, 1)
             found += _compare_missing_rate(each, mine, others, where)
+    if columns is not exact:
+        found = [each._replace(problem=each.problem + _APPROXIMATE) for each in found]
     for name, kinds in (mixed or {}).items():
         found += _compare_kind(columns[name], kinds, where) if columns.has(name) else []
     return found

@@ -107,7 +107,8 @@ def list_merged_categories(columns: ByName[Column], inputs: Sequence[Feature]) -
                 shown = ", ".join(map(excerpt, names[:_SHOWN])) + ", ..." * (len(names) > _SHOWN)
                 yield (
                     f"`{each.name}`: {shown} ({len(others):,} of {len(values):,} rows) and other rare categories"
-                    f" count as one; to tell them apart, {_list_categories_hint(each.name)}"
+                    f" count as one; to tell them apart, {_list_categories_hint(each.name)}. A regression, or a site"
+                    " with rules, still counts fewer than `min_cell` people with another category"
                 )
 
 
