@@ -29,8 +29,8 @@ _LISTED = 100  # messages that are printed; the file beside the page holds all
 _GUESSING = 0.5  # share of right answers about membership
 _MEMORY = (
     "a pseudonym of each person, with its key, codes of their numeric values, and the studies and categories that"
-    " they were counted in, so that two"
-    " studies can't single anybody out. These are personal data. They never leave this site"
+    " they were counted in, so that two studies can't single anybody out. These are personal data. They never leave"
+    " this site"
 )
 
 

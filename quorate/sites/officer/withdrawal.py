@@ -192,10 +192,10 @@ def _deletion_section(site: Site, affected: Sequence[Processing]) -> list[str]:
         steps.append(
             page.escape_html(
                 f"Decide about {memory}. It holds a pseudonym of each person, with its key, codes of their numeric"
-                " values, and the studies and"
-                " categories that they were counted in. With it, a study that lacks only this person waits for your"
-                " approval, because the difference from earlier results reveals the person's values. It can only be"
-                " deleted as a whole, which ends this protection for everybody in earlier studies."
+                " values, and the studies and categories that they were counted in. With it, a study that lacks only"
+                " this person waits for your approval, because the difference from earlier results reveals the"
+                " person's values. It can only be deleted as a whole, which ends this protection for everybody in"
+                " earlier studies."
             )
         )
     if names:

@@ -31,7 +31,7 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
             joined = [name for level, name in enumerate(names) if level != kept == recoding.levels[index][level]]
             if joined:
                 merges.append(f"`{variable.name}[{names[kept]}]` includes {list_names(joined)}")
-        yield f"Merged categories: {'; '.join(merges)}, because {because}."
+        yield f"`{variable.name}` has merged categories, because {because}: {'; '.join(merges)}."
 
 
 def list_notes(schema: Schema, recoding: Recoding) -> Iterator[str]:
