@@ -19,6 +19,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
 from quorate.core.trees import Tree
 from quorate.federated import InMemoryReply
+from quorate.federated._coarse_measures import MeasuredRows
 from quorate.federated.client import Client, ClientTask
 from quorate.federated.evaluation import ClientTestData
 from quorate.federated.protected_updates import NAME as PROTECTED
@@ -237,8 +238,7 @@ class SiteGate(ExitGate):
 
     def _count_measured(self, own: ClientTestData, train: Data, others: Data) -> int:
         """Return the number of people in a client's evaluation data: at least 1, or 0 if it is empty."""
-        samples = train if own.how == "held out" else others
-        positions = torch.arange(len(samples)) if own.how == "labels" else own.positions
+        samples, positions, _ = MeasuredRows.select(own, train, others, ())
         return max(1, self._data.count_people(samples, positions)) if len(positions) else 0
 
     def release_reply(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:

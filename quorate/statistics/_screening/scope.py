@@ -12,6 +12,7 @@ from quorate.statistics._screening.recoding import count_levels
 from quorate.statistics.cohort_counts import Layout
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.models import Models
+from quorate.statistics.regression.site_sums import Moments
 from quorate.tasks.records import Integers, Records, Schema
 
 CELLS = 0
@@ -74,7 +75,7 @@ class Scope:
     @property
     def separates_sites(self) -> bool:
         """Whether the server can derive one site's sums, even with secure aggregation."""
-        return self.design is not None and (self.design.settings.site_effects or self.models.left_out_sites > 0)
+        return self.design is not None and Moments(self.design, self.models).separates_sites
 
     def select_complete(self, records: Records) -> Records:
         """Return the rows that have all values."""
