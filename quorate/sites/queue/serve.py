@@ -39,7 +39,8 @@ from quorate.sites.queue.recipes import with_cohort
 
 _COARSENED = (
     "sites with rules replace categories, classes and extreme numbers that fewer than `min_cell` of their people have,"
-    " in each fold if there are folds, and train without columns that are constant there; only their logs say which"
+    " in each fold if there are folds; only their logs say which. What all of them replace keeps untrained weights,"
+    " so predictions for rows with it are unreliable"
 )
 _LOOK = 0.5  # polling interval in seconds
 _GATHERING = 5.0  # seconds for which a training that need not wait for all decisions still waits for automatic ones

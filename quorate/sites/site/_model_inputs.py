@@ -19,6 +19,7 @@ from quorate.sites.site._input_rows import repair_rows, require_common_target
 from quorate.sites.site._study_rows import read_whole_table
 from quorate.sites.site._update_rules import find_min_cell, uses_dp_sgd
 from quorate.sites.site.rules import RuleBroken, Rules
+from quorate.sites.site.violations import describe_site_sums
 from quorate.tasks import Data, Task
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.records import Integers, Records
@@ -52,7 +53,7 @@ def protect_inputs(
             _assign_rows(rows, fold, repair_rows(original.select(fold), features, min_cell, rules.max_leverage))
     coarsener.note_changes("training", original, rows)
     if clients.protected is not None and not rules.site_sums and not uses_dp_sgd(recipe):
-        _hide_site(rows, trained_on, features, read_whole_table(recipe, data), log)
+        _require_no_site_column(rows.select(trained_on), features, read_whole_table(recipe, data))
     task = replace(task, train=_write_rows(task.train, rows), test=coarsener.coarsen_data("test", task.test))
     if task.validation is not None:
         task = replace(task, validation=coarsener.coarsen_data("validation", task.validation))
@@ -123,20 +124,20 @@ def _split_folds(clients: Client, trained_on: Integers) -> list[Integers]:
     return [trained_on[folds == each] for each in np.unique(folds)]
 
 
-def _hide_site(
-    rows: Rows, trained_on: Integers, features: Sequence[Feature], table: Records, log: Callable[[str], None]
-) -> None:
-    """Clear, in place, the predictors with one value in the whole table, since their gradient may be this site's own.
+def _require_no_site_column(rows: Rows, features: Sequence[Feature], table: Records) -> None:
+    """Raise `RuleBroken` for a predictor with one value in the whole table, whose gradient may be this site's own.
 
-    A column that a filter or the coarsening has made constant stays: it does not name the site.
+    The first category, such as "no", and a number's center are allowed. If a column tells sites apart, another site has
+    another value, and refuses. Clearing the column would leave random weights, which predictions use.
     """
-    names = []
     for (feature, place), values in zip(locate_inputs(features), table.values.T, strict=True):
-        if len(np.unique(values[~np.isnan(values)])) == 1 and rows.x[trained_on, place].any():
-            rows.x[trained_on, place] = 0
-            names.append(f"`{feature.name}`")
-    if names:
-        log(f"`site_sums = false`: this site trains without the columns that are constant here: {', '.join(names)}")
+        distinct = np.unique(values[~np.isnan(values)])
+        if len(distinct) != 1:
+            continue
+        is_unusual = distinct[0] != 0 if feature.kind == "category" else rows.x[:, place.start].any()
+        if is_unusual:
+            cause = describe_site_sums(f"`{feature.name}`, which has one value at this site")
+            raise RuleBroken(f"{cause}, or `predictors` without this column")
 
 
 def _require_moderate_weights(task: Task, positions: Tensor, min_cell: int) -> None:

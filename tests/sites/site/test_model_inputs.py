@@ -9,7 +9,7 @@ import pytest
 import tomli_w
 
 from quorate.sites.site.exit_gate import SiteGate
-from tests.sites.disclosure.federation import FILE, Federation
+from tests.sites.disclosure.federation import FILE, Federation, format_recipe
 
 pytestmark = pytest.mark.integration
 
@@ -203,9 +203,31 @@ def test_a_column_that_names_the_site_is_trained_only_with_site_sums(tmp_path, s
     hospital = {"name": "hospital", "kind": "category", "categories": names}
     recipe = make_recipe([hospital, AGE, SICK], task={"test": 0.2}, privacy={"secure_aggregation": True})
     outcome = Federation(tmp_path, tables, site_sums=site_sums).run(tomli_w.dumps(recipe))
+    if not site_sums:
+        assert outcome.state == "refused"
+        assert "`hospital`" in outcome.why
+        assert "`site_sums = true`" in outcome.why
+        assert not outcome.transcript.rounds[1:]
+        return
     assert outcome.state == "finished", outcome.why
     before, after, *_ = outcome.transcript.rounds
-    assert (before.parameters - after.parameters)[:3].any() == site_sums
+    assert (before.parameters - after.parameters)[:3].all()
+
+
+@pytest.mark.parametrize(("beds", "state"), [((300, 300, 300), "finished"), ((100, 300, 800), "refused")])
+def test_absent_flags_and_common_constants_name_no_site_but_its_size_does(tmp_path, beds, state):
+    tables = []
+    for site in range(3):
+        flags = [int(site > 0 and row % 4 == 0) for row in range(ROWS)]
+        smokers = ["yes" if site > 0 and row % 3 == 0 else "no" for row in range(ROWS)]
+        more = {"flag": flags, "smoker": smokers, "country": ["Peru"] * ROWS, "beds": [beds[site]] * ROWS}
+        tables.append(pl.DataFrame(make_table() | more).write_csv())
+    program = {"name": "federated", "rounds": 1, "batch": 16}
+    recipe = format_recipe(
+        {"target": "sick", "predictors": ["age", *more]}, program, optimizer={"name": "sgd", "lr": 0.1}
+    )
+    outcome = Federation(tmp_path, tables).run(recipe)
+    assert outcome.state == state, outcome.why
 
 
 def test_a_column_whose_other_value_is_rare_is_still_trained(tmp_path):
