@@ -15,6 +15,7 @@ from typing import Any
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
+from quorate.core.trees import leaves
 from quorate.engines.own_loop import loop_state
 from quorate.engines.own_loop.loop_state import RESUMABLE, SavedState, State, warn
 from quorate.engines.own_loop.optimizer_loop import OptimizerLoop
@@ -34,6 +35,7 @@ class LoopCheckpoints:
     def __init__(self, loops: Sequence[OptimizerLoop], model: ReplicatedModel) -> None:
         self._loops, self._model, self._everyone = loops, model, model.everyone
         self._gathered: dict[OptimizerLoop, State] = {}
+        self._final_headers: dict[OptimizerLoop, str] = {}
         self._pending: dict[OptimizerLoop, SavedState] = {}  # loaded before the model's parameters
         self._hooks, self._model_hook = ExitStack(), ExitStack()
         self._was_saved = self._was_asked = self._has_ended = False
@@ -65,13 +67,34 @@ class LoopCheckpoints:
         self._has_ended = True
         for loop in self._loops:
             if self._is_worth_keeping(loop):
-                loop.optimizer.param_groups[0][KEY] = self._capture(loop, with_optimizer=False)
+                self._hand_over(loop)
         if self._was_saved and not self._was_asked:
             warn(
                 self._everyone,
                 "with a sharded model, `optimizer.state_dict()` lacks the state of the loop, so a resumed run loses it;"
                 " save `loop.state_dict()` of each process, too",
             )
+
+    def _hand_over(self, loop: OptimizerLoop) -> None:
+        """Move a program's state into its optimizer. The loop keeps no reference, so that the next loop can free it."""
+        node = self._everyone.node
+        in_use = set()
+        if loop.node.is_exchanging:
+            in_use = {id(each) for _, each in leaves(loop.node.state.own, "")}
+        state = loop_state.capture(loop, node.rank, node.size, {}, False, lambda each: id(each) not in in_use)
+        loop.optimizer.param_groups[0][KEY] = state
+        self._final_headers[loop] = state["header"]
+        loop.node.state = ProgramState(loop.node.state.step)
+
+    def _read_final_state(self, loop: OptimizerLoop) -> State:
+        """Return the state that an ended loop has left in its optimizer, with the optimizer's own."""
+        state = loop.optimizer.param_groups[0].get(KEY)
+        if state is None or state["header"] != self._final_headers[loop]:
+            raise QuorateError(
+                "the loop has ended, and its optimizer no longer holds its state",
+                "call `loop.state_dict()` before the optimizer is loaded or passed to another loop",
+            )
+        return loop_state.add_optimizer(state, loop)
 
     def close(self) -> None:
         """Remove all hooks."""
@@ -160,10 +183,13 @@ class LoopCheckpoints:
         It includes the model tensors that may differ between workers.
         """
         reshard(self._model.module)
+        if loop in self._final_headers:
+            return self._read_final_state(loop)
         are_equal = self._has_ended or (loop.traits.equal_replicas and not self._model.is_sharded)
         tensors = {} if are_equal else self._find_tensors(loop, loop.trained)
         own = {name: self._model.get_own_value(each) for name, each in tensors.items()}
-        return loop_state.capture(loop, self._everyone.node.rank, self._everyone.node.size, own, with_optimizer)
+        node = self._everyone.node
+        return loop_state.capture(loop, node.rank, node.size, own, with_optimizer, self._model.is_set_aside)
 
     def _restore(self, loop: OptimizerLoop, saved: SavedState) -> None:
         """Load a saved program state into the tensors of one optimizer's loop."""

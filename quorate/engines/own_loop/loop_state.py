@@ -24,7 +24,6 @@ from dataclasses import fields, is_dataclass
 from functools import partial
 from typing import Any
 
-import safetensors.torch
 import torch
 from torch import Tensor
 
@@ -83,6 +82,7 @@ def capture(
     size: int,
     model: Mapping[str, Tensor],
     with_optimizer: bool,
+    is_final: Callable[[Tensor], bool] = lambda _: False,
 ) -> State:
     """Return a copy of this process's loop state, without any communication.
 
@@ -91,6 +91,7 @@ def capture(
         size: The number of all processes.
         model: This process's own values of the model's tensors that may differ from those of others.
         with_optimizer: Whether to include the state of the optimizer.
+        is_final: Whether a tensor will not change any more, so that it needs no copy if it is in host memory.
     """
     state = loop.node.state
     tensors = {
@@ -101,9 +102,7 @@ def capture(
     tensors |= {f"{rank}.model.{name}": each for name, each in model.items()}
     optimizer = None
     if with_optimizer:
-        held = loop.optimizer.state
-        own = {name: held[each] for name, each in loop.find_parameters().items() if held.get(each)}
-        optimizer = _encode(own, tensors, f"{rank}.optimizer.")
+        optimizer = _encode_optimizer(loop, tensors, rank)
     header = {
         "format": FORMAT,
         "program": describe_program(loop),
@@ -115,19 +114,41 @@ def capture(
         "is_exchanging": loop.node.is_exchanging,
         "ranks": {str(rank): {"tensors": list(tensors), "optimizer": optimizer}},
     }
-    copies = {name: each.detach().to("cpu", copy=True).contiguous() for name, each in tensors.items()}
+    copies = {
+        name: each.detach().to("cpu", copy=not is_final(each), memory_format=torch.contiguous_format).contiguous()
+        for name, each in tensors.items()
+    }
     return {"header": json.dumps(header), "tensors": copies}
 
 
 def gather(state: State, everyone: Replicas) -> State:
     """Gather the loop states of all processes into one state; all processes must call this."""
-    header, tensors = json.loads(state["header"]), dict(state["tensors"])
+    header = json.loads(state["header"])
+    tensors = dict(state["tensors"])
     own = {name: each for name, each in tensors.items() if not name.startswith("shared.")}
-    for text in everyone.gather_bytes(json.dumps(header["ranks"]).encode()):
-        header["ranks"] |= json.loads(text)
-    for data in everyone.gather_bytes(safetensors.torch.save(own)):
-        tensors |= safetensors.torch.load(data)
+    for ranks in everyone.gather_json(header["ranks"]):
+        header["ranks"] |= ranks
+    for received in everyone.gather_tensors(own):
+        tensors.update(received)
     return {"header": json.dumps(header), "tensors": tensors}
+
+
+def add_optimizer(state: State, loop: OptimizerLoop) -> State:
+    """Return a copy of one process's state that includes the present state of its optimizer."""
+    header = json.loads(state["header"])
+    tensors = dict(state["tensors"])
+    (rank,) = header["ranks"]
+    optimizer = _encode_optimizer(loop, tensors, int(rank))
+    header["ranks"][rank] = {"tensors": list(tensors), "optimizer": optimizer}
+    copies = {name: each.detach().to("cpu", copy=True).contiguous() for name, each in tensors.items()}
+    return {"header": json.dumps(header), "tensors": copies}
+
+
+def _encode_optimizer(loop: OptimizerLoop, tensors: dict[str, Tensor], rank: int) -> Any:
+    """Encode the optimizer's state by the names of its parameters, moving its tensors into `tensors`."""
+    held = loop.optimizer.state
+    own = {name: held[each] for name, each in loop.find_parameters().items() if held.get(each)}
+    return _encode(own, tensors, f"{rank}.optimizer.")
 
 
 def _encode(value: Any, tensors: dict[str, Tensor], prefix: str) -> Any:

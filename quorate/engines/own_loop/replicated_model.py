@@ -131,7 +131,7 @@ class ReplicatedModel:
         for holders, parts in self._group_by_holders([*parameters, *self.find_buffers().values()]):
             different = holders.find_different(parts)
             if own_values is not None:
-                own_values += [(each, each.clone()) for each in different]
+                own_values += [(each, each.to("cpu", copy=True)) for each in different]
             share = 1 / holders.node.size if weight is None else weight * self.replicas.node.size / holders.node.size
             holders.average(different, share)
 
@@ -155,6 +155,10 @@ class ReplicatedModel:
         """Return this process's local, unaveraged part of a tensor, even within `show_average`."""
         local = get_local(tensor)
         return self._own_values.get(_memory_key(local), local)
+
+    def is_set_aside(self, tensor: Tensor) -> bool:
+        """Return whether a result of `get_own_value` is a copy, which training does not change."""
+        return any(tensor is each for each in self._own_values.values())
 
 
 def _memory_key(tensor: Tensor) -> tuple[int, int]:
