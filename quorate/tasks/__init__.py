@@ -28,6 +28,7 @@ from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.normalizer import IGNORED
 from quorate.core.settings import BufferSettings, EarlyStoppingSettings, TrainingSettings
+from quorate.tasks._placement import copy_data_to_host, copy_to_host, find_gpu
 from quorate.tasks._properties import TaskProperties as TaskProperties
 from quorate.tasks.data import Data as Data
 
@@ -157,12 +158,13 @@ class Task:
         ) -> None: ...
 
     def __post_init__(self) -> None:
-        """Turn a module into a factory and datasets into `Data`; validate metric names and column order."""
+        """Turn a module into a factory and datasets into `Data` on the CPU; validate metric names and column order."""
         if isinstance(self.model, nn.Module):
             from quorate.tasks.models.module_copies import ModuleCopies
 
             object.__setattr__(self, "model", ModuleCopies(self.model))
-        if taken := RECORDED & self.metrics.keys():
+        taken = RECORDED & self.metrics.keys()
+        if taken:
             name = min(taken)
             raise RecipeError(
                 f"a metric can't be named `{name}`, because every run already records a column of that name",
@@ -175,6 +177,10 @@ class Task:
                 notes = list(self.notes)
                 object.__setattr__(self, name, convert_to_data(getattr(self, name), name, notes))
                 object.__setattr__(self, "notes", tuple(notes))
+            object.__setattr__(self, name, copy_data_to_host(getattr(self, name)))
+        object.__setattr__(self, "loss", copy_to_host(self.loss))
+        if any(map(find_gpu, self.metrics.values())):
+            object.__setattr__(self, "metrics", {name: copy_to_host(each) for name, each in self.metrics.items()})
         _require_same_order(self.train.columns, self.test.columns)
         if self.validation is not None:
             _require_same_order(self.train.columns, self.validation.columns, "validation")

@@ -6,16 +6,14 @@ gradient back. `quorate.federated.local.train` avoids these copies: it moves the
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
-from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from quorate.core.devices import find_device
 from quorate.core.errors import RecipeError
+from quorate.tasks._placement import copy_to_device
 from quorate.training.gradient import Batch, Gradient
 
 
@@ -65,20 +63,9 @@ def move_loss(loss: Callable[..., Tensor], device: torch.device | str) -> Callab
     """
     if torch.device(device).type == "cpu":
         return loss
-    if isinstance(loss, nn.Module):
-        if any(each.requires_grad for each in loss.parameters()):
-            raise RecipeError(
-                "the loss has parameters to train, but evaluations compute it on the CPU, and training on a GPU",
-                "move these parameters into the model, or train with --device cpu",
-            )
-        return copy.deepcopy(loss).to(device)
-    if isinstance(loss, partial) and any(isinstance(each, Tensor) for each in (*loss.args, *loss.keywords.values())):
-
-        def move(value: Any) -> Any:
-            """Move a tensor to the target device; return any other value unchanged."""
-            return value.to(device) if isinstance(value, Tensor) else value
-
-        moved = partial(loss.func, *map(move, loss.args), **{name: move(each) for name, each in loss.keywords.items()})
-        vars(moved).update(vars(loss))
-        return moved
-    return loss
+    if isinstance(loss, nn.Module) and any(each.requires_grad for each in loss.parameters()):
+        raise RecipeError(
+            "the loss has parameters to train, but evaluations compute it on the CPU, and training on a GPU",
+            "move these parameters into the model, or train with --device cpu",
+        )
+    return copy_to_device(loss, device)

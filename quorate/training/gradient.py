@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import traceback
 import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -19,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core._torch_internals import AnyBatchNorm
-from quorate.core.errors import Diverged, QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.global_generators import Drawn, seed_temporarily
 from quorate.core.layout import Layout, copy_to_buffer
 from quorate.core.memory import is_large
@@ -29,31 +28,26 @@ from quorate.core.settings import TrainingSettings
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
-from quorate.training import call_mode, frozen_state
+from quorate.training._model_building import build_model as build_model
+from quorate.training._task_errors import TaskError as TaskError
+from quorate.training._task_errors import _TaskDiverged as _TaskDiverged
+from quorate.training._task_errors import describe_exception as describe_exception
+from quorate.training._task_errors import is_device_mismatch
+from quorate.training._task_errors import report_failure as report_failure
+from quorate.training._task_errors import require_finite as require_finite
+from quorate.training._task_errors import require_scalar as require_scalar
 from quorate.training._trial_pass import Rollback, isolate
 from quorate.training.backward import Backward
 from quorate.training.call_mode import find_tensors
 from quorate.training.distance_correlation import MIN_SAMPLES, DistanceCorrelationLoss
 from quorate.training.frozen_state import FrozenSamples, UndoneWrites, frozen_parameters
-from quorate.training.losses import reductions
 from quorate.training.losses.loss_weights import LossWeights, Normalizers, Observer, Weighting, combine_counts
-from quorate.training.model_size import SMALLER, limit_parameters
 
 if TYPE_CHECKING:
     from quorate.training.activation_checkpointing import ActivationCheckpoints
 
 _TRIAL = 32  # samples of the pass that finds changing buffers
-_PASSING = (__file__, call_mode.__file__, frozen_state.__file__, reductions.__file__, contextlib.__file__)
-"""Quorate's files that are skipped when locating the source line of an exception in user code."""
 _KEPT = 1 << 28  # bytes of samples that are kept between counting them and computing their gradient
-
-
-class TaskError(QuorateError):
-    """An error in the user's model or loss, which ends the run."""
-
-
-class _TaskDiverged(Diverged, TaskError):
-    """The user's loss or model is not finite."""
 
 
 class Batch(NamedTuple):
@@ -725,21 +719,6 @@ def _reshaped_buffer_error(name: str) -> TaskError:
     )
 
 
-@contextmanager
-def report_failure() -> Iterator[None]:
-    """Turn an exception of the model or its loss into a TaskError."""
-    try:
-        yield
-    except QuorateError:
-        raise
-    except Exception as error:
-        problem = f"the model or its loss failed: {describe_exception(error)}"
-        hint = None
-        if "Long" in problem and "Float" in problem:
-            hint = "class labels must be integers: `y.long()`"
-        raise TaskError(problem, hint) from error
-
-
 def _compute_loss(objective: Objective, settings: TrainingSettings, x: Any, y: Any, observer: Observer | None) -> Any:
     """Run the objective on a batch, under autocast unless the configured precision is float32."""
     arguments = [x, y]
@@ -816,9 +795,19 @@ def _trial_pass(objective: Objective, data: Data, rand: Rand, samples: int) -> f
                     _try_loss(objective, output, y)
             after = dict(objective.named_buffers())
             changed = {name for name, buffer in before.items() if not torch.equal(buffer, after[name])}
-        except Exception:
+        except Exception as error:
+            if is_device_mismatch(error):  # the model names a GPU, and runs only once it is there
+                return _list_running_statistics(objective)
             return None
     return frozenset(changed | (writes.written & frozen.keys()))
+
+
+def _list_running_statistics(objective: Objective) -> frozenset[str]:
+    """Return the names of the buffers of batch normalisation layers in training mode."""
+    layers = {
+        name: each for name, each in objective.named_modules() if isinstance(each, AnyBatchNorm) and each.training
+    }
+    return frozenset(name for prefix, layer in layers.items() for name, _ in layer.named_buffers(prefix))
 
 
 def _try_loss(objective: Objective, output: Any, y: Any) -> None:
@@ -838,61 +827,3 @@ def _blame_non_finite_sample(error: TaskError, x: Any, y: Any, indices: Tensor) 
         f"sample {int(indices[found[0]])} of the training data, counted from 0, has {found[1]}; {error.problem}",
         "replace missing values, or leave the sample out",
     )
-
-
-def require_scalar(loss: Any) -> Tensor:
-    """Return the loss; raise a `TaskError` if it is not a floating-point scalar tensor."""
-    if not isinstance(loss, Tensor) or loss.dim() != 0 or not loss.is_floating_point():
-        shape = repr(type(loss).__name__)
-        if isinstance(loss, Tensor):
-            shape = f"a tensor of shape {tuple(loss.shape)}"
-        raise TaskError(f"the loss must be a scalar tensor, got {shape}", "end the loss with `.mean()`")
-    return loss
-
-
-def require_finite(loss: float) -> None:
-    """Raise TaskError if a loss is not finite."""
-    if not abs(loss) < float("inf"):
-        raise _TaskDiverged(f"the loss is not finite ({loss})")
-
-
-_TOO_LARGE = (
-    "allocate memory",
-    "size calculation overflowed",
-    "integer multiplication overflow",
-)  # in PyTorch's errors
-
-
-def build_model(model: Callable[[], Any]) -> nn.Module:
-    """Call a task's model factory, and return the new model.
-
-    Raises:
-        TaskError: if the factory fails, or does not return an `nn.Module`.
-    """
-    try:
-        with limit_parameters():
-            found = model()
-    except QuorateError:
-        raise
-    except Exception as error:
-        if isinstance(error, MemoryError) or any(each in str(error) for each in _TOO_LARGE):
-            raise TaskError("the model can't be made: it does not fit into this machine's memory", SMALLER) from error
-        raise TaskError(f"the model can't be made: {describe_exception(error)}") from error
-    if not isinstance(found, nn.Module):
-        raise TaskError(f"the task's model must be a torch.nn.Module, got {type(found).__name__}")
-    if any(hasattr(each, "peft_config") for each in found.modules()):
-        from quorate.tasks.models.adapters import store_adapters_only
-
-        store_adapters_only(found)
-    return found
-
-
-def describe_exception(error: BaseException) -> str:
-    """Describe an exception in one line, with the innermost source line outside torch."""
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if "/torch/" not in frame.filename]
-    frames = [frame for frame in frames if frame.filename not in _PASSING]
-    first_line = next(iter(str(error).splitlines()), "")
-    description = f"{type(error).__name__}: {first_line}"
-    if not frames:
-        return description
-    return f"{description} (at {frames[-1].filename}:{frames[-1].lineno})"

@@ -19,6 +19,7 @@ from torch.nn import functional
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Task
 from quorate.training._trial_pass import isolate
+from quorate.training.gradient import build_model
 
 ACTIVATIONS: dict[str, Callable[[Tensor], Tensor]] = {
     "relu": torch.relu,
@@ -128,7 +129,7 @@ def describe_network(task: Task) -> Network:
         RecipeError: if encrypted proofs don't support its model or its loss.
     """
     with torch.inference_mode(False), isolate(task.loss), torch.enable_grad():
-        model = task.model()
+        model = build_model(task.model)
         layers = _find_layers(model)
         if not task.train.in_memory or task.train.y.shape[1:].numel() != 1:
             raise _unsupported_error("the task's data are not an in-memory table with one target for each row")

@@ -14,7 +14,7 @@ from quorate.core.global_generators import preserve_rng_state
 from quorate.core.layout import Layout
 from quorate.privacy.leakage import Knowledge
 from quorate.training.distance_correlation import MIN_SAMPLES
-from quorate.training.gradient import Objective, apply
+from quorate.training.gradient import Objective, apply, build_model
 
 _BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
 
@@ -120,4 +120,4 @@ def _copy_objective(knowledge: Knowledge) -> Objective:
     if module is not None:
         return Objective(copy.deepcopy(module), task.loss, task.l2)
     with preserve_rng_state("cpu"):
-        return Objective(task.model(), task.loss, task.l2)
+        return Objective(build_model(task.model), task.loss, task.l2)

@@ -14,6 +14,8 @@ from quorate.core.errors import DataError, RecipeError
 from quorate.core.normalizer import IGNORED
 from quorate.core.registry import short
 from quorate.tasks import Data, accuracy, accuracy_of_probabilities, class_dimension, own_loss
+from quorate.tasks.data import to_device
+from quorate.training._task_errors import is_device_mismatch
 from quorate.training.gradient import apply
 
 _PROBED = 4  # samples to which the model is applied
@@ -51,16 +53,14 @@ def guess_loss(model: nn.Module, data: Data) -> GuessedLoss:
         return GuessedLoss(own_loss, "the model's own `output.loss`", reason, {"accuracy": accuracy})
     try:
         with torch.enable_grad():  # the graph shows the last operation
-            output = apply(model.eval(), x)
+            output = _apply_on_any_device(model.eval(), x)
     except Exception as error:
         inputs = f" ({x.dtype} of shape {tuple(x.shape)})" if isinstance(x, Tensor) else ""
         dtypes = {each.dtype for each in model.parameters()}
         differs = isinstance(x, Tensor) and x.is_floating_point() and x.dtype not in dtypes
-        hint = (
-            "give the inputs and the model the same dtype: x.float(), model.float()"
-            if differs
-            else "the data must be pairs (input, target)"
-        )
+        hint = "the data must be pairs (input, target)"
+        if differs:
+            hint = "give the inputs and the model the same dtype: x.float(), model.float()"
         raise DataError(f"the model can't be applied to a batch of inputs{inputs}: {short(error)}", hint) from error
     if not isinstance(output, Tensor) or not isinstance(y, Tensor):
         raise RecipeError("the loss can only be guessed if the output and the targets are one tensor each", _GIVE_LOSS)
@@ -73,6 +73,16 @@ def guess_loss(model: nn.Module, data: Data) -> GuessedLoss:
     if found is None:
         raise RecipeError(f"the loss can't be guessed for {shapes}", _GIVE_LOSS)
     return found
+
+
+def _apply_on_any_device(model: nn.Module, x: Any) -> Any:
+    """Apply a model on the CPU, or on the GPU if its forward pass has tensors there."""
+    try:
+        return apply(model, x)
+    except RuntimeError as error:
+        if not is_device_mismatch(error):
+            raise
+    return apply(model.to("cuda"), to_device(x, "cuda"))
 
 
 def _read_targets(data: Data, batch: Tensor) -> Tensor:

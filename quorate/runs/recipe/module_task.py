@@ -14,6 +14,7 @@ from quorate.core import global_generators
 from quorate.core.errors import DataError, RecipeError
 from quorate.runs.recipe.guessed_loss import guess_loss
 from quorate.tasks import Data, Task, accuracy
+from quorate.tasks._placement import copy_data_to_host
 from quorate.tasks.data import as_tensor
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.rows import is_splits
@@ -47,6 +48,7 @@ def make_task(
     if test_data is None and is_splits(train_data) and len(train_data) > 1:
         test_data = train_data
     train = convert_to_data(_normalize_data(train_data, "train_data"), "train", notes, uses_batch_size=uses_batch_size)
+    train = copy_data_to_host(train)
     if test_data is None:
         train, test = _hold_out(train, notes)
     else:

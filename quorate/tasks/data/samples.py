@@ -525,7 +525,7 @@ def _collect_labels(samples: list[Any]) -> Tensor | None:
     """Return the integer class labels (n,) of uncollated samples; None if they have none."""
     labels = [torch.as_tensor(each[-1]) for each in samples if isinstance(each, tuple | list) and _is_number(each[-1])]
     whole = len(labels) == len(samples) and not any(each.dim() or each.is_floating_point() for each in labels)
-    return torch.stack(labels).long() if whole else None
+    return torch.stack(labels).long().cpu() if whole else None
 
 
 def _is_number(value: Any) -> bool:
@@ -542,7 +542,7 @@ def _known_targets(dataset: Any) -> Tensor | None:
     if targets is None or getattr(dataset, "target_transform", None) is not None:
         return None
     try:
-        found = torch.as_tensor(targets)
+        found = torch.as_tensor(targets).cpu()
     except (TypeError, ValueError, RuntimeError):
         return None
     return found if found.dim() == 1 and len(found) == len(dataset) else None

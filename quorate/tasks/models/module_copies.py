@@ -34,7 +34,7 @@ class ModuleCopies:
             RecipeError: if the module can't be copied.
         """
         try:
-            return copy_module(self.module).cpu()
+            return copy_module(self.module).to("cpu")
         except Exception as error:
             name = type(self.module).__name__
             raise RecipeError(
