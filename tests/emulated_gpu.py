@@ -328,7 +328,7 @@ def install(patch: pytest.MonkeyPatch, gpus: int = 1) -> None:
         begin("gloo", **settings)
 
     patch.setattr(dist, "init_process_group", begin_with_gloo)
-    patch.setattr(dist, "get_backend_config", lambda: backends[0])
+    patch.setattr(dist, "get_backend_config", lambda: backends[0].replace("gloo", "cpu:gloo"))
     _nccl.Options = SimpleNamespace  # type: ignore[attr-defined]
     patch.setattr(dist, "ProcessGroupNCCL", _nccl, raising=False)
     current = [0]

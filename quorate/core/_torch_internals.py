@@ -10,7 +10,7 @@ test file lists them.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -89,3 +89,13 @@ def abort_process_groups() -> None:
     from torch.distributed.distributed_c10d import _abort_process_group
 
     _abort_process_group()
+
+
+def get_default_timeout() -> float:
+    """Return the timeout of the default process group in seconds; torch's default if its backend does not show it."""
+    group: Any = torch.distributed.group.WORLD
+    try:
+        timeout = group._get_backend(group._device_types[0]).options._timeout
+    except (AttributeError, IndexError, RuntimeError):  # MPI, and backends of other packages
+        timeout = torch.distributed.constants.default_pg_timeout
+    return float(timeout.total_seconds())

@@ -19,7 +19,7 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import PrefixStore
 
 from quorate.core import registry
-from quorate.core._torch_internals import get_default_store
+from quorate.core._torch_internals import get_default_store, get_default_timeout
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
 from quorate.engines.own_loop.overlap import bucket_layout, join_state, overlapping_exchange, split_state
@@ -172,6 +172,6 @@ class DdpHook:
         """Return the hook's communication node, creating it on the default distributed store at first use."""
         if self._node is None:
             store = PrefixStore(f"quorate-hook-{next(_HOOKS)}", get_default_store())
-            self._node = ProcessNode(store=store, device=device)
+            self._node = ProcessNode(store=store, device=device, timeout=get_default_timeout())
             atexit.register(self.close)
         return self._node

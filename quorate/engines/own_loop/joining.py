@@ -11,15 +11,17 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore
 
-from quorate.core._torch_internals import get_default_store
+from quorate.core._torch_internals import get_default_store, get_default_timeout
 from quorate.core.errors import QuorateError
 from quorate.core.torchrun import VARIABLES, under_torchrun
 from quorate.engines.own_loop.random_streams import separate_streams
 from quorate.engines.own_loop.split_batches import ACTIVE
 from quorate.engines.processes import one_machine
+from quorate.engines.processes._gpu_setup import require_separate_gpus
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
 
+_TIMEOUT = 300.0  # seconds, of a new process group
 _VISITS = itertools.count()  # each context has its own part of the store
 _TASK_COUNTS = {"SLURM_STEP_NUM_TASKS": "srun", "OMPI_COMM_WORLD_SIZE": "mpirun", "PMI_SIZE": "mpiexec"}
 
@@ -44,21 +46,27 @@ def is_distributed() -> bool:
 
 
 @contextmanager
-def join_processes(device: torch.device, new_device: str, timeout: float) -> Iterator[ProcessNode]:
+def join_processes(device: torch.device, new_device: str, timeout: float | None) -> Iterator[ProcessNode]:
     """Yield this process's node, reusing an existing process group or creating one for the context's duration.
 
     Args:
         device: The device of the model.
         new_device: The device of a new process group: "cpu", "cuda" or "auto".
-        timeout: The seconds after which a call fails that some process has not joined.
+        timeout: The seconds after which a call fails that some process has not joined; None: the timeout of an
+            existing process group, or else 300.
     """
     if ACTIVE.get():
         yield ACTIVE.get()[-1][0]
     elif dist.is_initialized():
+        if timeout is None:
+            timeout = get_default_timeout()
         with _use_existing_group(device, timeout) as node:
             yield node
     else:
-        with group(new_device, timeout) as node, _report_errors(node), separate_streams(node):
+        if timeout is None:
+            timeout = _TIMEOUT
+        gpu = device if device.type == "cuda" else None
+        with group(new_device, timeout, gpu=gpu) as node, _report_errors(node), separate_streams(node):
             yield node
 
 
@@ -78,6 +86,8 @@ def _report_errors(node: ProcessNode) -> Iterator[None]:
 def _use_existing_group(device: torch.device, timeout: float) -> Iterator[ProcessNode]:
     """Yield a node over the script's default process group, and close only the node afterwards."""
     store = PrefixStore(f"quorate-loop-{next(_VISITS)}", get_default_store())
+    if device.type == "cuda" and "nccl" in dist.get_backend_config():
+        require_separate_gpus(device, dist.get_rank(), dist.get_world_size(), store)
     needs_memory = one_machine.in_use() is None
     if needs_memory:
         one_machine.begin(dist.get_rank(), dist.get_world_size(), store, timeout)

@@ -27,7 +27,7 @@ from quorate.core.node import MAX_FULL_MESH, Departed, Node
 from quorate.engines import PeerError, make_stop_error
 from quorate.engines.processes import one_machine
 from quorate.engines.processes.coroutines import OrderedCompletion, Work, completed_work
-from quorate.engines.processes.gpus import GpuCollective, to_cpu, to_device, to_expected_devices, to_meta
+from quorate.engines.processes.gpus import GpuCollective, to_cpu, to_expected_devices, to_meta
 from quorate.engines.processes.packing import (
     GroupReceive,
     GroupSend,
@@ -320,21 +320,24 @@ class Communication:
 
     # Collectives.
 
-    @property
-    def _through_memory(self) -> bool:
-        """Whether this rank is on a GPU while others are not, so that gloo needs its tensors in host memory."""
-        return self._worker.device.type == "cuda" and not self.between_gpus
+    def _needs_host_copy(self, message: Message) -> bool:
+        """Return whether a collective must copy tensors to host memory, because NCCL can't carry all of them."""
+        if not any(each.is_cuda for each in message):
+            return False
+        return not self.between_gpus or not all(each.is_cuda for each in message)
 
     def all_reduce(self, tensor: Tensor, scale: float = 1.0) -> Work[Tensor]:
         """Sum over all workers; the result is written into `tensor`."""
         if scale != 1:
             tensor.mul_(scale)
-        sent = tensor.cpu() if self._through_memory else tensor
+        sent = tensor
+        if self._needs_host_copy((tensor,)):
+            sent = tensor.cpu()
         count = round(2 * (self.size - 1) * size_in_bytes((tensor,)) / self.size)
         return self._worker.start_call(
             "all_reduce",
             partial(self._start_all_reduce, sent),
-            lambda _: tensor.copy_(sent) if self._through_memory else tensor,
+            lambda _: tensor if sent is tensor else tensor.copy_(sent),
             lambda _: self._trace_collective(count, 2 * (self.size - 1)),
             self._members,
         )
@@ -359,9 +362,9 @@ class Communication:
 
     def all_gather(self, message: Message, like: Message | None = None) -> Work[list[Message]]:
         """All-gather a message over the process group, which needs equal sizes, or over point-to-point connections."""
-        if self._through_memory and any(each.is_cuda for each in message):
+        if self._needs_host_copy(message):
             work = self.all_gather(to_cpu(message), None if like is None else to_meta(like))
-            return Work(lambda: [to_device(each, self._worker.device) for each in work.wait()], lambda: _block(work))
+            return Work(lambda: [to_expected_devices(each, message) for each in work.wait()], lambda: _block(work))
         if isinstance(message, Ragged) and self._worker.pads_ragged:
             return gather_ragged(self._gather_over_group, message, like)
         sent_to_peers = self._as_sent_to_peers(message, like)
@@ -391,19 +394,28 @@ class Communication:
             messages: the message for each rank; a message may have no tensors.
             like: tensors of the shapes and dtypes that are expected from each rank; this one's own message is returned.
         """
-        device = self._worker.device
+        device = torch.device("cpu")
+        if self.between_gpus:
+            device = self._worker.device
         leaving = [0 if rank == self.rank else size_in_bytes(each) for rank, each in enumerate(messages)]
         coming = [0 if rank == self.rank else size_in_bytes(each) for rank, each in enumerate(like)]
         sent = concatenate_bytes(
-            [each for rank, message in enumerate(messages) if rank != self.rank for each in message], device
+            [each.to(device) for rank, message in enumerate(messages) if rank != self.rank for each in message], device
         )
         received = torch.empty(sum(coming), dtype=torch.uint8, device=device)
         group = self._process_group(device)
 
         def finish(_: Any) -> list[Message]:
             """Split the received buffer into one message per rank, using this rank's own message unchanged."""
-            parts = enumerate(received.split(coming))
-            return [messages[rank] if rank == self.rank else split(part, like[rank]) for rank, part in parts]
+            results = list(messages)
+            for rank, part in enumerate(received.split(coming)):
+                if rank == self.rank:
+                    continue
+                pairs = zip(split(part, like[rank]), like[rank], strict=True)
+                results[rank] = tuple(
+                    each if expected.is_meta else each.to(expected.device) for each, expected in pairs
+                )
+            return results
 
         return self._worker.start_call(
             "all_to_all",
@@ -419,7 +431,7 @@ class Communication:
         """Wrap torch's work handle so that `wait` blocks until the call is complete, on GPUs too."""
         if device.type != "cuda":
             return work
-        return GpuCollective(work, partial(self._worker.require_running, self._members))
+        return GpuCollective(work, partial(self._worker.require_running, self._members), self._worker.timeout)
 
     def _as_sent_to_peers(self, message: Message, like: Message | None) -> Ragged | None:
         """Convert a message for a point-to-point all-gather; None if the process group must carry it."""

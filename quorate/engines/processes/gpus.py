@@ -12,7 +12,9 @@ Source: NVIDIA, "NCCL user guide", sections "Point-to-point communication" and "
 
 from __future__ import annotations
 
+import math
 import os
+import select
 import time
 from collections.abc import Callable
 from typing import Any
@@ -30,7 +32,7 @@ from quorate.engines.processes import one_machine
 
 BACKENDS = "cpu:gloo,cuda:nccl"
 _CHECK_INTERVAL = 1.0  # seconds of waiting after which a rank checks whether the others are alive
-_LONGEST_PAUSE = 1e-3  # seconds between two looks at a collective
+_PAUSE = 1e-3  # seconds between two polls of a collective that has taken longer than that
 
 
 def choose_gpu(rank: int) -> torch.device:
@@ -88,25 +90,33 @@ class GpuCollective:
     Args:
         work: torch's work handle.
         check: raises an error if a participating rank has failed.
+        timeout: seconds after which `wait` fails; NCCL's `is_completed` checks no time.
     """
 
-    def __init__(self, work: Any, check: Callable[[], None]) -> None:
-        """Wrap a running NCCL collective with a callback that checks that the other ranks are alive."""
-        self._work, self._check = work, check
+    def __init__(self, work: Any, check: Callable[[], None], timeout: float = math.inf) -> None:
+        self._work = work
+        self._check = check
+        self._timeout = timeout
 
     def wait(self) -> None:
-        """Block until the collective is complete.
+        """Block until the collective is complete. It spins during the first second, as CUDA's synchronisation does.
 
         Raises:
-            RuntimeError: if `check` raises, or NCCL has failed or timed out.
+            RuntimeError: if `check` raises, NCCL has failed, or the timeout is over.
         """
-        began = checked = time.monotonic()
+        began = time.monotonic()
+        next_check = _CHECK_INTERVAL
         while not self._work.is_completed():
-            now = time.monotonic()
-            if now - checked > _CHECK_INTERVAL:
+            waited = time.monotonic() - began
+            if waited > self._timeout:
+                raise RuntimeError(f"NCCL timed out after {self._timeout:g} s")
+            if waited > next_check:
                 self._check()
-                checked = now
-            time.sleep(min((now - began) / 10, _LONGEST_PAUSE))
+                next_check = waited + _CHECK_INTERVAL
+            if waited > _CHECK_INTERVAL:
+                time.sleep(_PAUSE)
+            else:
+                select.select([], [], [], 0)  # lets other threads run; `sleep(0)` would wait for a timer
         self._work.wait()
 
 

@@ -10,6 +10,7 @@ you trust.
 
 from __future__ import annotations
 
+import itertools
 import socket
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
@@ -27,9 +28,11 @@ from quorate.core.group_node import members, tag_offset
 from quorate.core.node import Departed, Node
 from quorate.core.trees import Tree, map_tree
 from quorate.engines import NullRecorder, PeerError, Recorder, describe_wait, make_stop_error
+from quorate.engines.processes._gloo_interface import choose_interface_beside_nccl
+from quorate.engines.processes._gpu_setup import has_cpu_backend
 from quorate.engines.processes.communication import Communication
 from quorate.engines.processes.coroutines import Work, drive
-from quorate.engines.processes.groups import ProcessGroupNode
+from quorate.engines.processes.groups import GroupBackends, ProcessGroupNode
 from quorate.engines.processes.heartbeats import HeartbeatMonitor
 from quorate.engines.processes.interruptible_wait import end_idle_threads
 from quorate.engines.processes.point_to_point import PeerConnections
@@ -38,6 +41,7 @@ from quorate.engines.trace import Trace
 
 T = TypeVar("T")
 
+_NODES = itertools.count()  # nodes without a store of their own share the default one
 _POLL = 0.02  # seconds between two reads of the store
 _AHEAD = 2.0  # seconds for which a rank waits in a further call before that is taken for a mistake
 _CHECK_INTERVAL = 1.0  # seconds of waiting for a message after which a rank checks whether its peers are alive
@@ -95,6 +99,24 @@ class ProcessNode(RealRank, Communication):
         self.heartbeats: HeartbeatMonitor | None = None
         if store is not None:
             self.heartbeats = HeartbeatMonitor(store, self.rank, self.size, self.host, self._heartbeat_state, on_lost)
+        self._cpu_backends: GroupBackends | None = None
+        if not has_cpu_backend():
+            self._cpu_backends = self._connect_cpu_backend()
+
+    def _connect_cpu_backend(self) -> GroupBackends:
+        """Start to connect a gloo group of all ranks. Its first use would be too late, as a send involves only two."""
+        choose_interface_beside_nccl(self.size)
+        prefix = "cpu-backend"
+        if self._store is None:
+            prefix = f"quorate-cpu-backend-{next(_NODES)}"
+        store = PrefixStore(prefix, self.store)
+        return GroupBackends(tuple(range(self.size)), self.rank, store, self.timeout, "cpu", self.connect_group)
+
+    def _process_group(self, device: torch.device) -> Any:
+        """Return None for the default process group, or a gloo group for CPU tensors that the default one refuses."""
+        if self._cpu_backends is None or device.type != "cpu":
+            return None
+        return self._cpu_backends.get_backend(device, self.require_alive)
 
     @contextmanager
     def waiting(self, what: str) -> Iterator[None]:
@@ -318,6 +340,8 @@ class ProcessNode(RealRank, Communication):
         self._end_sends()
         for group in self._groups.values():
             group.close()
+        if self._cpu_backends is not None:
+            self._cpu_backends.close()
         if self._peers is not None:
             self._peers.close()
         if self.heartbeats is not None:

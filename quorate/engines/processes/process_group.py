@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from hashlib import sha256
 from secrets import token_hex
 
+import torch
 import torch.distributed as dist
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import PrefixStore, Store
@@ -20,6 +21,8 @@ from quorate.core.errors import RunError
 from quorate.core.torchrun import VARIABLES, under_torchrun
 from quorate.engines.hosts.relay import VARIABLE
 from quorate.engines.processes import one_machine
+from quorate.engines.processes._gloo_interface import find_interface
+from quorate.engines.processes._gpu_setup import require_separate_gpus
 from quorate.engines.processes.connection_test import require_connections
 from quorate.engines.processes.detours import wrap_store_for_relays
 from quorate.engines.processes.gpus import (
@@ -30,11 +33,9 @@ from quorate.engines.processes.gpus import (
     own_device,
     use_own_timeouts,
 )
-from quorate.engines.processes.interfaces import interface_towards
 from quorate.engines.processes.interruption import interruptible
 from quorate.engines.processes.node import ProcessNode
 
-_ANYWHERE = "192.0.2.1"  # reserved for documentation; nothing is sent to it
 _POLL = 0.02  # seconds between two reads of the store
 _hosted: dict[int, Store] = {}
 """The stores that this process serves, by port. They stay, because other ranks may connect again at any time."""
@@ -95,13 +96,16 @@ def _agree_on_attempt(store: Store, rank: int, size: int, timeout: float) -> str
     raise RunError(f"rank {rank}: not all {size} processes have started within {timeout:g} seconds{named}")
 
 
-def join(rank: int, size: int, store: Store, address: str, device: str, timeout: float) -> Store:
+def join(
+    rank: int, size: int, store: Store, address: str, device: str, timeout: float, gpu: torch.device | None = None
+) -> Store:
     """Initialise the default process group.
 
     Args:
         store: the store for the rendezvous.
         address: address of another rank or of the store; the network interface of the route to it is used.
         timeout: seconds to wait for the other ranks, and for later calls.
+        gpu: see `group`.
 
     Returns:
         A prefixed store for a `ProcessNode`.
@@ -109,10 +113,8 @@ def join(rank: int, size: int, store: Store, address: str, device: str, timeout:
     Raises:
         RunError: if not all ranks join or can connect, or there is no such device.
     """
-    own = own_device(device, rank)
-    interface = interface_towards(address)
-    if interface == "lo" and size > int(os.environ.get("LOCAL_WORLD_SIZE", size)):
-        interface = interface_towards(_ANYWHERE)  # its own name resolves to loopback, which other machines can't reach
+    own = gpu or own_device(device, rank)
+    interface = find_interface(address, size)
     if interface is not None:
         for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
             os.environ.setdefault(name, interface)
@@ -124,7 +126,11 @@ def join(rank: int, size: int, store: Store, address: str, device: str, timeout:
     try:
         between_gpus = device == "cuda" or (device == "auto" and all_on_gpus(own, rank, size, store))
         if between_gpus:
-            claim_gpu(own, rank, store)
+            if gpu is None:
+                claim_gpu(own, rank, store)
+            else:
+                require_separate_gpus(gpu, rank, size, store)
+                torch.cuda.set_device(gpu)
             use_own_timeouts()
         dist.init_process_group(
             BACKENDS if between_gpus else "gloo",
@@ -146,12 +152,13 @@ def join(rank: int, size: int, store: Store, address: str, device: str, timeout:
 
 
 @contextmanager
-def group(device: str = "cpu", timeout: float = 300.0) -> Iterator[ProcessNode]:
+def group(device: str = "cpu", timeout: float = 300.0, *, gpu: torch.device | None = None) -> Iterator[ProcessNode]:
     """Join the process group of the workers that torchrun has started; it is destroyed at the end of the context.
 
     Args:
         device: "cpu" (gloo), "cuda" (NCCL), or "auto": a GPU where there is one.
         timeout: seconds after which a call fails that some rank has not joined.
+        gpu: the GPU that holds this process's model; None: that of `LOCAL_RANK`, unless `device` is "cpu".
 
     Yields:
         This process's node.
@@ -168,10 +175,11 @@ def group(device: str = "cpu", timeout: float = 300.0) -> Iterator[ProcessNode]:
     ending = [signal.SIGINT] if signal.getsignal(signal.SIGINT) is signal.default_int_handler else []
     with interruptible(ending):
         _, store = torchrun_store(timeout)
-        rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-        node_store = join(rank, size, store, os.environ["MASTER_ADDR"], device, timeout)
+        rank = int(os.environ["RANK"])
+        size = int(os.environ["WORLD_SIZE"])
+        node_store = join(rank, size, store, os.environ["MASTER_ADDR"], device, timeout, gpu)
         try:
-            node = ProcessNode(store=node_store, device=own_device(device, rank), timeout=timeout)
+            node = ProcessNode(store=node_store, device=gpu or own_device(device, rank), timeout=timeout)
             yield node
             node.close()
         except BaseException:

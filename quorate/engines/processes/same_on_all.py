@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from quorate.core.errors import QuorateError
+from quorate.engines.processes._gpu_setup import has_cpu_backend
 
 
 def require_same_model(model: nn.Module) -> None:
@@ -32,17 +33,22 @@ def require_same(facts: Mapping[str, str], hint: str, device: torch.device | str
 
     Args:
         facts: the texts to compare, keyed by a description for the error message.
-        device: device of the process group's tensors.
+        device: this process's GPU, which is used if the process group takes no CPU tensors.
 
     Raises:
         QuorateError: on all workers; it says what differs on which ranks.
     """
     digests = [int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big") for text in facts.values()]
+    if has_cpu_backend():
+        device = "cpu"
+    elif torch.device(device).type == "cpu":
+        device = "cuda"
     mine = torch.tensor(digests, device=device)
     gathered = [torch.empty_like(mine) for _ in range(dist.get_world_size())]
     dist.all_gather(gathered, mine)
+    found = torch.stack(gathered).tolist()
     for place, what in enumerate(facts):
-        others = [rank for rank, each in enumerate(gathered) if int(each[place]) != int(gathered[0][place])]
+        others = [rank for rank, each in enumerate(found) if each[place] != found[0][place]]
         if others:
             ranks = ", ".join(map(str, others[:8]))
             raise QuorateError(f"{what} of rank{'s' * (len(others) > 1)} {ranks} is not that of rank 0", hint)

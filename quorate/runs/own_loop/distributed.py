@@ -28,7 +28,7 @@ def distributed(
     *,
     codec: str | Mapping[str, Any] | Codec | Sequence[str | Mapping[str, Any]] | None = None,
     device: str | None = None,
-    timeout: float = 300.0,
+    timeout: float | None = None,
     accelerator: Any = None,
     **settings: Any,
 ) -> Iterator[DistributedLoop | None]:
@@ -49,9 +49,10 @@ def distributed(
             form workers synchronise, and prints its choice.
         codec: A codec, its name or table as in recipes, or a list of these to apply in sequence. A single name or table
             of a codec with a considerable error is wrapped in `error_feedback`. None: no compression.
-        device: "cpu" (gloo) or "cuda" (NCCL), for a new process group; None: the model's device.
-        timeout: The seconds after which a collective call fails if some process has not joined it. An existing process
-            group keeps its own timeout.
+        device: "cpu" (gloo) or "cuda" (NCCL), for a new process group; None: the model's device. The model stays
+            where it is; NCCL needs it on a different GPU in each process.
+        timeout: The seconds after which a collective call fails if some process has not joined it. None: the timeout
+            of an existing process group, or else 300.
         accelerator: An `accelerate.Accelerator`, whose `save_state` and `save_model` then run within
             `DistributedLoop.checkpoint`.
         settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,
