@@ -19,7 +19,9 @@ import torch.distributed as dist
 
 from quorate.core.errors import QuorateWarning
 from quorate.core.extras import require
+from quorate.engines.own_loop.joining import join_processes
 from quorate.engines.own_loop.loop_checkpoints import KEY
+from quorate.engines.own_loop.replicated_model import ReplicatedModel
 from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.runs.own_loop.distributed import distributed
 from quorate.runs.own_loop.settings import LoopSettings
@@ -86,7 +88,10 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         """Register no names: those of the base class must keep meaning DDP."""
 
     def configure_ddp(self) -> None:
-        """Leave the model unwrapped, since the program does all communication."""
+        """Give all workers the model of rank 0 when DDP would, but leave it unwrapped."""
+        device = self.root_device
+        with join_processes(device, device.type, self._timeout.total_seconds()) as node:
+            ReplicatedModel(self.lightning_module, [], node).broadcast()
 
     def setup(self, trainer: Trainer) -> None:
         """Set up as DDP does, and attach to the trainer's callbacks and checkpoints."""

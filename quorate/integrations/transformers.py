@@ -13,6 +13,8 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from functools import partial, wraps
 from typing import Any, TypeVar
 
+import torch
+
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.engines.own_loop.training_loop import DistributedLoop
@@ -119,10 +121,34 @@ def _attach(trainer: Trainer) -> QuorateCallback:
         "_maybe_log_save_evaluate": callback.averaged_if_due,
         "_save_checkpoint": callback.checkpoint,
         "_load_best_model": callback.finish_before_loading,
+        "_load_optimizer_and_scheduler": partial(_load_on_host, trainer),
     }
     for name, context in contexts.items():
         setattr(trainer, name, _run_within(context, getattr(trainer, name)))
     return callback
+
+
+class _HostArguments:
+    """Training arguments whose device is the CPU."""
+
+    device = torch.device("cpu")
+
+    def __init__(self, arguments: Any) -> None:
+        self._arguments = arguments
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._arguments, name)
+
+
+@contextmanager
+def _load_on_host(trainer: Any) -> Iterator[None]:
+    """Keep a trainer from reading the optimizer's file, which holds the state of all workers, onto its GPU."""
+    arguments = trainer.args
+    trainer.args = _HostArguments(arguments)
+    try:
+        yield
+    finally:
+        trainer.args = arguments
 
 
 def _run_within(context: Callable[[], AbstractContextManager[Any]], method: Callable[..., Any]) -> Callable[..., Any]:

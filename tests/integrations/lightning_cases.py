@@ -141,6 +141,15 @@ def case_the_example_with_synchronous_sgd_equals_ddp(folder):
     assert_close(load_example("lightning_digits", '"synchronous_sgd"').train(folder / "ours").model, ddp.model, 1e-5)
 
 
+def case_hooks_before_training_see_the_model_of_rank_zero(folder):
+    model = Regression()
+    model.head.bias.data += int(os.environ["RANK"])
+    copies = []
+    copying = LambdaCallback(on_fit_start=lambda _, module: copies.append(copy.deepcopy(module.head)))
+    fit(diloco(), model, [copying], max_steps=1)
+    assert_close(copies[0], Regression().head)
+
+
 def case_the_example_learns_and_resumes_in_the_middle_of_a_period(folder):
     example = load_example("lightning_digits")
     whole = example.train(folder / "whole")

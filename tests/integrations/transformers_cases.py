@@ -131,6 +131,15 @@ def case_evaluation_and_checkpoints_do_not_change_training(folder):
     assert_close(train(folder / "models", save_only_model=True, **every(3)).model, plain)
 
 
+def case_the_state_of_all_workers_is_loaded_into_host_memory(folder):
+    trainer = train(folder, max_steps=1, **every(1))
+    dist.barrier()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TrainingArguments, "device", torch.device("meta"))
+        trainer._load_optimizer_and_scheduler(str(folder / "checkpoint-1"))
+    assert all(each.is_cpu for each in trainer.optimizer.param_groups[0]["quorate"]["tensors"].values())
+
+
 def case_a_checkpoint_resumes_with_ddp(folder):
     train(folder, **every(3))
     dist.barrier()

@@ -25,6 +25,8 @@ class _Hook:
 
     def __call__(self, _: nn.Module, args: Any, kwargs: Any) -> None:
         """Pass the forward call's arguments to the `record` callback, if there is one."""
+        if torch.compiler.is_compiling():  # the callback would break the graph
+            return
         if self._record is not None:
             self._record((args, kwargs))
 

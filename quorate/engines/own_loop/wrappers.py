@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from torch import nn
@@ -58,7 +58,18 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
             "`ZeroRedundancyOptimizer` synchronises all workers in every step by itself",
             "use the plain optimizer; to save memory, shard the model within each site with FSDP2",
         )
+    if any(each.__name__ == "DPOptimizer" for each in type(optimizer).__mro__):
+        raise QuorateError(
+            f"Opacus's `{type(optimizer).__name__}` clips gradients and adds noise only in its step, so the workers"
+            " could exchange unprotected gradients, and its accountant would not count the other workers' batches",
+            "use Opacus's `DifferentiallyPrivateDistributedDataParallel` in place of `quorate.distributed`",
+        )
     if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+        if isinstance(optimizer, Optimizer):
+            raise QuorateError(
+                f"`{type(optimizer).__name__}` has not called `Optimizer.__init__`, so it has no step hooks",
+                "pass the optimizer that it wraps",
+            )
         raise QuorateError(
             f"`{type(optimizer).__name__}` is not a `torch.optim.Optimizer`, and does not wrap one",
             "pass the optimizer of the loop, or a list of its optimizers",
@@ -105,8 +116,11 @@ def silence_ddp(wrapper: DistributedDataParallel) -> Iterator[None]:
 
 @contextmanager
 def wrap_saving(accelerator: Any, context: Callable[[], AbstractContextManager[Any]]) -> Iterator[None]:
-    """Run the methods `save_state` and `save_model` of an `accelerate.Accelerator` within a context."""
-    before = {name: vars(accelerator).get(name) for name in _SAVING}
+    """Run the methods `save_state` and `save_model` of an `accelerate.Accelerator` within a context.
+
+    Its `load_state` reads into host memory meanwhile, because a checkpoint holds the state of all workers.
+    """
+    before = {name: vars(accelerator).get(name) for name in (*_SAVING, "load_state")}
 
     def wrap(method: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap one of the accelerator's saving methods so that it runs inside `context()`."""
@@ -121,8 +135,12 @@ def wrap_saving(accelerator: Any, context: Callable[[], AbstractContextManager[A
 
     for name in _SAVING:
         setattr(accelerator, name, wrap(getattr(accelerator, name)))
+    accelerator.load_state = partial(accelerator.load_state, map_location="cpu")
     try:
         yield
     finally:
         for name, method in before.items():
-            delattr(accelerator, name) if method is None else setattr(accelerator, name, method)
+            if method is None:
+                delattr(accelerator, name)
+            else:
+                setattr(accelerator, name, method)

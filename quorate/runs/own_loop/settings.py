@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -9,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+
+import torch.distributed as dist
 
 from quorate.core import registry
 from quorate.core._program_traits import get_traits
@@ -150,10 +153,24 @@ def _build_exchange(codec: Any, given: Mapping[str, Any]) -> Exchange:
     }
     if isinstance(codec, Exchange):
         return codec
+    if not tables["pre_aggregator"]:  # which may change the number of updates
+        tables["aggregator"] = _add_largest_f(tables["aggregator"])
     exchange = builders.build_exchange({**tables, "codec": [], "sparse_collective": {"name": "gather"}}, Path.cwd())
     sparse = registry.build("sparse_collective", tables["sparse_collective"], folder=Path.cwd())
     chosen = exchange.codec if codec is None else _build_codec("codec", codec)
     return replace(exchange, **{"codec": chosen, "sparse_collective": sparse, **objects})
+
+
+def _add_largest_f(table: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Give a robust aggregator that lacks `f` the largest one that it withstands with this number of processes."""
+    aggregator = registry.find("aggregator", table.get("name"), Path.cwd())
+    setting = registry.settings(aggregator).get("f")
+    if setting is None or setting.default is not setting.empty or not hasattr(aggregator, "max_f"):
+        return table
+    size = int(os.environ.get("WORLD_SIZE", "1"))
+    if dist.is_initialized():
+        size = dist.get_world_size()
+    return {"f": max(0, aggregator.max_f(size)), **table}
 
 
 def _build_part(kind: str, value: Any) -> Any:

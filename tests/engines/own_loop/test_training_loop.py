@@ -17,6 +17,8 @@ def test_optimizers_that_can_not_train_the_model_are_refused():
     for optimizer, message in (
         ([first, whole], "several optimizers have the parameter `0.weight`"),
         (other, "no parameter of the model"),
+        (object.__new__(type("DPOptimizer", (torch.optim.Optimizer,), {})), "unprotected gradients"),
+        (object.__new__(torch.optim.SGD), "has no step hooks"),
         ([], "there is no optimizer"),
         (model, "`Sequential` is not a `torch.optim.Optimizer`"),
     ):

@@ -84,3 +84,10 @@ def test_processes_that_would_each_train_alone_are_refused(monkeypatch, variable
     monkeypatch.setenv(variable, "4")
     with pytest.raises(QuorateError, match=r"has started 4 processes.*RANK"):
         enter()
+
+
+@pytest.mark.parametrize(("aggregator", "f"), [("median", 3), ("krum", 2), ({"name": "median", "f": 1}, 1)])
+def test_a_robust_aggregator_withstands_as_many_workers_as_it_can_by_default(monkeypatch, aggregator, f):
+    assert enter(aggregator=aggregator) is None
+    monkeypatch.setenv("WORLD_SIZE", "7")
+    assert LoopSettings("synchronous_sgd", None, {"aggregator": aggregator}).exchange.aggregator.keywords["f"] == f
