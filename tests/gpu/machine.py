@@ -1,0 +1,46 @@
+"""Chooses between emulated GPUs and, with QUORATE_REAL_GPUS=1, those of the machine.
+
+`python -m tests.gpu.machine` says whether the machine has enough for `make test-gpu`.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+import pytest
+import torch
+
+from tests import emulated_gpu
+
+IS_REAL = os.environ.get("QUORATE_REAL_GPUS") == "1"
+_FEWEST = 2
+_MOST = 6  # FSDP2 at three sites
+
+
+def require_gpus(count: int) -> None:
+    """Skip a test that needs more real GPUs than there are."""
+    if IS_REAL and torch.cuda.device_count() < count:
+        pytest.skip(f"needs {count} GPUs, and this machine has {torch.cuda.device_count()}")
+
+
+def use_gpus(patch: pytest.MonkeyPatch, count: int) -> None:
+    """Give this process at least `count` GPUs."""
+    require_gpus(count)
+    if not IS_REAL:
+        emulated_gpu.install(patch, gpus=count)
+
+
+def main() -> None:
+    count = torch.cuda.device_count()
+    if count < _FEWEST:
+        sys.exit(
+            f"error: these tests need at least {_FEWEST} GPUs, and torch {torch.__version__} finds {count}\n"
+            "hint: check `nvidia-smi`, and that torch is built for CUDA; `make test-all` runs them on emulated GPUs"
+        )
+    if count < _MOST:
+        print(f"This machine has {count} GPUs. Tests that need more, up to {_MOST}, are skipped and listed at the end.")
+
+
+if __name__ == "__main__":
+    main()
