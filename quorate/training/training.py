@@ -158,7 +158,7 @@ class Training:
 
     def _use_device(self, device: torch.device) -> None:
         """Send future batches to a device, and clear the caches computed on the previous one."""
-        if device.type == "cuda":
+        if device.type == "cuda" and device.index is not None:
             torch.cuda.set_device(device)
         self.device, self.train, self._counted = device, self.train.with_device(device), None
         for name in ("replicated_batches", "loss_weights"):
