@@ -17,9 +17,8 @@ class Traits:
         runs_in_loop: Each process computes successive gradients of the whole model, as `quorate.distributed` needs.
         resumable_in_loop: The committed state is complete after each step, so a loop can save it.
         accepts_sharded_model: The program can train each shard of an FSDP model separately.
-        predictable_writes: Parameters change only in an update, or by communication after it. A loop then copies
-            them less often.
-        reads_initial_once: The initial parameters are not read after `Node.restore`, so a loop needs no copy of them.
+        works_in_place: The program only passes parameters and gradients to the update, to its exchange, and to the
+            functions of `quorate.core._flat_views`. A loop then gives it views of the model's tensors, not copies.
         steps_locally: Each worker passes its own gradient to the update, and reads it only for an adaptive period.
         equal_replicas: All workers have the same parameters and optimizer's state after each step.
         has_outer_state: The program keeps a state for each parameter, such as outer momentum.
@@ -32,8 +31,7 @@ class Traits:
     runs_in_loop: bool = True
     resumable_in_loop: bool = False
     accepts_sharded_model: bool = False
-    predictable_writes: bool = False
-    reads_initial_once: bool = False
+    works_in_place: bool = False
     steps_locally: bool = False
     equal_replicas: bool = False
     has_outer_state: bool = False

@@ -20,6 +20,7 @@ from typing import Any, Protocol, cast
 import torch
 from torch import Tensor
 
+from quorate.core._flat_views import FlatView, get_template
 from quorate.core.errors import RecipeError, RunError, _RunDiverged
 from quorate.core.group_node import GroupNode
 from quorate.core.layout import Layout
@@ -144,6 +145,7 @@ class Exchange:
 
     def init(self, like: Tensor) -> State:
         """Return the state before the first step: the codec's, and the last aggregate if the aggregator needs it."""
+        like = get_template(like)
         state = self.codec.init(self.encoded_entries(like))
         if not self._is_stateful:
             return state
@@ -171,6 +173,8 @@ class Exchange:
         Returns:
             The read-only aggregate (d,), and the new state.
         """
+        if isinstance(update, FlatView):
+            return update.exchange(self, state, at, weights)
         if self.is_scaled is not None and not isinstance(self.codec, Identity) and self.is_scaled():
             return self._exchange_without_overflow(node, update, state, at, weights, weighted)
         if self.on_coding is not None:
@@ -570,7 +574,7 @@ class Exchange:
 
     def message_bytes(self, like: Tensor) -> int:
         """Return the bytes of one worker's message; an upper bound if messages vary in length."""
-        return size_in_bytes(self.emits(like))
+        return size_in_bytes(self.emits(get_template(like)))
 
     def load(self, like: Tensor) -> Load:
         """Return the size of the messages of a sparse collective, for updates like this one."""

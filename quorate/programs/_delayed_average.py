@@ -1,4 +1,4 @@
-"""Parameter averaging that overlaps with training: workers apply the average some steps later, keeping their progress.
+"""Averages the changes of parameters; workers may apply the average some steps later, keeping their progress.
 
 Source: Shen, Xu, Liu, Chen and Cheng, "Faster distributed deep net training: computation and communication decoupled
 stochastic gradient descent", IJCAI 2019, algorithm 1.
@@ -6,17 +6,20 @@ stochastic gradient descent", IJCAI 2019, algorithm 1.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
 
+from quorate.core._flat_views import materialize, read_slice, write_slice
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
-from quorate.exchange.codecs import State
-from quorate.exchange.exchange import Exchange, Weights
+from quorate.exchange.exchange import Weights
+from quorate.programs._transfer import Transfer, assign
 from quorate.training.training import Training
 
 
@@ -39,74 +42,105 @@ class DelayedAverage:
     """One worker's side of a parameter average that is exchanged in the background and applied later.
 
     Args:
+        transfer: the exchange of the parameters' changes, with the codec's state.
         overlap: local steps between a synchronisation and its result.
+        device: where the last average is kept.
         shared: the program's state that is equal on all workers, including that of `initial_average_state`.
         own: the program's state for this worker.
     """
 
     def __init__(
-        self, node: Node, training: Training, exchange: Exchange, overlap: int, shared: Tree, own: Tree
+        self,
+        node: Node,
+        training: Training,
+        transfer: Transfer,
+        overlap: int,
+        device: torch.device,
+        shared: Tree,
+        own: Tree,
     ) -> None:
-        """Restore the last average, the codec's state and any pending average from the committed state."""
-        self._node, self._training, self._exchange, self._overlap = node, training, exchange, overlap
-        self._average = leaf(shared, "average")
-        self._codec_state: State = branch(own, "exchange")
-        self._result: Awaitable[tuple[Tensor, State]] | None = None
-        saved = branch(shared, "coming") if overlap else {}
-        self._started = int(leaf(saved, "step")) if saved else 0
-        self._change: Tensor | None = leaf(saved, "change") if saved else None
-        self._sent: Tensor | None = leaf(own, "sent") if saved else None
+        """Restore the last average and any pending one from the committed state."""
+        self._node = node
+        self._training = training
+        self._transfer = transfer
+        self._overlap = overlap
+        self._average = materialize(leaf(shared, "average"), device)
+        self._started: int | None = None
+        self._sent: Tensor | None = None
         """This worker's parameters at the start of the pending average."""
+        saved = branch(shared, "coming")
+        if overlap and saved:
+            self._started = int(leaf(saved, "step"))
+            self._sent = leaf(own, "sent").to(device)
+            transfer.restore(leaf(saved, "change"))
 
     def start(self, parameters: Tensor, done: int, weights: Weights) -> None:
         """Start averaging the workers' parameters (d,) in the background; no other average may be pending."""
         context = StepContext(done - 1, self._node.rank, self._node.size, self._training.rand)
-        change = parameters - self._average
-        self._sent, self._started = parameters.clone() if self._overlap else None, done
-        self._result = self._node.spawn(self._exchange(self._node, change, self._codec_state, context, weights))
+        self._started = done
+        if self._overlap:
+            self._sent = read_slice(parameters, slice(0, len(parameters)), torch.empty_like(self._average))
+        self._transfer.start(partial(self._read_change, parameters), context, weights, overlaps=self._overlap > 0)
+
+    def _read_change(self, parameters: Tensor, place: slice, out: Tensor) -> Tensor:
+        """Write a slice of the parameters less the last average into `out`."""
+        return read_slice(parameters, place, out).sub_(self._average[place].to(out.device))
 
     async def apply_if_due(self, parameters: Tensor, done: int, now: bool) -> Tensor:
-        """Return this worker's parameters (d,) after a step, with the pending average applied if it is due.
+        """Return this worker's parameters (d,), which are donated, with the pending average applied if it is due.
 
         Args:
             now: whether to apply a pending average at once, regardless of the overlap.
         """
-        travels = self._result is not None or self._change is not None
-        due = travels and (now or done >= self._started + self._overlap)
-        return await self._apply_average(parameters, done) if due else parameters
+        if self._started is None or (not now and done < self._started + self._overlap):
+            return parameters
+        async for place, change in self._transfer:
+            self._average = await self._node.compute(_Addition(place.start), self._average, change, donate=True)
+            values = self._average[place].to(change, copy=True)  # the same bits on all workers
+            if done > self._started:
+                values = self._add_progress(values, parameters, place)
+            parameters = await assign(self._node, parameters, place, values)
+        self._started = None
+        self._sent = None
+        return parameters
 
-    async def wait_for_average(self) -> None:
-        """Wait for a pending average to arrive, so that no collective is in progress afterwards."""
-        if self._result is not None:
-            self._change, self._codec_state = await self._result
-            self._result = None
-
-    async def _apply_average(self, parameters: Tensor, done: int) -> Tensor:
-        """Wait for the pending average, and return it plus the worker's local progress since it was started."""
-        await self.wait_for_average()
-        assert self._change is not None
-        self._average = await self._node.compute(Tensor.add_, self._average, self._change, donate=True)
-        self._change = None
-        sent, self._sent = self._sent, None
-        if sent is None or done == self._started:
-            return self._average.clone()  # the same bits on all workers
-        after = parameters + (self._average - sent)
-        if buffers := self._training.layout.buffers:
-            now, average, found = parameters[-buffers:], self._average[-buffers:], after[-buffers:]
-            negative = (found < 0) & (now >= 0) & (average >= 0)  # which a running variance must not become
-            found[negative] = average[negative]
+    def _add_progress(self, average: Tensor, parameters: Tensor, place: slice) -> Tensor:
+        """Return a slice of the average plus this worker's progress since the average was started."""
+        assert self._sent is not None
+        now = read_slice(parameters, place, torch.empty_like(average))
+        after = (average - self._sent[place].to(average)).add_(now)
+        buffers = self._training.layout.buffers
+        if buffers and place.stop == len(parameters):
+            tail = slice(-buffers, None)
+            is_negative = (after[tail] < 0) & (now[tail] >= 0) & (average[tail] >= 0)  # as no variance may become
+            after[tail] = torch.where(is_negative, average[tail], after[tail])
         return after
 
     def shared_state(self) -> Mapping[str, Tensor | Tree]:
         """Return the state that is equal on all workers, to be committed.
 
-        For a checkpoint, `wait_for_average` must come first.
+        For a checkpoint, `Transfer.wait` must come first.
         """
         if not self._overlap:
             return {"average": self._average}
-        coming = {} if self._change is None else {"step": torch.tensor(self._started), "change": self._change}
+        coming = {}
+        if self._transfer.has_arrived:
+            coming = {"step": torch.tensor(self._started), "change": self._transfer.join()}
         return {"average": self._average, "coming": coming}
 
     def own_state(self) -> Mapping[str, Tensor | Tree]:
-        """Return this worker's state besides its parameters, to be committed."""
-        return {"exchange": self._codec_state, **({"sent": self._sent} if self._sent is not None else {})}
+        """Return this worker's state besides its parameters and the codec's state, to be committed."""
+        if self._sent is None:
+            return {}
+        return {"sent": self._sent}
+
+
+@dataclass(frozen=True)
+class _Addition:
+    """Adds a change to the entries from `start` on, in place; simulated workers share the result of equal ones."""
+
+    start: int
+
+    def __call__(self, average: Tensor, change: Tensor) -> Tensor:
+        place = slice(self.start, self.start + len(change))
+        return write_slice(average, place, average[place].to(change).add_(change))

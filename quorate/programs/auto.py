@@ -75,7 +75,7 @@ def _plan(size: int, **_: Any) -> Plan:
     return Plan(size, workload="chosen", sends_gradients=True, recombines_gradients=True)
 
 
-@with_traits(Traits(resumable_in_loop=True, predictable_writes=True, chooses_strategy=True))
+@with_traits(Traits(resumable_in_loop=True, works_in_place=True, chooses_strategy=True))
 @with_plan(_plan)
 @with_ending(_model)
 async def auto(
@@ -111,6 +111,7 @@ async def auto(
     choice = Choice.from_state(branch(shared, CHOICE), done, node.size, training.any_data)
     if done and choice.timings is None and Way.from_state(branch(shared, CHOICE)).left_out:  # the workers have changed
         await handover.average_all()
+    del shared, own  # their tensors are replaced
     handover.begin(choice.way, choice.state())
     while handover.done < steps:
         if handover.done >= choice.way.until:

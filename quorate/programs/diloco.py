@@ -11,24 +11,25 @@ fragments are made of layers.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
+from functools import partial
 from typing import Annotated, Literal
 
 import torch
 from torch import Tensor
 
+from quorate.core._flat_views import get_template, materialize, move_state, read_slice
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf
-from quorate.exchange.codecs import State
 from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs import Messages, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._delayed_average import require_valid_overlap
 from quorate.programs._load_balancing import LoadBalancer, weights_at
-from quorate.programs._outer_step import OuterStep
+from quorate.programs._outer_step import OuterStep, is_elementwise
+from quorate.programs._transfer import Transfer, assign, choose_state_device, make_buckets
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -74,17 +75,18 @@ async def _average(
 
     With overlap, they are the outer parameters alone, since outer gradients are in transit.
     """
+    outer = leaf(shared, "parameters")
     if overlap:
-        return leaf(shared, "parameters")
+        return outer.to(leaf(own, "local").device)
     places, exchanges = _split_into_fragments(training, exchange, fragments)
-    replica = _Replica(node, training, exchanges, AVERAGE, places, 0.0, shared, own)
+    replica = _Replica(node, training, exchanges, AVERAGE, places, 0.0, outer.device, shared, own)
     weights = weights_at(training, shared, batch, node.size)
     last = (int(leaf(shared, "meetings")) - 1) % fragments if stateful(period).due({}, step) else None
     for number, name in enumerate(places):
         if number != last:
             replica.synchronise(name, step, weights)
             await replica.average(name)
-    return replica.parameters
+    return replica.parameters.to(replica.local.device)
 
 
 def _split_into_fragments(
@@ -101,8 +103,7 @@ def _split_into_fragments(
     Traits(
         resumable_in_loop=True,
         accepts_sharded_model=True,
-        predictable_writes=True,
-        reads_initial_once=True,
+        works_in_place=True,
         steps_locally=True,
         has_outer_state=True,
     )
@@ -124,6 +125,7 @@ async def diloco(
     keep: float = 0.5,
     fragments: int = 1,
     load_balancing: Annotated[bool, ADDED] = False,
+    offload: Annotated[bool, ADDED] = False,
 ) -> Tensor:
     """Train for a number of inner steps; the inner optimizer's state stays local.
 
@@ -148,11 +150,16 @@ async def diloco(
             without overlap.
         fragments: number of parts that are synchronised in turn, at least 1.
         load_balancing: faster workers get more samples of a step, as measured in the run; `batch` is their mean.
+        offload: keep the outer parameters, their optimizer's state and the residuals in host memory, not on the GPU.
 
     Returns:
         The outer parameters (d,), bitwise equal on all workers.
     """
-    update, period, initial = optimizer.update(training.layout), stateful(period), training.initial()
+    update = optimizer.update(training.layout)
+    period = stateful(period)
+    initial = training.initial()
+    device = choose_state_device(initial, offload)
+    like = get_template(initial, device)
     places, exchanges = _split_into_fragments(training, exchange, fragments)
     names = list(places)
     start, shared, own = node.restore(
@@ -160,35 +167,44 @@ async def diloco(
         {
             "local": initial,
             "optimizer": {},
-            "exchange": {name: exchanges[name].init(initial[place]) for name, place in places.items()},
+            "exchange": {name: exchanges[name].init(like[place]) for name, place in places.items()},
         },
     )
-    replica = _Replica(node, training, exchanges, outer_optimizer, places, keep, shared, own)
-    optimizer_state, synchronisations = branch(own, "optimizer"), int(leaf(shared, "meetings"))
+    replica = _Replica(node, training, exchanges, outer_optimizer, places, keep, device, shared, own)
+    optimizer_state = branch(own, "optimizer")
+    synchronisations = int(leaf(shared, "meetings"))
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
+    del shared, own  # their tensors may be replaced
+
     for step in range(start, steps):
-        done, factor = step + 1, learning_rate(step, node.size)
-        began, samples = node.now(), balancer.batch(step)
+        done = step + 1
+        factor = learning_rate(step, node.size)
+        began = node.now()
+        samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, replica.local, samples, samples=samples.size)
         replica.local, optimizer_state = await node.compute(
             update.at(step), replica.local, gradient, optimizer_state, factor, donate=True
         )
+        del gradient  # it is as large as the model
         balancer.add_step(node.now() - began)
+
         if period.due({}, done):
-            name, synchronisations = names[synchronisations % fragments], synchronisations + 1
+            name = names[synchronisations % fragments]
+            synchronisations += 1
             if name in replica.pending:
                 await replica.outer_step(name, done)
-            replica.synchronise(name, done, balancer.weights)
-        just_started = [name for name, each in replica.pending.items() if each.started == done]
-        for name in [name for name, each in replica.pending.items() if done >= min(each.started + overlap, steps)]:
+            replica.synchronise(name, done, balancer.weights, overlaps=overlap > 0)
+        just_started = [name for name, started in replica.pending.items() if started == done]
+        for name in [name for name, started in replica.pending.items() if done >= min(started + overlap, steps)]:
             await replica.outer_step(name, done)
         if done == steps:
             for name in names:
                 if name not in just_started:
                     replica.synchronise(name, done, balancer.weights)
                     await replica.average(name)
+
         if period.due({}, done) and balancer.due():
-            await replica.shared_state(True)  # no other collective may be in progress
+            await replica.wait()  # no other collective may be in progress
             await balancer.balance(done)
         node.commit(
             done,
@@ -197,26 +213,15 @@ async def diloco(
             | {"meetings": torch.tensor(synchronisations), **balancer.shared_state()},
             replica.own_state() | {"optimizer": optimizer_state, **balancer.own_state()},
         )
-    return replica.parameters
-
-
-@dataclass
-class _OuterGradient:
-    """The outer gradient of a fragment, in transit or received.
-
-    Args:
-        started: steps done when it was synchronised.
-        result: the pending result of the exchange; None after a restart.
-        value: the outer gradient; None until it has been received.
-    """
-
-    started: int
-    result: Awaitable[tuple[Tensor, State]] | None = None
-    value: Tensor | None = None
+    return replica.parameters.to(initial.device)
 
 
 class _Replica:
-    """The outer parameters, a worker's local ones, and the outer gradients in transit."""
+    """The outer parameters, a worker's local ones, and the outer gradients in transit.
+
+    Args:
+        device: where the outer parameters and the states of outer optimizer and codec are kept.
+    """
 
     def __init__(
         self,
@@ -226,40 +231,50 @@ class _Replica:
         optimizer: OuterOptimizer,
         places: dict[str, slice],
         keep: float,
+        device: torch.device,
         shared: Tree,
         own: Tree,
     ) -> None:
         """Restore outer and local parameters, each fragment's state, and pending outer gradients."""
-        self._node, self._training, self._exchanges, self._optimizer = node, training, exchanges, optimizer
-        self._places, self._keep = places, keep
-        self.parameters, self.local = leaf(shared, "parameters"), leaf(own, "local")
-        self._optimizer_states = {name: branch(branch(shared, "outer"), name) for name in places}
-        self._codec_states = {name: branch(branch(own, "exchange"), name) for name in places}
-        saved = branch(shared, "coming")
-        received = {name: branch(saved, name) for name in saved}
-        self.pending = {
-            name: _OuterGradient(int(leaf(each, "met")), value=leaf(each, "average")) for name, each in received.items()
-        }
+        self._node = node
+        self._training = training
+        self._optimizer = optimizer
+        self._places = places
+        self._keep = keep
+        self.parameters = materialize(leaf(shared, "parameters"), device)
+        self.local = leaf(own, "local")
+        self._optimizer_states = {name: move_state(branch(branch(shared, "outer"), name), device) for name in places}
+        self._transfers: dict[str, Transfer] = {}
+        for name, place in places.items():
+            buckets = make_buckets(node, exchanges[name], self.local, place, splits=is_elementwise(optimizer))
+            self._transfers[name] = Transfer(buckets, move_state(branch(branch(own, "exchange"), name), device))
+        self.pending: dict[str, int] = {}
+        """For each fragment whose outer gradient is not applied yet, the steps done when it was synchronised."""
+        for name in branch(shared, "coming"):
+            saved = branch(branch(shared, "coming"), name)
+            self.pending[name] = int(leaf(saved, "met"))
+            self._transfers[name].restore(leaf(saved, "average"))
 
-    def synchronise(self, name: str, done: int, weights: Weights) -> None:
+    def synchronise(self, name: str, done: int, weights: Weights, *, overlaps: bool = False) -> None:
         """Start to average the changes of a fragment."""
-        place, rand = self._places[name], self._training.rand.fold("fragment", name)
+        rand = self._training.rand.fold("fragment", name)
         context = StepContext(done - 1, self._node.rank, self._node.size, rand)
-        change = self.parameters[place] - self.local[place]
-        averaging = self._exchanges[name](self._node, change, self._codec_states[name], context, weights)
-        self.pending[name] = _OuterGradient(done, self._node.spawn(averaging))
+        self._transfers[name].start(partial(self._read_change, name), context, weights, overlaps=overlaps)
+        self.pending[name] = done
 
-    async def _await_outer_gradient(self, name: str) -> Tensor:
-        """Wait for a fragment's outer gradient, and return it."""
-        pending = self.pending[name]
-        if pending.value is None:
-            assert pending.result is not None
-            pending.value, self._codec_states[name] = await pending.result
-        return pending.value
+    def _locate(self, name: str, bucket: slice) -> slice:
+        """Return the slice of the parameters (d,) that a bucket of a fragment holds."""
+        offset = self._places[name].start
+        return slice(offset + bucket.start, offset + bucket.stop)
+
+    def _read_change(self, name: str, bucket: slice, out: Tensor) -> Tensor:
+        """Write the outer parameters less the local ones into `out`, for a bucket of a fragment."""
+        place = self._locate(name, bucket)
+        return torch.sub(self.parameters[place].to(out.device), read_slice(self.local, place, out), out=out)
 
     async def outer_step(self, name: str, done: int) -> None:
         """Apply a fragment's outer gradient by the outer optimizer."""
-        keep = self._keep if done > self.pending[name].started else 0.0
+        keep = self._keep if done > self.pending[name] else 0.0
         self._optimizer_states[name] = await self._apply_outer_gradient(
             name, self._optimizer, self._optimizer_states[name], keep
         )
@@ -269,30 +284,38 @@ class _Replica:
         await self._apply_outer_gradient(name, AVERAGE, {}, 0.0)
 
     async def _apply_outer_gradient(self, name: str, optimizer: OuterOptimizer, state: Tree, keep: float) -> Tree:
-        """Step a fragment of the outer parameters, and merge it into the local ones.
-
-        The optimizer's new state is returned.
-        """
-        gradient, place = await self._await_outer_gradient(name), self._places[name]
+        """Step a fragment of the outer parameters, merge it into the local ones, and return the optimizer's state."""
+        fragment = self._places[name]
+        first_buffer = len(self.parameters) - self._training.layout.buffers
+        async for bucket, gradient in self._transfers[name]:
+            place = self._locate(name, bucket)
+            buffers = max(0, place.stop - max(place.start, first_buffer))
+            step = OuterStep(optimizer, fragment.start, fragment.stop, buffers, bucket.start)
+            self.parameters, state = await self._node.compute(step, self.parameters, gradient, state, donate=True)
+            merged = self.parameters[place].to(gradient, copy=True)
+            if keep:
+                merged.lerp_(read_slice(self.local, place, torch.empty_like(merged)), keep)
+            self.local = await assign(self._node, self.local, place, merged)
         del self.pending[name]
-        buffers = self._training.layout.between(place.start, place.stop).buffers
-        step = OuterStep(optimizer, place.start, place.stop, buffers)
-        self.parameters, state = await self._node.compute(step, self.parameters, gradient, state, donate=True)
-        self.local = await self._node.compute(merge, self.local, self.parameters, place, keep)
         return state
+
+    async def wait(self) -> None:
+        """Wait for all outer gradients in transit."""
+        for name in self.pending:
+            await self._transfers[name].wait()
 
     async def shared_state(self, saved: bool) -> dict[str, Tensor | Tree]:
         """Return the state that is equal on all workers; for a checkpoint, wait for all outer gradients."""
-        received = {name: await self._await_outer_gradient(name) for name in self.pending} if saved else {}
-        pending = {
-            name: {"average": gradient, "met": torch.tensor(self.pending[name].started)}
-            for name, gradient in received.items()
-        }
-        return {"parameters": self.parameters, "outer": dict(self._optimizer_states), "coming": pending}
+        coming = {}
+        if saved:
+            await self.wait()
+            for name, started in self.pending.items():
+                coming[name] = {"average": self._transfers[name].join(), "met": torch.tensor(started)}
+        return {"parameters": self.parameters, "outer": dict(self._optimizer_states), "coming": coming}
 
     def own_state(self) -> dict[str, Tensor | Tree]:
         """Return this worker's state, without the inner optimizer's."""
-        return {"local": self.local, "exchange": dict(self._codec_states)}
+        return {"local": self.local, "exchange": {name: each.state for name, each in self._transfers.items()}}
 
 
 def merge(local: Tensor, outer: Tensor, place: slice, keep: float) -> Tensor:

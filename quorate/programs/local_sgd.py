@@ -10,21 +10,24 @@ algorithm 1, where the codec is in `error_feedback`.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Literal
 
 from torch import Tensor
 
+from quorate.core._flat_views import get_template, move_state, read_slice
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf, map_tree
-from quorate.exchange.exchange import Exchange
+from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs import Messages, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._delayed_average import DelayedAverage, initial_average_state, require_valid_overlap
 from quorate.programs._deltas import is_lossless
 from quorate.programs._load_balancing import LoadBalancer, weights_at
 from quorate.programs._sync_statistics import LocalStepTimer, measure_sync_statistics
+from quorate.programs._transfer import Transfer, assign, choose_state_device, make_buckets
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -54,20 +57,31 @@ async def _average(
 ) -> Tensor:
     """Return the average (d,) of the workers' parameters, after a step without a synchronisation."""
     weights = weights_at(training, shared, batch, node.size)
-    parameters, codec_state = leaf(own, "parameters"), branch(own, "exchange")
-    context = StepContext(step - 1, node.rank, node.size, training.rand)
+    parameters = leaf(own, "parameters")
+    transfer = Transfer(make_buckets(node, exchange, parameters), branch(own, "exchange"))
     if "average" not in shared:
-        return (await exchange(node, parameters.clone(), codec_state, context, weights))[0]
-    average = leaf(shared, "average")
-    return average + (await exchange(node, parameters - average, codec_state, context, weights))[0]
+        return await _replace_by_mean(node, training, transfer, parameters, step, weights)
+    average = DelayedAverage(node, training, transfer, 0, leaf(shared, "average").device, shared, own)
+    average.start(parameters, step, weights)
+    return await average.apply_if_due(parameters, step, now=True)
+
+
+async def _replace_by_mean(
+    node: Node, training: Training, transfer: Transfer, parameters: Tensor, done: int, weights: Weights
+) -> Tensor:
+    """Return the mean (d,) of the workers' parameters, which are donated."""
+    context = StepContext(done - 1, node.rank, node.size, training.rand)
+    transfer.start(partial(read_slice, parameters), context, weights)
+    async for place, mean in transfer:
+        parameters = await assign(node, parameters, place, mean)
+    return parameters
 
 
 @with_traits(
     Traits(
         resumable_in_loop=True,
         accepts_sharded_model=True,
-        predictable_writes=True,
-        reads_initial_once=True,
+        works_in_place=True,
         steps_locally=True,
     )
 )
@@ -85,6 +99,7 @@ async def local_sgd(
     learning_rate: LearningRate = constant,
     load_balancing: Annotated[bool, ADDED] = False,
     overlap: Annotated[int, ADDED] = 0,
+    offload: Annotated[bool, ADDED] = False,
 ) -> Tensor:
     """Train for a number of local steps; the optimizer's state stays local.
 
@@ -97,69 +112,83 @@ async def local_sgd(
         load_balancing: faster workers get more samples of a step, as measured in the run; `batch` is their mean.
         overlap: number of local steps taken while an average is being exchanged, at most a period; a worker then adds
             its progress since. 0: wait for the average.
+        offload: keep the last average and the codec's residuals in host memory, not on the GPU.
 
     Returns:
         The averaged parameters (d,), bitwise equal on all workers.
     """
-    update, period, initial = optimizer.update(training.layout), stateful(period), training.initial()
-    timed, lossy = "control" in period.needs, not is_lossless(exchange.codec, len(initial))
-    start, shared, own = node.restore(
-        {"period": period.init(), **(initial_average_state(initial, overlap) if lossy or overlap else {})},
-        {
-            "parameters": initial,
-            "optimizer": {},
-            "exchange": exchange.init(initial),
-            **({"watch": LocalStepTimer().state()} if timed else {}),
-        },
-    )
-    parameters, optimizer_state, codec_state = (
-        leaf(own, "parameters"),
-        branch(own, "optimizer"),
-        branch(own, "exchange"),
-    )
-    average = DelayedAverage(node, training, exchange, overlap, shared, own) if lossy or overlap else None
+    update = optimizer.update(training.layout)
+    period = stateful(period)
+    initial = training.initial()
+    device = choose_state_device(initial, offload)
+    is_timed = "control" in period.needs
+    sends_changes = overlap > 0 or not is_lossless(exchange.codec, len(initial))
+
+    shared: Tree = {"period": period.init()}
+    own: Tree = {"parameters": initial, "optimizer": {}, "exchange": exchange.init(get_template(initial, device))}
+    if sends_changes:
+        shared = {**shared, **initial_average_state(initial, overlap)}
+    if is_timed:
+        own = {**own, "watch": LocalStepTimer().state()}
+    start, shared, own = node.restore(shared, own)
+
+    parameters = leaf(own, "parameters")
+    optimizer_state = branch(own, "optimizer")
+    transfer = Transfer(make_buckets(node, exchange, parameters), move_state(branch(own, "exchange"), device))
+    average = None
+    if sends_changes:
+        average = DelayedAverage(node, training, transfer, overlap, device, shared, own)
     period_state: Tree = map_tree(Tensor.cpu, branch(shared, "period"))
     timer = LocalStepTimer.from_state(branch(own, "watch"))
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
+    del shared, own  # their tensors may be replaced
+
     for step in range(start, steps):
-        last = step + 1 == steps
         if period.over(period_state):
             break
-        began, factor = node.now(), learning_rate(step, node.size)
+        done = step + 1
+        began = node.now()
+        factor = learning_rate(step, node.size)
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
         parameters, optimizer_state = await node.compute(
             update.at(step), parameters, gradient, optimizer_state, factor, donate=True
         )
-        timer.add_step(node.now() - began)
-        balancer.add_step(node.now() - began)
-        synchronises = last or period.due(period_state, step + 1)
+        del gradient  # it is as large as the model
+        seconds = node.now() - began
+        timer.add_step(seconds)
+        balancer.add_step(seconds)
+
+        synchronises = done == steps or period.due(period_state, done)
         if average is not None:
-            parameters = await average.apply_if_due(parameters, step + 1, synchronises)
+            parameters = await average.apply_if_due(parameters, done, synchronises)
         if synchronises:
-            local, began, weights = parameters, node.now(), balancer.weights
+            began = node.now()
+            weights = balancer.weights
+            local = parameters.clone() if period.needs else None
             if average is None:
-                context = StepContext(step, node.rank, node.size, training.rand)
-                parameters, codec_state = await exchange(node, local.clone(), codec_state, context, weights)
+                parameters = await _replace_by_mean(node, training, transfer, parameters, done, weights)
             else:
                 if overlap and balancer.due():  # while no collective is in progress
-                    await balancer.balance(step + 1)
-                average.start(parameters, step + 1, weights)
-                parameters = await average.apply_if_due(parameters, step + 1, last)
+                    await balancer.balance(done)
+                average.start(parameters, done, weights)
+                parameters = await average.apply_if_due(parameters, done, done == steps)
             timer.seconds += node.now() - began
-            if period.needs:
-                known = Statistics(step + 1, steps, optimizer.lr * factor)
-                samples, size = balancer.batch(step + 1), exchange.message_bytes(parameters)
+            if local is not None:
+                known = Statistics(done, steps, optimizer.lr * factor)
+                size = exchange.message_bytes(parameters)
                 measured = await measure_sync_statistics(
-                    node, training, period.needs, local, parameters, samples, timer, known, size, weights
+                    node, training, period.needs, local, parameters, balancer.batch(done), timer, known, size, weights
                 )
                 period_state = period.next(period_state, measured)
+            del local
             if not overlap and balancer.due():
-                await balancer.balance(step + 1)
-        if average is not None and (node.should_checkpoint(step + 1) or node.evaluates(step + 1)):
-            await average.wait_for_average()  # an evaluation averages parameters, too
+                await balancer.balance(done)
+
+        if average is not None and (node.should_checkpoint(done) or node.evaluates(done)):
+            await transfer.wait()  # an evaluation averages parameters, too
         node.commit(
-            step + 1,
+            done,
             loss,
             {
                 "period": period_state,
@@ -169,8 +198,9 @@ async def local_sgd(
             {
                 "parameters": parameters,
                 "optimizer": optimizer_state,
-                **({"exchange": codec_state} if average is None else average.own_state()),
-                **({"watch": timer.state()} if timed else {}),
+                "exchange": transfer.state,
+                **({} if average is None else average.own_state()),
+                **({"watch": timer.state()} if is_timed else {}),
                 **balancer.own_state(),
             },
             period.metrics(period_state) or None,

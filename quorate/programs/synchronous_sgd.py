@@ -44,8 +44,7 @@ def _plan(size: int, **_: Any) -> Plan:
     Traits(
         resumable_in_loop=True,
         accepts_sharded_model=True,
-        predictable_writes=True,
-        reads_initial_once=True,
+        works_in_place=True,
         equal_replicas=True,
     )
 )
@@ -80,16 +79,19 @@ async def synchronous_sgd(
     codec_state = branch(own, "exchange")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
     whole = WholeBatch(node, training, exchange, batch)
+    del shared, own  # their tensors may be replaced
 
     for step in range(start, steps):
         samples = balancer.batch(step)
         samples = await whole.join(parameters, samples, balancer.weights, balancer.sizes)
+        context = StepContext(step, node.rank, node.size, training.rand)
+        if training.in_loop:  # whose backward pass can begin the exchange
+            training.announce_exchange(exchange, codec_state, context)  # type: ignore[attr-defined]
         began = node.now()
         loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
         balancer.add_step(node.now() - began)
         loss = whole.scale_loss(loss, samples, balancer.sizes)
 
-        context = StepContext(step, node.rank, node.size, training.rand)
         aggregate, codec_state = await exchange(node, gradient, codec_state, context, balancer.weights)
         del gradient  # it is as large as the model, like the aggregate
 

@@ -14,6 +14,7 @@ from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan
 from quorate.programs._delayed_average import DelayedAverage, initial_average_state
+from quorate.programs._transfer import Transfer, make_buckets
 from quorate.programs.local_sgd import local_sgd
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.adaptive import Adaptive
@@ -94,7 +95,8 @@ def test_a_running_variance_that_shrinks_while_the_average_travels_stays_positiv
     initial = torch.zeros(made.layout.numel)
 
     async def program(node):
-        average = DelayedAverage(node, made, Exchange(), 2, initial_average_state(initial, 2), {"exchange": {}})
+        transfer = Transfer(make_buckets(node, Exchange(), initial), {})
+        average = DelayedAverage(node, made, transfer, 2, initial.device, initial_average_state(initial, 2), {})
         average.start(torch.full_like(initial, 4.0 * node.rank), 1, None)
         return await average.apply_if_due(torch.full_like(initial, 0.5 * node.rank), 3, False)
 

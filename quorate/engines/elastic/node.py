@@ -92,6 +92,7 @@ class ElasticNode(ProcessNode):
             messages of two workers (`SendWork::wait` in `ProcessGroupGloo.cpp`).
     """
 
+    _writes_in_place = False  # a failed exchange must leave no bucket applied
     pads_ragged = True  # there are no connections of two workers
     liveness_delay = 0.0  # `require_running` sends nothing
 

@@ -7,11 +7,15 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils._foreach_utils import _foreach_supported_types
 
+from quorate.engines.own_loop.sharding import get_local
+
+_ZEROING = (Tensor.zero_, torch._foreach_zero_)
 _NOT_READING = frozenset(
     [
-        *(Tensor.zero_, Tensor.detach_, Tensor.requires_grad_, Tensor.size, Tensor.dim, Tensor.numel, Tensor.stride),
-        *(Tensor.is_floating_point, Tensor.is_complex, Tensor.element_size, torch._foreach_zero_),
+        *(*_ZEROING, Tensor.detach_, Tensor.requires_grad_, Tensor.size, Tensor.dim, Tensor.numel, Tensor.stride),
+        *(Tensor.is_floating_point, Tensor.is_complex, Tensor.element_size),
     ]
 )
 """Functions that do not need the values of a gradient, such as those that `optimizer.zero_grad()` calls."""
@@ -32,11 +36,26 @@ def _intercept(
     if func not in _NOT_READING and not is_attribute:
         for owner in owners:
             owner.on_read(func in _OF_SCALER)
+    if func in _ZEROING:
+        for owner in owners:
+            owner.on_zeroing()
     with torch._C.DisableTorchFunctionSubclass():
         result = func(*args, **(kwargs or {}))
     if is_attribute and isinstance(result, Tensor) and func != Tensor._base.__get__:  # type: ignore[union-attr]
         owners[0].mark(result, alias=True)  # `gradient.data` shares the gradient's memory
     return result
+
+
+def _peek(gradient: Tensor) -> Tensor:
+    """Return this process's part of a gradient without its mark, so that reading it starts no exchange."""
+    marked = type(gradient)
+    if not hasattr(marked, "owner"):
+        return get_local(gradient)
+    gradient.__class__ = marked.__bases__[0]
+    try:
+        return get_local(gradient)
+    finally:
+        gradient.__class__ = marked
 
 
 class LocalGradients:
@@ -46,11 +65,13 @@ class LocalGradients:
 
     Args:
         on_read: Called before a function reads a marked tensor, with whether the function is a `GradScaler`'s.
+        on_zeroing: Called before a function sets a marked tensor to zero.
     """
 
-    def __init__(self, on_read: Callable[[bool], None]) -> None:
+    def __init__(self, on_read: Callable[[bool], None], on_zeroing: Callable[[], None] = lambda: None) -> None:
         """Store the callback that runs when a gradient marked as not yet exchanged is first read."""
         self.on_read = on_read
+        self.on_zeroing = on_zeroing
         self._classes: dict[type, type] = {}
         self._aliases: list[Tensor] = []
 
@@ -62,6 +83,8 @@ class LocalGradients:
         if plain not in self._classes:
             members = {"__slots__": (), "__torch_function__": classmethod(_intercept), "owner": self}
             self._classes[plain] = type("LocalGradient", (plain,), members)
+            if plain in _foreach_supported_types:  # clipping tests the exact type before it reads a gradient
+                _foreach_supported_types.append(self._classes[plain])
         gradient.__class__ = self._classes[plain]
         if alias:
             self._aliases.append(gradient)
@@ -76,3 +99,7 @@ class LocalGradients:
     def close(self) -> None:
         """Make tensors that still have a mark behave like any other."""
         self.on_read = lambda _: None
+        self.on_zeroing = lambda: None
+        for marked in self._classes.values():
+            if marked in _foreach_supported_types:
+                _foreach_supported_types.remove(marked)

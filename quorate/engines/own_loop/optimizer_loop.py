@@ -1,7 +1,8 @@
 """Runs a program on the parameters of one optimizer; `optimizer.step()` advances it.
 
 Where the program computes a gradient, it gets the one of the loop's `backward()`. Where it updates the parameters, the
-loop's own optimizer does. The program works on a flat copy of the parameters, so the model keeps its tensors.
+loop's own optimizer does. The model keeps its tensors: a program that works in place gets views of them, and
+any other one gets flat copies.
 
 The gradients are exchanged when they are first read after `backward()`: by clipping, by a `GradScaler`, or by
 `optimizer.step()`. What the loop sees is what its optimizer steps with.
@@ -19,12 +20,16 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from quorate.core._flat_views import materialize
 from quorate.core._program_traits import get_traits
-from quorate.core._torch_internals import call_after_backward, copy_each, get_backward_pass_id
+from quorate.core._torch_internals import call_after_backward, count_writes, get_backward_pass_id
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.layout import Layout
-from quorate.core.missing_gradients import find_marked, set_marks
 from quorate.core.prng import Rand
+from quorate.core.trees import Tree
+from quorate.engines.own_loop._gradient_exchange import GradientExchange
+from quorate.engines.own_loop._gradients_view import GradientsView, Placeholders
+from quorate.engines.own_loop._model_views import ParametersView
 from quorate.engines.own_loop.local_gradients import LocalGradients
 from quorate.engines.own_loop.overlap import bucket_layout
 from quorate.engines.own_loop.program_adapter import UNLIMITED, LoopNode, LoopRequest, LoopTraining, ProgramState
@@ -44,11 +49,10 @@ def get_program_name(program: Program) -> str:
     return name if package == "quorate.programs" else ""
 
 
-def _reads_gradients(program: Program) -> bool:
-    """Return whether a program does more with a gradient than pass it to the update."""
-    if not get_traits(program).steps_locally or not isinstance(program, partial):
-        return True
-    return "period" not in program.keywords or bool(stateful(program.keywords["period"]).needs)
+def _works_in_place(program: Program) -> bool:
+    """Return whether a program gets views of the model. An adaptive period compares whole copies of it."""
+    period = getattr(program, "keywords", {}).get("period")
+    return get_traits(program).works_in_place and (period is None or not stateful(period).needs)
 
 
 class OptimizerLoop:
@@ -91,16 +95,17 @@ class OptimizerLoop:
         self._process = process
         self._replicas = node
         self._before_exchange = before_exchange
-        self._reads_gradients = _reads_gradients(program)
+        self.after_step: list[Callable[[bool], None]] = []
+        """Called at the end of each step, with whether the workers have synchronised in it."""
         self._coroutine: Coroutine[Any, Any, Tensor] | None = None
         self._exchanged = False  # the gradients are those of the next update
         self._is_scaled = False  # a `GradScaler` reads the gradients that are being exchanged
-        self._placeholders: dict[int, Tensor] = {}  # zeros in place of missing gradients, by the id of the parameter
-        self._sparse: list[Tensor] = []  # parameters whose exchanged gradients are sparse until the step
+        self._has_synchronised = False  # in the present step
+        self._placeholders = Placeholders(are_sparse=isinstance(optimizer, torch.optim.SparseAdam))
         self._backward_pass = -1  # the last one that has computed a gradient
         self._skipped = 0
         self._has_warned_of_skip = False
-        self._marks = LocalGradients(self.exchange)
+        self._marks = LocalGradients(torch.compiler.disable(self.exchange), lambda: self._sender.note_zeroing())
         self._gradient_hooks: list[RemovableHandle] = []
         self._step_hooks: list[RemovableHandle] = []
 
@@ -117,7 +122,8 @@ class OptimizerLoop:
 
     def has_new_parameters(self) -> bool:
         """Return whether the optimizer has trainable parameters that the program does not know."""
-        groups, known = self.optimizer.param_groups, self._known
+        groups = self.optimizer.param_groups
+        known = self._positions
         return any(each.requires_grad and id(each) not in known for group in groups for each in group["params"])
 
     def start(self, state: ProgramState, also: Collection[str] = ()) -> None:
@@ -131,22 +137,35 @@ class OptimizerLoop:
         self.trained = {name: each for name, each in held.items() if each.requires_grad or name in also}
         self.trained = self.trained or {name: each for name, each in held.items() if each.is_floating_point()}
         self._parameters = list(self.trained.values())
-        self._known = {id(each) for each in self._parameters}
-        self._changed = set(self._known)  # those that may have been trained since they were last loaded
-        tensors = {name: get_local(each) for name, each in (self.trained | self.find_statistics()).items()}
-        dtype = reduce(torch.promote_types, (each.dtype for each in tensors.values()))
-        layout = bucket_layout([(name, each.shape) for name, each in tensors.items()], dtype)
-        self.layout: Layout = replace(layout, buffers=sum(tensors[name].numel() for name in self.statistics))
-        device = self._parameters[0].device
-        initial = torch.cat([each.reshape(-1).to(device, dtype) for each in tensors.values()])
-        self.training.begin(self.layout, initial)
-        self.node = LoopNode(self._process, self._replicas, self.training, state, self.traits.reads_initial_once)
+        self._positions = {id(each): position for position, each in enumerate(self._parameters)}
+        self.layout = self._make_layout()
+        self._view = ParametersView(self.layout, self._parameters, self.model.get_buffer)
+        self._gradients = GradientsView(
+            self.layout, self._parameters, self.model.get_buffer, self._placeholders, self._exchange_in_place
+        )
+        self._sender = GradientExchange(self._gradients, self._process, self._replicas)
+        self.flat: Tensor = self._view
+        """The program's parameters (d,): a view of the model, or a copy."""
+        if _works_in_place(self.program):
+            self.training.announce_exchange = self._sender.announce
+        else:
+            self.flat = materialize(self._view)
+        self.training.begin(self.layout, self.flat)
+        self.node = LoopNode(self._process, self._replicas, self.training, state)
         exchange = replace(self.given_exchange, is_scaled=lambda: self._is_scaled).laid_out(self.layout)
         self._coroutine = self.program(self.node, self.training, exchange, optimizer=self.training, steps=UNLIMITED)
-        self.flat, self._views = initial, list(self.layout.views(initial).values())
         self._advance()
         self.copy_from_model(statistics=True)
         self._add_hooks(held.values())
+
+    def _make_layout(self) -> Layout:
+        """Return the layout of the trained parameters and their running statistics."""
+        tensors = {name: get_local(each) for name, each in (self.trained | self.find_statistics()).items()}
+        dtype = reduce(torch.promote_types, (each.dtype for each in tensors.values()))
+        if not self.traits.works_in_place:  # the program sums its copies in their own dtype
+            dtype = torch.promote_types(dtype, torch.float32)
+        layout = bucket_layout([(name, each.shape) for name, each in tensors.items()], dtype)
+        return replace(layout, buffers=sum(tensors[name].numel() for name in self.statistics))
 
     def _add_hooks(self, parameters: Collection[Tensor]) -> None:
         """Replace the gradient hooks that mark gradients as local, and register the optimizer's step hooks once."""
@@ -159,14 +178,16 @@ class OptimizerLoop:
                 self._gradient_hooks.append(parameter.register_post_accumulate_grad_hook(self._mark_gradient))
                 parameter.requires_grad = trains
         self._step_hooks = self._step_hooks or [
-            self.optimizer.register_step_pre_hook(self._before_step),
-            self.optimizer.register_step_post_hook(lambda *_: self._after_step()),
+            self.optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)),
+            self.optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)),
         ]
 
     def stop(self) -> None:
         """End the program; all workers must call this after the same step."""
         if self._coroutine is not None:
             self.node.finish_exchanges()
+            self._sender.cancel()
+            self._sender.close()
             self._coroutine.close()
             self._coroutine = None
 
@@ -175,9 +196,10 @@ class OptimizerLoop:
         for handle in (*self._gradient_hooks, *self._step_hooks):
             handle.remove()
         self._unmark()
-        self._remove_placeholders()
+        self._placeholders.remove()
         self._marks.close()
         if self._coroutine is not None:
+            self._sender.close()
             self._coroutine.close()
 
     def _unmark(self) -> None:
@@ -185,19 +207,19 @@ class OptimizerLoop:
         self._marks.unmark([each.grad for group in self.optimizer.param_groups for each in group["params"]])
 
     def copy_from_model(self, statistics: bool = False) -> None:
-        """Copy the model's parameters into the program's flat vector, and its running statistics if requested."""
-        tensors = [*self._parameters, *(self.find_statistics().values() if statistics else ())]
-        copy_each(self._views[: len(tensors)], [get_local(each) for each in tensors])
+        """Show the program the model's present parameters, and its running statistics if requested."""
+        end = self.layout.parameters.numel
+        if statistics:
+            end = self.layout.numel
+            self._gradients.remember_statistics()
+        if self.flat is not self._view:
+            self._view.read(slice(0, end), self.flat[:end])
 
-    def _copy_to_model(self, parameters: bool = True) -> None:
-        """Copy the program's running statistics and, if requested, its non-frozen parameters into the model."""
-        if parameters:
-            for parameter, view in zip(self._parameters, self._views, strict=False):
-                if parameter.requires_grad or id(parameter) in self._changed:
-                    get_local(parameter).copy_(view)
-            self._changed.clear()
-        for buffer, view in zip(self.find_statistics().values(), self._views[len(self._parameters) :], strict=True):
-            get_local(buffer).copy_(view)
+    def _copy_to_model(self) -> None:
+        """Load the program's copy of the parameters and running statistics into the model, if it has one."""
+        if self.flat is not self._view:
+            self._view.write(slice(0, self.layout.numel), self.flat)
+            self._gradients.remember_statistics()
 
     def _advance(self) -> bool:
         """Run the program until it next requests a gradient or an update; return whether it has communicated."""
@@ -206,16 +228,16 @@ class OptimizerLoop:
         while not isinstance(awaited := self._coroutine.send(None), LoopRequest):
             awaited.wait()
         self._request = awaited
-        if awaited.args[0] is not self.flat:
-            self.flat = awaited.args[0]
-            self._views = list(self.layout.views(self.flat).values())
+        self.flat = awaited.args[0]
         return self._process.progress[1] != calls
 
     def _mark_gradient(self, parameter: Tensor) -> None:
         """Mark a newly accumulated gradient as not yet exchanged; runs as a post-accumulate-grad hook."""
         self._marks.mark(parameter.grad)
-        self._placeholders.pop(id(parameter), None)
+        self._placeholders.forget(parameter)
         self._exchanged = False
+        if id(parameter) in self._positions:
+            self._sender.add_gradient(self._positions[id(parameter)], self.training.weights)
         backward_pass = get_backward_pass_id()
         if backward_pass not in (self._backward_pass, -1):
             self._backward_pass = backward_pass
@@ -223,32 +245,10 @@ class OptimizerLoop:
                 call_after_backward(self._add_placeholders)
 
     def _add_placeholders(self) -> None:
-        """Give zero gradients to the parameters that this worker has not used, since other workers may have used them.
-
-        Clipping and a `GradScaler` list the gradients before they read one, and would miss the others.
-        """
+        """Give all parameters a marked gradient, also those that this worker has not used."""
         for parameter in self._parameters:
-            if parameter.grad is None and parameter.requires_grad:
-                zeros = torch.zeros_like(parameter)
-                if isinstance(self.optimizer, torch.optim.SparseAdam):
-                    zeros = zeros.to_sparse(1)
-                parameter.grad = self._placeholders[id(parameter)] = zeros
+            self._placeholders.add(parameter)
             self._marks.mark(parameter.grad)
-
-    def _has_placeholder(self, parameter: Tensor) -> bool:
-        """Return whether a parameter's `grad` is the zero tensor that stands in for a missing gradient."""
-        return parameter.grad is not None and self._placeholders.get(id(parameter)) is parameter.grad
-
-    def _remove_placeholders(self) -> None:
-        """Remove the zero placeholder gradients of parameters that no worker has used.
-
-        Placeholders that the loop has modified are kept.
-        """
-        if self._placeholders:
-            for parameter in filter(self._has_placeholder, self._parameters):
-                if parameter.grad is not None and not parameter.grad.to_dense().any():
-                    parameter.grad = None
-            self._placeholders.clear()
 
     @torch.no_grad()
     def exchange(self, is_scaled: bool = False) -> None:
@@ -265,36 +265,41 @@ class OptimizerLoop:
         self._before_exchange(self)
         self._exchanged = True
         self.steps += 1
-        self._changed.update(id(each) for each in self._parameters if each.requires_grad)
-        if not self.traits.predictable_writes:
-            self.copy_from_model()
-        own = self._flatten_gradients() if self._reads_gradients else self._flatten_statistics()
-        version, self._request.result, self._is_scaled = own._version, (float("nan"), own), is_scaled
+        self._has_synchronised = False
+        self._view.begin_step()
+        self._is_scaled = is_scaled
         try:
-            has_communicated = self._advance()
+            self._pass_gradients()
         finally:
             self._is_scaled = False
-        if not (self.traits.predictable_writes and self._request.is_update):
-            self._copy_to_model()
-        result: Tensor | None = self._request.args[1] if self._request.is_update else None
-        if self._reads_gradients and (has_communicated or result is not own or own._version != version):
-            self._replace_gradients(result)
-        if is_scaled and result is not None and self._has_overflowed():
+            self._gradients.drop_dense_copies()
+        may_skip = is_scaled and not getattr(self.optimizer, "_step_supports_amp_scaling", False)
+        if may_skip and self._request.is_update and self._gradients.has_overflowed():
             # The scaler skips `optimizer.step()`, maybe on this worker alone, while the others wait to synchronise.
             self.finish_step()
             self._exchanged = True
 
-    def _has_overflowed(self) -> bool:
-        """Return whether any local gradient contains an infinite or NaN entry."""
-        gradients = (get_local(each.grad) for each in self._parameters if each.grad is not None)
-        finite = [(each.coalesce().values() if each.is_sparse else each).isfinite().all() for each in gradients]
-        return not all(finite)
+    def _pass_gradients(self) -> None:
+        """Run the program with the loop's gradients up to its next request."""
+        if self.flat is self._view:
+            self._request.result = (float("nan"), self._gradients)
+            self._advance()
+            self._replace_gradients(unless=self._gradients)
+            return
+        self.copy_from_model()
+        own = torch.empty_like(self.flat)
+        self._gradients.read_update(slice(0, len(own)), self.layout, own, is_summed=False)
+        writes = count_writes(own)
+        self._request.result = (float("nan"), own)
+        self._has_synchronised = self._advance()
+        is_unchanged = not self._has_synchronised and count_writes(own) == writes
+        self._replace_gradients(unless=own if is_unchanged else None)
+        self._copy_to_model()
 
-    def _flatten_statistics(self) -> Tensor:
-        """Return the running statistics' change (old minus new) since the program last saw them, as one vector."""
-        flat, before = self.flat, self._views[len(self._parameters) :]
-        now = self.find_statistics().values()
-        return torch.cat([flat[:0], *((old - new.to(flat)).reshape(-1) for old, new in zip(before, now, strict=True))])
+    def _exchange_in_place(self, *arguments: Any) -> Coroutine[Any, Any, tuple[Tensor, Tree]]:
+        """Exchange the gradients for a program that has a view of them."""
+        self._has_synchronised = True
+        return self._sender.run(*arguments)
 
     def _warn_of_skipped_step(self) -> None:
         """Warn once if the loop often reads gradients, and then computes new ones instead of making a step."""
@@ -312,41 +317,16 @@ class OptimizerLoop:
                 stacklevel=2,
             )
 
-    def _flatten_gradients(self) -> Tensor:
-        """Return the gradients (d,), followed by the changes of the running statistics."""
-        flat, parts, missing = self.flat, [], []
-        for (name, parameter), view in zip(self.trained.items(), self._views, strict=False):
-            gradient = parameter.grad
-            if gradient is None or self._has_placeholder(parameter):
-                missing.append(name)
-            parts.append(torch.zeros_like(view) if gradient is None else get_local(gradient).to_dense())
-        joined = torch.cat([*(each.reshape(-1).to(flat) for each in parts), self._flatten_statistics()])
-        return set_marks(self.layout, joined, [name for name in missing if name in self.layout.entries])
-
-    def _replace_gradients(self, result: Tensor | None) -> None:
-        """Write the exchanged gradients (d,) into the parameters' `.grad` in place; zero them if `result` is None."""
-        if result is None:
+    def _replace_gradients(self, unless: Tensor | None) -> None:
+        """Write the gradients (d,) of the program's next update into `.grad`, or zeros if it requests no update."""
+        if not self._request.is_update:
             for parameter in self._parameters:
                 if parameter.grad is not None:
                     parameter.grad.zero_()
-            return
-        self._sparse.clear()
-        missing = find_marked(self.layout, result)
-        for (name, parameter), view in zip(self.trained.items(), self.layout.views(result).values(), strict=False):
-            if name in missing and self._has_placeholder(parameter):
-                continue  # the loop may be reading it
-            self._placeholders.pop(id(parameter), None)
-            if not parameter.requires_grad or name in missing:
-                parameter.grad = None
-            elif parameter.grad is not None and parameter.grad.is_sparse:
-                parameter.grad.copy_(view.to(parameter).to_sparse(parameter.grad.sparse_dim()))
-                self._sparse.append(parameter)
-            elif isinstance(self.optimizer, torch.optim.SparseAdam):
-                parameter.grad = view.to(parameter).to_sparse(1)
-            else:
-                if parameter.grad is None:
-                    parameter.grad = torch.empty_like(parameter)
-                get_local(parameter.grad).copy_(view)
+        elif self._request.args[1] is not unless:
+            whole = slice(0, self.layout.numel)
+            self._gradients.write_aggregate(whole, self.layout, self._request.args[1], is_summed=False)
+            self._gradients.finish_writing()
 
     def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
         """Exchange the gradients; compute them first if the loop has given a closure."""
@@ -355,11 +335,7 @@ class OptimizerLoop:
             with torch.enable_grad():
                 loss = closure()
         self.exchange()
-        self._remove_placeholders()
-        if not isinstance(self.optimizer, torch.optim.SparseAdam):  # as on workers that had no gradient
-            for parameter in self._sparse:
-                parameter.grad = None if parameter.grad is None else parameter.grad.to_dense()
-        self._sparse.clear()
+        self._gradients.prepare_step()
         if not self._request.is_update:
             for parameter in self._parameters:
                 parameter.grad = None
@@ -369,7 +345,7 @@ class OptimizerLoop:
             return args, {**kwargs, "closure": lambda: loss}
         return (args[0], lambda: loss, *args[2:]), kwargs
 
-    def _after_step(self) -> None:
+    def _after_step(self, *_: Any) -> None:
         """Mark the gradients as not yet exchanged, and finish the step, after `optimizer.step()`."""
         self._exchanged = False
         self.finish_step()
@@ -381,14 +357,15 @@ class OptimizerLoop:
             return
         self._exchanged = False
         self.copy_from_model()
-        flat = self.flat
-        if buffers := self.layout.buffers:
-            flat[-buffers:] -= self._request.args[1][-buffers:]
-        version, self._request.result = flat._version, (flat, {})
+        is_copy = self.flat is not self._view
+        buffers = self.layout.buffers
+        if is_copy and buffers:
+            self.flat[-buffers:] -= self._request.args[1][-buffers:]
+        self._request.result = (self.flat, {})
         has_communicated = self._advance()
         if self._request.is_update:
             raise QuorateError("the program updates the parameters twice per gradient, which a loop can't do")
-        is_unchanged = (
-            self.traits.predictable_writes and not has_communicated and self.flat is flat and flat._version == version
-        )
-        self._copy_to_model(parameters=not is_unchanged)
+        self._has_synchronised |= has_communicated if is_copy else self._view.was_written
+        self._copy_to_model()
+        for callback in self.after_step:
+            callback(self._has_synchronised)

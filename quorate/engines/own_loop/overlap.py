@@ -2,16 +2,15 @@
 
 The exchange of a bucket starts when its last gradient is computed, in one fixed order on all ranks. All are awaited,
 interleaved, at the end of the backward pass, so that the training loop around it needs no change.
-
-Source: Li et al., "PyTorch Distributed: experiences on accelerating data parallel training", VLDB 2020, section 3.2.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cache
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -24,8 +23,9 @@ from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
 from quorate.core.trees import leaves, map_tree
+from quorate.engines.own_loop._bucket_queue import BucketQueue
 from quorate.engines.own_loop.grad_scalers import has_grad_scaler
-from quorate.engines.processes.coroutines import StartedCoroutine, Work, interleave
+from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same_model
 from quorate.exchange.aggregators import aggregator_name
@@ -99,7 +99,9 @@ class Overlap:
         broadcast_model(model)
         self.buckets = [Bucket(group, each, weight, node) for group, each in zip(groups, exchanges, strict=True)]
         self._statistics = RunningStatistics(model, node, weight)
-        self._started, self._queued, self._paused = 0, False, False
+        self._queue = BucketQueue(range(len(self.buckets)), self._exchange_bucket)
+        self._queued = False
+        self._paused = False
         self._began: Mark = 0.0
         self._handles = []
         for bucket in self.buckets:
@@ -183,21 +185,17 @@ class Overlap:
             bucket.missing.discard(position)
             if not bucket.missing:
                 bucket.ready = mark(view.device)
-                self._start_ready_buckets()
+                self._queue.send_while(lambda number: not self.buckets[number].missing)
 
         return on_gradient_ready
 
-    def _start_ready_buckets(self) -> None:
-        """Start the exchanges of complete buckets, in order, up to the first incomplete one."""
-        while self._started < len(self.buckets) and not self.buckets[self._started].missing:
-            bucket = self.buckets[self._started]
-            at = StepContext(self.step, self.node.rank, self.node.size, self.rand.fold("bucket", self._started))
-            weighted = bucket.exchange.uses_all_reduce
-            self._started += 1
-            missing_gradients.set_marks(bucket.layout, bucket.flat, bucket.unused)
-            bucket.pending = StartedCoroutine(
-                bucket.exchange(self.node, bucket.flat, bucket.state, at, self.weights, weighted=weighted)
-            )
+    def _exchange_bucket(self, number: int) -> Coroutine[Any, Any, tuple[Tensor, State]]:
+        """Exchange a complete bucket in place; `paused` tells which backward pass is the last, so it needs no copy."""
+        bucket = self.buckets[number]
+        at = StepContext(self.step, self.node.rank, self.node.size, self.rand.fold("bucket", number))
+        missing_gradients.set_marks(bucket.layout, bucket.flat, bucket.unused)
+        weighted = bucket.exchange.uses_all_reduce
+        return bucket.exchange(self.node, bucket.flat, bucket.state, at, self.weights, weighted=weighted)
 
     def _finish(self) -> None:
         """Complete all exchanges; called at the end of the backward pass."""
@@ -214,19 +212,19 @@ class Overlap:
                 bucket.parameters[position].grad = view
                 bucket.ready = backward
             bucket.missing = set()
-        self._start_ready_buckets()
-        pending = [bucket.pending for bucket in self.buckets if bucket.pending is not None]
-        for bucket, (combined, state) in zip(self.buckets, interleave(pending), strict=True):
+        for number, (combined, state) in self._queue.finish(window=len(self.buckets)):
+            bucket = self.buckets[number]
             if combined.data_ptr() != bucket.flat.data_ptr():
                 bucket.flat.copy_(combined)
-            bucket.state, bucket.pending = state, None
+            bucket.state = state
             bucket.missing = set(range(len(bucket.parameters)))
             bucket.drop_missing_gradients()
         self._statistics.finish()
         end = mark(device)
         ready = tuple(seconds_between(self._began, bucket.ready) for bucket in self.buckets)
         self.seconds = Seconds(ready, seconds_between(self._began, backward), seconds_between(backward, end))
-        self._started, self._queued = 0, False
+        self._queue = BucketQueue(range(len(self.buckets)), self._exchange_bucket)
+        self._queued = False
         self.step += 1
         self.node.at_step(self.step)
 
@@ -305,7 +303,6 @@ class Bucket:
         """Positions of the parameters whose gradients are not computed yet."""
         self.unused = list[str]()
         """Names of the parameters that the backward pass has given no gradient."""
-        self.pending: StartedCoroutine[tuple[Tensor, State]] | None = None
         self.ready: Mark = 0.0
 
     @property

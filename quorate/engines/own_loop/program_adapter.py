@@ -10,6 +10,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from quorate.core._flat_views import FlatView
+from quorate.core.device_time import finish
 from quorate.core.layout import Layout
 from quorate.core.node import Node
 from quorate.core.prng import Rand
@@ -63,7 +65,7 @@ class LoopNode:
     """
 
     def __init__(
-        self, process: ProcessNode, node: Node, training: LoopTraining, state: ProgramState, donates: bool
+        self, process: ProcessNode, node: Node, training: LoopTraining, state: ProgramState, donates: bool = False
     ) -> None:
         """Wrap a node so that a program's gradients and updates are computed by the user's training loop."""
         self._donates = donates
@@ -72,6 +74,12 @@ class LoopNode:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._node, name)
+
+    def now(self) -> float:
+        """Return the time; with load balancing, when the device has done the work that the loop has queued."""
+        if self._training.shares is not None:
+            finish(self._process.device)
+        return self._process.now()
 
     def among(self, ranks: Sequence[int]) -> Any:
         """Return a node for a subgroup of ranks that also leaves gradients and updates to the user's loop."""
@@ -102,25 +110,28 @@ class LoopNode:
             work.wait()
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
-        """Return the step and the states held in memory, merged over the defaults and on the model's device."""
-        initial, saved = self._training.initial(), self.state
+        """Return the step and the states held in memory, merged over the defaults."""
+        initial = self._training.initial()
 
-        def copy_unless_donated(tensor: Tensor) -> Tensor:
-            """Copy a tensor to the parameters' device.
-
-            If the initial parameters are donated, they are passed on once without a copy.
-            """
+        def copy_default(tensor: Tensor) -> Tensor:
+            if isinstance(initial, FlatView):  # such a program copies and moves its tensors itself
+                return tensor
             if tensor is initial and self._donates:
                 self._donates = False
                 return tensor
             return tensor.to(initial.device, copy=True)
 
-        shared, own = (
-            map_tree(copy_unless_donated, {**defaults, **found})
-            for defaults, found in ((shared, saved.shared), (own, saved.own))
-        )
-        self.state = ProgramState(saved.step, shared, own)
-        return saved.step, shared, own
+        def copy_saved(tensor: Tensor) -> Tensor:
+            if isinstance(initial, FlatView):
+                return tensor.to("cpu", copy=True)
+            return tensor.to(initial.device, copy=True)
+
+        def merge(defaults: Tree, saved: Tree) -> Tree:
+            missing = {name: each for name, each in defaults.items() if name not in saved}
+            return map_tree(copy_default, missing) | map_tree(copy_saved, saved)
+
+        self.state = ProgramState(self.state.step, merge(shared, self.state.shared), merge(own, self.state.own))
+        return self.state.step, self.state.shared, self.state.own
 
     def commit(
         self, step: int, loss: float, shared: Tree, own: Tree, metrics: Mapping[str, float] | None = None
@@ -158,6 +169,8 @@ class LoopTraining:
         """Create the stand-in for `Training` that a program gets when the user's loop has the data."""
         self.weights, self.rand, self._optimizer = weights, rand, optimizer
         self.update_of_loop = _UpdateOfLoop()
+        self.announce_exchange: Callable[..., None] = lambda *_: None
+        """Takes the exchange, its state and the step's context before the gradient that they will exchange."""
         self.shares: Sequence[int] | None = None
         """How much of a batch each worker should get, relative to the others; None: all the same."""
         self.smallest_batch = UNLIMITED

@@ -32,14 +32,21 @@ _CHECK_INTERVAL = 0.5  # seconds of waiting for the other members after which a 
 class ProcessGroupNode(Communication, GroupNode):
     """A worker's node for communication within a group of ranks; see `Communication`."""
 
-    def __init__(self, worker: Worker, ranks: tuple[int, ...], tag_offset: int) -> None:
-        """Create a node for a group of ranks, and start connecting its backends in the background."""
+    def __init__(self, worker: Worker, ranks: tuple[int, ...], tag_offset: int, *, channel: int = 0) -> None:
+        """Create a node for a group of ranks, and start connecting its backends in the background.
+
+        Args:
+            channel: a number that separates several groups of the same ranks.
+        """
+        store = worker.store
+        if channel:
+            store = PrefixStore(f"channel-{channel}", store)
         GroupNode.__init__(self, worker, ranks)
         self._init_communication(worker, ranks, tag_offset)
         self._backends = GroupBackends(
             ranks,
             self.rank,
-            worker.store,
+            store,
             worker.timeout,
             "cuda" if worker.between_gpus else "cpu",
             worker.connect_group,

@@ -64,6 +64,7 @@ class ProcessNode(RealRank, Communication):
     """
 
     pads_ragged = False
+    _writes_in_place = True  # a donated computation copies nothing, so a program can afford one for each bucket
     message_timeout: timedelta | None = None
     # Reading heartbeats takes round trips over the link that the message fills, and holds up the program meanwhile.
     liveness_delay = _CHECK_INTERVAL

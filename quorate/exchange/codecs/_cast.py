@@ -22,6 +22,7 @@ class Cast(Plain):
     """
 
     dtype: ClassVar[torch.dtype]
+    _independent_block: ClassVar[int] = 1
 
     def bound(self, d: int) -> float:
         """Return 1, the relative error of updates that are too small or too large for the dtype."""

@@ -8,6 +8,7 @@ import torch
 
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.codecs import Codec, Side, State
+from quorate.exchange.codecs.identity import Identity
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -66,3 +67,20 @@ def sends_unchanged(codec: Codec) -> bool:
     if head is not given or side or state:
         return False
     return torch.equal(codec.decode(head, side, update, context), update)
+
+
+def get_independent_block(codec: Codec) -> int | None:
+    """Return the length of the blocks that a codec encodes independently; None if it needs the whole update.
+
+    Each tensor in the state of such a codec has one entry for each entry of the update. The declaration does not hold
+    for a subclass that encodes in its own way.
+    """
+    if type(codec) is Identity:
+        return 1
+    for kind in type(codec).__mro__:
+        if "_independent_block" in vars(kind):
+            block: int | None = codec._independent_block  # type: ignore[attr-defined]
+            return block
+        if vars(kind).keys() & {"init", "laid_out", "emits", "encode", "take", "decode", "add"}:
+            return None
+    return None

@@ -92,6 +92,13 @@ class Quantizer(Plain, ABC):
             raise RecipeError(f"a quantiser's block size must be a multiple of 8, got {self.block}", "block = 1024")
 
     @property
+    def _independent_block(self) -> int | None:
+        """The length of a block; None if the random bits of a block depend on those before it."""
+        if self.random:
+            return None
+        return self.block
+
+    @property
     @abstractmethod
     def bits(self) -> int:
         """The number of bits per code, at most 8."""

@@ -32,7 +32,7 @@ from quorate.core.messages import Message, MessageProperties, Ragged, require
 from quorate.core.prng import StepContext
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs import Codec, Side, State, describe_codec
-from quorate.exchange.codecs._properties import keeps_residual
+from quorate.exchange.codecs._properties import get_independent_block, keeps_residual
 from quorate.exchange.codecs._sparsifier import Sparsifier
 from quorate.exchange.codecs.chain import Chain
 
@@ -127,6 +127,11 @@ class ErrorFeedback:
             'leave out [[codec]] name = "error_feedback"',
         )
         return after
+
+    @property
+    def _independent_block(self) -> int | None:
+        """That of the wrapped codec, since each entry has its own residual."""
+        return get_independent_block(self.codec)
 
     @property
     def alone(self) -> bool:

@@ -23,6 +23,7 @@ from typing import Self
 import torch
 from torch import Tensor
 
+from quorate.core._flat_views import FlatView
 from quorate.core.node import Node
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, leaf
@@ -37,6 +38,8 @@ from quorate.programs._auto.ways import (
 )
 
 _WIDTH = 127  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
+_ROWS = 1 << 12  # of the pieces in which the gradients of a loop are sketched, at least
+_PIECES = 32  # at most
 _KEPT = 8  # periods whose sketches are kept
 _MAX_SYSTEMATIC = 0.5  # systematic drift over drift by sampling noise, at most
 _MAX_GROWTH, _LOW_GROWTH = 2.5, 1.6  # of gradients: above the first, the period shrinks; below the second, it may grow
@@ -102,12 +105,33 @@ class DriftMonitor:
 
     def _sketch(self, gradient: Tensor) -> Tensor:
         """Return the sketch of a gradient (d,); zeros if it has overflowed, as its step is then skipped."""
-        x = gradient[: self._entries]
-        x = (torch.view_as_real(x).flatten() if x.is_complex() else x).float()
-        whole = len(self._signs) * _WIDTH
-        sketch = (self._signs @ x[:whole].view(-1, _WIDTH)).float()
-        sketch[: len(x) - whole] += x[whole:]
+        if isinstance(gradient, FlatView):
+            sketch = self._sketch_in_pieces(gradient)
+        else:
+            sketch = self._project(gradient[: self._entries], 0)
         return torch.where(sketch.isfinite().all(), sketch, 0.0)
+
+    def _sketch_in_pieces(self, gradient: FlatView) -> Tensor:
+        """Return the sketch of a loop's gradients, without a flat copy of them."""
+        length = _WIDTH * max(_ROWS, len(self._signs) // _PIECES)
+        scratch = gradient.template.new_empty(min(length, self._entries))
+        sketch = self._signs.new_zeros(_WIDTH)
+        for start in range(0, self._entries, length):
+            stop = min(start + length, self._entries)
+            sketch += self._project(gradient.read(slice(start, stop), scratch[: stop - start]), start // _WIDTH)
+        return sketch
+
+    def _project(self, x: Tensor, first_row: int) -> Tensor:
+        """Return the sketch of a gradient's entries that begin with a row of `_WIDTH` entries."""
+        if x.is_complex():
+            x = torch.view_as_real(x).flatten()
+            first_row *= 2
+        x = x.float()
+        rows = len(x) // _WIDTH
+        whole = rows * _WIDTH
+        sketch = (self._signs[first_row : first_row + rows] @ x[:whole].view(-1, _WIDTH)).float()
+        sketch[: len(x) - whole] += x[whole:]
+        return sketch
 
     def add_gradient(self, gradient: Tensor, step: int, period: int) -> None:
         """Record this worker's gradient (d,) of a step, counted from 0."""

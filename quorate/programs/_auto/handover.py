@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from quorate.core._flat_views import FlatView
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, flatten, leaf, leaves, nest
 from quorate.programs._auto.drift import DriftMonitor
@@ -315,7 +316,9 @@ class HandoverNode:
         for name in ("exchange", "period", "coming", "sent"):
             self.shared.pop(name, None)
             self.own.pop(name, None)
-        self.shared["average"] = self.parameters.clone()
+        self.shared["average"] = self.parameters
+        if not isinstance(self.parameters, FlatView):  # of which a program makes its own copy if it needs one
+            self.shared["average"] = self.parameters.clone()
         self.monitor.forget_residual()
 
 

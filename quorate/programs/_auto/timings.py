@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
 from math import inf
 from typing import Self
@@ -15,6 +16,7 @@ from typing import Self
 import torch
 from torch import Tensor
 
+from quorate.core._flat_views import read_slice
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaf
@@ -23,10 +25,12 @@ from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.ways import Options, Way, candidate_exchanges
 from quorate.programs._load_balancing import split_by_speed
+from quorate.programs._transfer import Transfer, make_buckets
 from quorate.training.training import Training
 
 _SLOW = 2.0  # seconds from which on an exchange is not timed
 _ENTRIES = 1 << 12  # of the first all-reduce that measures the rate of the links
+_MOST_IN_LOOP = 1 << 21  # entries of the last one in a loop, which sends buckets
 _QUICK, _ATTEMPTS = 0.05, 3  # seconds below which something is timed again, and the largest number of attempts
 _NOTICEABLE = 0.01  # seconds that a message must add to the latency, so that the rate can be told from it
 # A transfer of at least so many seconds and latencies is timed once, since opening connections adds little to it.
@@ -160,13 +164,22 @@ class Forecaster:
 
     async def _time_exchange(self, node: Node, exchange: Exchange, done: int) -> float:
         """Return the seconds that an exchange takes; a short one is timed after a warm-up that opens connections."""
-        training, update = self._training, self._training.initial()
-        context, state = StepContext(done, node.rank, node.size, training.rand), exchange.init(update)
-        taken, transfer = list[float](), exchange.message_bytes(update) / self.timings.rate
-        is_long = transfer >= max(_LONG, _LONG_IN_LATENCIES * self.timings.latency)
-        for _ in range(1 if is_long else _ATTEMPTS if transfer < _NOTICEABLE else 2):
+        training = self._training
+        update = training.initial()
+        context = StepContext(done, node.rank, node.size, training.rand)
+        transfer = Transfer(make_buckets(node, exchange, update), exchange.init(update))
+        expected = exchange.message_bytes(update) / self.timings.rate
+        attempts = 2
+        if expected >= max(_LONG, _LONG_IN_LATENCIES * self.timings.latency):
+            attempts = 1
+        elif expected < _NOTICEABLE:
+            attempts = _ATTEMPTS
+        taken = []
+        for _ in range(attempts):
             began = node.now()
-            _, state = await exchange(node, update.clone(), state, context)
+            transfer.start(partial(read_slice, update), context, None)
+            async for _ in transfer:
+                pass
             taken.append(node.now() - began)
         return max(await gather_scalar(node, training, min(taken[1:] or taken)))
 
@@ -246,10 +259,13 @@ async def _time_all_reduces(node: Node, training: Training) -> list[float]:
         return [max(column) for column in zip(*await _gather_rows(node, training, seconds), strict=True)]
 
     await time_all_reduce(1)  # after which all workers begin at the same time
-    count = min(len(like), _ENTRIES)
+    most = len(like)
+    if training.in_loop:
+        most = min(most, _MOST_IN_LOOP)
+    count = min(most, _ENTRIES)
     latency, taken = await slowest(await time_all_reduce(1), await time_all_reduce(count))
-    while taken < latency + max(_NOTICEABLE, latency / 4) and count < len(like):
-        count = min(8 * count, len(like))
+    while taken < latency + max(_NOTICEABLE, latency / 4) and count < most:
+        count = min(8 * count, most)
         (taken,) = await slowest(await time_all_reduce(count))
     return [latency, max(0.0, taken - latency) / (4 * count)]
 

@@ -3,7 +3,7 @@
 An outer optimizer is a frozen dataclass in a file of its name: `training/outer_optimizers/yogi.py` holds `Yogi`. Its
 settings have defaults. The pseudo-gradient is the parameters before a round minus the mean of the workers' parameters
 after it, so that plain gradient descent with learning rate 1 gives the mean itself. It is minus the Delta of the
-source.
+source. A class that declares `elementwise = True` treats each entry on its own, so DiLoCo steps it bucket by bucket.
 
 Source: Reddi et al., "Adaptive federated optimization", ICLR 2021, algorithms 1 and 2.
 """

@@ -7,6 +7,7 @@ The default settings are not checked against the paper.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -31,6 +32,7 @@ class Adagrad:
     lr: float = 0.01
     beta1: float = 0.0
     adaptivity: float = 1e-3
+    elementwise: ClassVar[bool] = True  # `step` may get any slice of the parameters and of the state
 
     def __post_init__(self) -> None:
         require_positive("lr", self.lr, 0.01)

@@ -7,6 +7,7 @@ The default settings are those of Flower's FedYogi, checked there and not in the
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -33,6 +34,7 @@ class Adam:
     beta1: float = 0.9
     beta2: float = 0.99
     adaptivity: float = 1e-3
+    elementwise: ClassVar[bool] = True  # `step` may get any slice of the parameters and of the state
 
     def __post_init__(self) -> None:
         require_positive("lr", self.lr, 0.01)

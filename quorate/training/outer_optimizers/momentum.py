@@ -8,6 +8,7 @@ section 2: Nesterov momentum 0.9 and learning rate 0.7. Heavy-ball on the server
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -32,6 +33,7 @@ class Momentum:
     lr: float = 0.7
     momentum: float = 0.9
     nesterov: bool = True
+    elementwise: ClassVar[bool] = True  # `step` may get any slice of the parameters and of the state
 
     def __post_init__(self) -> None:
         require_positive("lr", self.lr, 0.7)

@@ -6,6 +6,7 @@ Source: Reddi et al., "Adaptive federated optimization", ICLR 2021, algorithm 1 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -25,6 +26,7 @@ class Sgd:
     """
 
     lr: float = 1.0
+    elementwise: ClassVar[bool] = True  # `step` may get any slice of the parameters and of the state
 
     def __post_init__(self) -> None:
         require_positive("lr", self.lr, 1.0)

@@ -7,6 +7,7 @@ The default settings are those of Flower's FedYogi, checked there and not in the
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -26,6 +27,8 @@ class Yogi(Adam):
     Raises:
         RecipeError: if a setting is out of its range.
     """
+
+    elementwise: ClassVar[bool] = True  # `step` may get any slice of the parameters and of the state
 
     def second_moment(self, square: Tensor, pseudo_gradient: Tensor) -> None:
         """Move `square` in place towards the squared pseudo-gradient g^2, by the additive step (1 - beta2) g^2."""

@@ -1,0 +1,140 @@
+"""Reads and writes slices of a flat vector (d,), whether it is one tensor or a view of a model's own tensors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Self
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import QuorateError
+from quorate.core.trees import Tree, branch, map_tree
+
+
+class FlatView(Tensor):
+    """A vector (d,) without memory of its own, which a user's loop gives to programs with `Traits.works_in_place`.
+
+    It is a `Tensor` so that it can be a leaf of a program's state. PyTorch's operators refuse it.
+
+    Args:
+        template: A tensor with the vector's length, dtype and device.
+    """
+
+    has_shared_entries = False
+    """Whether two slices may have the same memory, so that all must be read before one is written."""
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
+        return torch.empty(0, device="cpu").as_subclass(cls)
+
+    def __init__(self, template: Tensor) -> None:
+        self.template = template
+
+    def __len__(self) -> int:
+        return len(self.template)
+
+    def __repr__(self, *, tensor_contents: Any = None) -> str:
+        return f"{type(self).__name__}({len(self)})"
+
+    @classmethod
+    def __torch_function__(cls, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Answer questions about shape, dtype and device, and refuse all other operations."""
+        if func.__name__ in ("__get__", "numel", "element_size", "is_complex", "untyped_storage"):
+            answer = func(args[0].template)
+            if not isinstance(answer, Tensor):
+                return answer
+        raise QuorateError(
+            f"the program calls `{func.__name__}` on your loop's parameters or gradients, which are no flat tensor",
+            "leave out `works_in_place=True` in the program's `Traits`, so that it gets copies",
+        )
+
+    def read(self, place: slice, out: Tensor) -> Tensor:
+        """Copy a slice into `out`, and return `out`."""
+        raise NotImplementedError
+
+    def write(self, place: slice, values: Tensor) -> None:
+        """Overwrite a slice."""
+        raise NotImplementedError
+
+    def exchange(self, *arguments: Any) -> Coroutine[Any, Any, tuple[Tensor, Tree]]:
+        """Replace gradients by their aggregate, given an exchange, its state, the step's context and the weights."""
+        raise QuorateError(
+            "the program exchanges the parameters of your loop, which are no flat tensor",
+            "leave out `works_in_place=True` in the program's `Traits`, so that it gets copies",
+        )
+
+
+def make_template(length: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return read-only zeros (length,) that have the memory of one entry."""
+    return torch.zeros(1, dtype=dtype, device=device).expand(length)
+
+
+def get_template(vector: Tensor, device: torch.device | None = None) -> Tensor:
+    """Return an ordinary tensor with a vector's length and dtype, on `device` or else on the vector's."""
+    device = device or vector.device
+    if isinstance(vector, FlatView) or vector.device != device:
+        return make_template(len(vector), vector.dtype, device)
+    return vector
+
+
+def materialize(vector: Tensor, device: torch.device | None = None) -> Tensor:
+    """Return a vector's values as an ordinary tensor, on `device` or else on the vector's; copy only if necessary."""
+    device = device or vector.device
+    if isinstance(vector, FlatView):
+        return vector.read(slice(0, len(vector)), torch.empty(len(vector), dtype=vector.dtype, device=device))
+    return vector.to(device)
+
+
+def read_slice(vector: Tensor, place: slice, out: Tensor) -> Tensor:
+    """Copy a slice of a vector into `out`, and return `out`."""
+    if isinstance(vector, FlatView):
+        return vector.read(place, out)
+    return out.copy_(vector[place])
+
+
+def write_slice(vector: Tensor, place: slice, values: Tensor) -> Tensor:
+    """Overwrite a slice of a vector, and return the vector."""
+    if isinstance(vector, FlatView):
+        vector.write(place, values)
+        return vector
+    target = vector[place]
+    if target.device != values.device or target.data_ptr() != values.data_ptr():
+        target.copy_(values)
+    return vector
+
+
+def move_state(state: Tree, device: torch.device) -> Tree:
+    """Return a state on a device; tensors that are there already are not copied."""
+    return map_tree(lambda tensor: tensor.to(device), state)
+
+
+def load_state(state: Tree, place: slice | None, stored: torch.dtype, like: Tensor) -> Tree:
+    """Return a state for computing with tensors like `like`; it shares memory unless it had to be converted.
+
+    Args:
+        place: The slice to take of each tensor; None for the whole state, whose tensors may have any shape.
+        stored: The model's dtype. Tensors of this dtype get that of `like`.
+    """
+
+    def load(tensor: Tensor) -> Tensor:
+        if place is not None:
+            tensor = tensor[place]
+        if tensor.dtype == stored:
+            return tensor.to(like)
+        return tensor.to(like.device)
+
+    return map_tree(load, state)
+
+
+def store_state(state: Tree, place: slice | None, changed: Tree) -> Tree:
+    """Return a state with what `load_state` took from it replaced; its tensors keep their devices and dtypes."""
+    result = dict(changed)
+    for name, new in changed.items():
+        old = state.get(name)
+        if isinstance(new, Mapping):
+            result[name] = store_state(branch(state, name), place, new)
+        elif isinstance(old, Tensor) and place is None:
+            result[name] = new.to(old)
+        elif isinstance(old, Tensor) and place is not None:
+            result[name] = write_slice(old, place, new)
+    return result

@@ -1,0 +1,55 @@
+"""Predicts when a gradient is complete: a loop does not tell which `backward()` is the last one of a step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+
+class BackwardForecast:
+    """Counts how often each gradient is accumulated in a step, and expects the same of the next step.
+
+    Args:
+        parameters: The number of parameters.
+    """
+
+    def __init__(self, parameters: int) -> None:
+        self._counts = [0] * parameters
+        self._expected = [0] * parameters
+        self._arrivals = [0] * parameters  # of each parameter's last gradient, counted in gradients
+        self._clock = 0
+        self._equal_steps = 0  # in a row, with the same number of backward passes
+        self._needed_steps = 2
+
+    @property
+    def is_reliable(self) -> bool:
+        """Whether enough steps in a row have had the same number of backward passes."""
+        return self._equal_steps >= self._needed_steps
+
+    def count(self, position: int) -> None:
+        """Note that a backward pass has added to a parameter's gradient."""
+        self._counts[position] += 1
+        self._clock += 1
+        self._arrivals[position] = self._clock
+
+    def are_complete(self, positions: Iterable[int]) -> bool:
+        """Return whether no further gradient is expected for these parameters in this step."""
+        return all(self._counts[each] >= self._expected[each] for each in positions)
+
+    def find_completion(self, positions: Iterable[int]) -> float:
+        """Return after which fraction of this step's gradients those of some parameters were complete."""
+        return max((self._arrivals[each] for each in positions), default=0) / max(1, self._clock)
+
+    def end_step(self, was_wrong: bool) -> None:
+        """Learn from a step. Each wrong prediction makes the next one wait much longer, so that few are wrong."""
+        if max(self._counts) == max(self._expected):
+            self._equal_steps += 1
+            self._expected = [max(pair) for pair in zip(self._counts, self._expected, strict=True)]
+        else:
+            self._equal_steps = 1
+            self._expected = self._counts
+        if was_wrong:
+            self._equal_steps = 0
+            self._needed_steps *= 4
+        self._counts = [0] * len(self._counts)
+        self._arrivals = [0] * len(self._counts)
+        self._clock = 0

@@ -1,0 +1,264 @@
+"""Exchanges a loop's gradients bucket by bucket, beginning during the backward pass.
+
+Which backward pass ends a step is only predicted. So buckets are first sent on trial: as copies, which leave the
+gradients and the codec's state as they are. When the loop reads a gradient, the ranks vote whether all those copies are
+still valid. If so, the results replace the gradients. Otherwise, all ranks drop the results and exchange again.
+
+A rank may send on trial while the others do something else, so the buckets have a process group of their own.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+
+from quorate.core._flat_views import move_state
+from quorate.core.group_node import tag_offset
+from quorate.core.layout import Layout
+from quorate.core.prng import StepContext
+from quorate.core.trees import map_tree
+from quorate.engines.own_loop._backward_forecast import BackwardForecast
+from quorate.engines.own_loop._bucket_queue import BucketQueue
+from quorate.engines.own_loop._gradients_view import GradientsView
+from quorate.engines.processes import one_machine
+from quorate.engines.processes.groups import ProcessGroupNode
+from quorate.engines.processes.node import ProcessNode
+from quorate.exchange._buckets import WINDOW, Buckets
+from quorate.exchange.codecs import State
+from quorate.exchange.codecs.identity import Identity
+from quorate.exchange.exchange import Exchange, Weights
+
+_CHANNELS: WeakKeyDictionary[ProcessNode, Iterator[int]] = WeakKeyDictionary()
+
+
+class _Result(NamedTuple):
+    aggregate: Tensor
+    state: State
+    memory: Tensor
+
+
+class _Vote(NamedTuple):
+    """What all ranks know after a vote: whether any has an objection or an overflow, and the most buckets sent."""
+
+    has_objection: bool
+    has_overflow: bool
+    sent: int
+
+
+@dataclass
+class _Attempt:
+    """The arguments and the progress of one attempt to exchange a step's gradients.
+
+    Args:
+        copied: The gradients that buckets on trial hold, by their positions.
+    """
+
+    state: State
+    at: StepContext
+    weights: Weights = None
+    is_trial: bool = False
+    is_outdated: bool = False
+    copied: dict[int, Tensor | None] = field(default_factory=dict)
+
+
+class GradientExchange:
+    """The exchanges of one optimizer's gradients.
+
+    Args:
+        process: The node of all processes.
+        node: The node of the processes that hold the same parameters.
+    """
+
+    def __init__(self, gradients: GradientsView, process: ProcessNode, node: Any) -> None:
+        self._gradients = gradients
+        self._process = process
+        self._node = node
+        self._forecast = BackwardForecast(len(gradients.parameters))
+        self._exchange: Exchange | None = None
+        self._channel: ProcessGroupNode | None = None
+        self._trial: tuple[_Attempt, BucketQueue[_Result]] | None = None
+
+    def announce(self, exchange: Exchange, state: State, at: StepContext) -> None:
+        """Prepare the exchange of the gradients that the loop computes next; all ranks must call this."""
+        self.cancel()
+        self._gradients.remember_statistics()
+        self._use(exchange)
+        if self._buckets.node is self._channel:
+            attempt = _Attempt(state, at, is_trial=True)
+            self._trial = (attempt, self._make_queue(attempt))
+
+    def _use(self, exchange: Exchange) -> None:
+        """Divide the gradients into the buckets of an exchange."""
+        if exchange is self._exchange:
+            return
+        self.cancel()
+        self._exchange = exchange
+        self._is_encoded = not isinstance(exchange.codec, Identity)
+        gradients = self._gradients
+        self._buckets = Buckets(self._node, exchange, gradients.template, splits=True, widens=self._is_encoded)
+        self._members = [[piece.position for piece in gradients.find_pieces(each)] for each in self._buckets.places]
+        self._order = list(reversed(range(len(self._buckets))))
+        # Through shared memory, the cores of the backward pass would do the sending, too. FSDP2 completes its
+        # gradients on another stream.
+        shares_cores = gradients.template.is_cpu and one_machine.in_use() is not None
+        if self._buckets.is_split and self._node is self._process and not shares_cores:
+            self._channel = self._channel or _open_channel(self._process)
+            self._buckets.node = self._channel
+
+    def _get_layout(self, number: int) -> Layout:
+        layout = self._buckets.exchanges[number].layout
+        assert layout is not None
+        return layout
+
+    def add_gradient(self, position: int, weights: Weights) -> None:
+        """Note that a backward pass has added to a gradient, and send the buckets that seem to be complete."""
+        if self._channel is None:
+            return
+        self._forecast.count(position)
+        if self._trial is None:
+            return
+        attempt, queue = self._trial
+        if position in attempt.copied:
+            attempt.is_outdated = True
+        if not queue.sent:
+            attempt.weights = weights
+        if self._forecast.is_reliable and not attempt.is_outdated:
+            with torch.no_grad():
+                queue.send_while(self._is_complete)
+
+    def _is_complete(self, number: int) -> bool:
+        return not self._get_layout(number).buffers and self._forecast.are_complete(self._members[number])
+
+    def note_zeroing(self) -> None:
+        """Note that the loop sets a gradient to zero, which a bucket on trial may hold."""
+        if self._trial is not None and self._trial[1].sent:
+            self._trial[0].is_outdated = True
+
+    async def run(self, exchange: Exchange, state: State, at: StepContext, weights: Weights) -> tuple[Tensor, State]:
+        """Replace the gradients by their aggregate, and return them with the codec's new state."""
+        self._use(exchange)
+        attempt = _Attempt(state, at, weights)
+        queue = self._make_queue(attempt)
+        # No bucket may change the codec's state if another one has overflowed.
+        may_overflow = self._buckets.is_split and self._is_encoded and bool(exchange.is_scaled and exchange.is_scaled())
+        has_overflow = may_overflow and self._gradients.has_overflowed()
+        if self._trial is not None:
+            accepted, has_overflow = self._end_trial(attempt, has_overflow)
+            queue = accepted or queue
+        elif may_overflow:
+            has_overflow = self._vote(False, has_overflow, 0).has_overflow
+        if has_overflow:
+            self._write_overflow()
+        else:
+            for number, result in queue.finish(WINDOW):
+                self._write(number, result.aggregate, self._is_summed(weights))
+                state = self._buckets.store_state(state, number, result.state)
+                self._buckets.release(result.memory)
+        self._gradients.finish_writing()
+        return self._gradients, move_state(state, self._buckets.like.device)
+
+    def _end_trial(self, actual: _Attempt, has_overflow: bool) -> tuple[BucketQueue[_Result] | None, bool]:
+        """Vote on the buckets on trial; return their queue if it is accepted, and whether a rank has an overflow."""
+        assert self._trial is not None
+        attempt, queue = self._trial
+        self._trial = None
+        if not queue.sent:
+            attempt.weights = actual.weights
+        is_as_announced = (
+            attempt.state is actual.state and attempt.at == actual.at and attempt.weights == actual.weights
+        )
+        are_same = all(self._gradients.get_gradient(position) is each for position, each in attempt.copied.items())
+        queue.send_while(lambda _: queue.sent < WINDOW)  # so that the link works during the vote
+        vote = self._vote(attempt.is_outdated or not is_as_announced or not are_same, has_overflow, queue.sent)
+        self._forecast.end_step(was_wrong=vote.has_objection and not vote.has_overflow)
+        if vote.has_objection or vote.has_overflow:
+            self._discard(queue, vote.sent)
+            return None, vote.has_overflow
+        attempt.is_trial = False
+        return queue, False
+
+    def _vote(self, has_objection: bool, has_overflow: bool, sent: int) -> _Vote:
+        """Combine the ranks' reports, and order the buckets as the backward passes have completed them."""
+        counts = [0] * self._node.size
+        counts[self._node.rank] = sent
+        completions = [self._find_completion(number) for number in range(len(self._buckets))]
+        report = torch.tensor([has_objection, has_overflow, *counts, *completions], dtype=torch.float32, device="cpu")
+        objections, overflows, *rest = self._node.all_reduce(report).wait().tolist()
+        self._order.sort(key=rest[len(counts) :].__getitem__)
+        return _Vote(objections > 0, overflows > 0, int(max(rest[: len(counts)])))
+
+    def _find_completion(self, number: int) -> float:
+        if self._get_layout(number).buffers:
+            return torch.inf
+        return self._forecast.find_completion(self._members[number])
+
+    def _make_queue(self, attempt: _Attempt) -> BucketQueue[_Result]:
+        return BucketQueue(self._order, partial(self._exchange_bucket, attempt))
+
+    async def _exchange_bucket(self, attempt: _Attempt, number: int) -> _Result:
+        """Read, encode and exchange a bucket."""
+        buckets = self._buckets
+        update = buckets.allocate(number)
+        is_summed = self._is_summed(attempt.weights)
+        self._gradients.read_update(buckets.places[number], self._get_layout(number), update, is_summed)
+        state = buckets.load_state(attempt.state, number)
+        if attempt.is_trial:
+            state = map_tree(Tensor.clone, state)
+            for position in self._members[number]:
+                if position < len(self._gradients.parameters):
+                    attempt.copied.setdefault(position, self._gradients.get_gradient(position))
+            if self._is_encoded and not update.sum().isfinite():  # the second attempt reports it
+                attempt.is_outdated = True
+                update.zero_()
+        aggregate, state = await buckets.exchange(number, update, state, attempt.at, attempt.weights)
+        return _Result(aggregate, state, update)
+
+    def _is_summed(self, weights: Weights) -> bool:
+        """Return whether the aggregate is a plain sum in which this worker has a positive weight."""
+        assert self._exchange is not None
+        if self._is_encoded or not self._exchange.uses_all_reduce or self._exchange.adversary is not None:
+            return False
+        return weights is None or weights[self._node.rank] > 0
+
+    def _write(self, number: int, aggregate: Tensor, is_summed: bool) -> None:
+        self._gradients.write_aggregate(self._buckets.places[number], self._get_layout(number), aggregate, is_summed)
+
+    def _write_overflow(self) -> None:
+        """Make all gradients infinite, so that each rank's `GradScaler` skips the step."""
+        for number, exchange in enumerate(self._buckets.exchanges):
+            aggregate = self._buckets.allocate(number).zero_()
+            exchange.encoded_entries(aggregate).fill_(torch.inf)
+            self._write(number, aggregate, is_summed=True)
+            self._buckets.release(aggregate)
+
+    def _discard(self, queue: BucketQueue[_Result], count: int) -> None:
+        with torch.no_grad():
+            queue.discard(count)
+        self._gradients.drop_dense_copies()
+
+    def cancel(self) -> None:
+        """Complete and drop the buckets on trial, of gradients that nobody has read; all ranks must call this."""
+        if self._trial is not None:
+            _, queue = self._trial
+            self._trial = None
+            self._discard(queue, self._vote(True, False, queue.sent).sent)
+
+    def close(self) -> None:
+        """Close the process group of the buckets, without any communication."""
+        self._trial = None
+        if self._channel is not None:
+            self._channel.close()
+
+
+def _open_channel(process: ProcessNode) -> ProcessGroupNode:
+    """Return a new group of all ranks, whose messages match no others; all ranks must call this."""
+    number = next(_CHANNELS.setdefault(process, itertools.count(1)))
+    ranks = tuple(range(process.size))
+    return ProcessGroupNode(process, ranks, tag_offset((*ranks, -number), {}), channel=number)
