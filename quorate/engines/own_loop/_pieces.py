@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
+import torch
 from torch import Tensor
 
 
@@ -62,3 +64,14 @@ def write_piece(piece: Sequence[Tensor], flat: Tensor) -> None:
     for view in piece:
         view.copy_(flat[start : start + view.numel()].view(view.shape))
         start += view.numel()
+
+
+def describe_type(tensor: Tensor) -> list[Any]:
+    """Return a tensor's dtype and shape as JSON values."""
+    return [str(tensor.dtype).removeprefix("torch."), list(tensor.shape)]
+
+
+def allocate(description: Sequence[Any], device: torch.device | str) -> Tensor:
+    """Return a tensor of zeros of the type that `describe_type` has described."""
+    dtype, shape = description
+    return torch.zeros(shape, dtype=getattr(torch, dtype), device=device)

@@ -94,7 +94,7 @@ class LoopCheckpoints:
                 "the loop has ended, and its optimizer no longer holds its state",
                 "call `loop.state_dict()` before the optimizer is loaded or passed to another loop",
             )
-        return loop_state.add_optimizer(state, loop)
+        return SavedState(state, loop).add_optimizer()
 
     def close(self) -> None:
         """Remove all hooks."""

@@ -133,17 +133,6 @@ def gather(state: State, everyone: Replicas) -> State:
     return {"header": json.dumps(header), "tensors": tensors}
 
 
-def add_optimizer(state: State, loop: OptimizerLoop) -> State:
-    """Return a copy of one process's state that includes the present state of its optimizer."""
-    header = json.loads(state["header"])
-    tensors = dict(state["tensors"])
-    (rank,) = header["ranks"]
-    optimizer = _encode_optimizer(loop, tensors, int(rank))
-    header["ranks"][rank] = {"tensors": list(tensors), "optimizer": optimizer}
-    copies = {name: each.detach().to("cpu", copy=True).contiguous() for name, each in tensors.items()}
-    return {"header": json.dumps(header), "tensors": copies}
-
-
 def _encode_optimizer(loop: OptimizerLoop, tensors: dict[str, Tensor], rank: int) -> Any:
     """Encode the optimizer's state by the names of its parameters, moving its tensors into `tensors`."""
     held = loop.optimizer.state
@@ -224,6 +213,15 @@ class SavedState:
         return bool(
             compute_checksum(get_local(held[name]) for name in self._header["parameters"]) == self._header["checksum"]
         )
+
+    def add_optimizer(self) -> State:
+        """Return a copy of this state of one process that includes the present state of its optimizer."""
+        tensors = dict(self._tensors)
+        (rank,) = self._header["ranks"]
+        optimizer = _encode_optimizer(self._loop, tensors, int(rank))
+        header = self._header | {"ranks": {rank: {"tensors": list(tensors), "optimizer": optimizer}}}
+        copies = {name: each.detach().to("cpu", copy=True).contiguous() for name, each in tensors.items()}
+        return {"header": json.dumps(header), "tensors": copies}
 
     def restore(self, everyone: Replicas, replicas: Replicas, model: Mapping[str, Tensor]) -> None:
         """Restart the program from this state; all processes must call this.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import json
 from collections import deque
@@ -12,67 +11,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.engines.own_loop._pieces import cut_into_pieces, read_piece, write_piece
+from quorate.engines.own_loop._checksums import compute_checksums, hash_sums, sum_blocks
+from quorate.engines.own_loop._pieces import allocate, cut_into_pieces, describe_type, read_piece, write_piece
 
 _MESSAGE = 1 << 21  # bytes
 _IN_FLIGHT = 2  # all-reduces at a time
-_BLOCK = 1 << 20  # entries for which a checksum has one set of sums; checkpoints depend on this number
-_PIECE = 1 << 17  # entries that a checksum reads at a time; it divides `_BLOCK`
-_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def compute_checksum(tensors: Iterable[Tensor]) -> int:
     """Return a device-independent checksum of the tensors' bits, which detects accidental differences."""
-    return _hash([sums for blocks in _sum_blocks(list(tensors)) for sums in blocks])
-
-
-def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
-    """Return the checksum of each tensor, with one host read for all."""
-    return [_hash(blocks) for blocks in _sum_blocks(tensors)]
-
-
-def _hash(sums: list[list[int]]) -> int:
-    return int.from_bytes(hashlib.sha256(str(sums).encode()).digest()[:7], "big")
-
-
-def _view_as_integers(tensor: Tensor) -> Tensor:
-    """Return the bits of a tensor's values as integers; only a sparse or conjugated tensor is copied."""
-    dense = tensor.detach().to_dense().resolve_conj()
-    if dense.dtype == torch.complex128:
-        dense = torch.view_as_real(dense)
-    return dense.view(_INTEGERS[dense.element_size()])
-
-
-def _sum_blocks(tensors: Sequence[Tensor]) -> list[list[list[int]]]:
-    """Return for each block of each tensor the sums of its integers, of their cumulative sums and of their squares."""
-    scratch: dict[torch.device, Tensor] = {}
-    sums: dict[torch.device, list[Tensor]] = {}
-    lengths = []
-    for tensor in tensors:
-        device = tensor.device
-        if device not in scratch:
-            longest = 2 * max(each.numel() for each in tensors)  # a complex number may be two integers
-            scratch[device] = torch.empty(min(_PIECE, longest), dtype=torch.int64, device=device)
-        integers = _view_as_integers(tensor)
-        lengths.append(integers.numel())
-        for piece in cut_into_pieces([integers], _PIECE):
-            bits = read_piece(piece, scratch[device])
-            squares = bits.mul_(bits).sum()
-            cumulative = read_piece(piece, scratch[device]).cumsum_(0)
-            sums.setdefault(device, []).append(torch.stack([cumulative[-1], cumulative.sum(), squares]))
-    on_host = {device: iter(torch.stack(each).tolist()) for device, each in sums.items()}
-    return [_join_sums(on_host.get(each.device, ()), length) for each, length in zip(tensors, lengths, strict=True)]
-
-
-def _join_sums(pieces: Iterable[list[int]], length: int) -> list[list[int]]:
-    """Return the sums of the blocks of a tensor from those of its pieces; they overflow as int64 does."""
-    blocks = [[0, 0, 0] for _ in range(0, max(length, 1), _BLOCK)]
-    for start, (total, cumulative, squares) in zip(range(0, length, _PIECE), pieces, strict=False):
-        block = blocks[start // _BLOCK]
-        block[1] += cumulative + block[0] * min(_PIECE, length - start)
-        block[0] += total
-        block[2] += squares
-    return [[(each + 2**63) % 2**64 - 2**63 for each in block] for block in blocks]
+    return hash_sums([sums for blocks in sum_blocks(list(tensors)) for sums in blocks])
 
 
 class Replicas:
@@ -176,17 +124,6 @@ class Replicas:
             in_flight.append((start(read_piece(piece, scratch)), piece, scratch))
         while in_flight:
             finish_oldest()
-
-
-def describe_type(tensor: Tensor) -> list[Any]:
-    """Return a tensor's dtype and shape as JSON values."""
-    return [str(tensor.dtype).removeprefix("torch."), list(tensor.shape)]
-
-
-def allocate(description: Sequence[Any], device: torch.device | str) -> Tensor:
-    """Return a tensor of zeros of the type that `describe_type` has described."""
-    dtype, shape = description
-    return torch.zeros(shape, dtype=getattr(torch, dtype), device=device)
 
 
 def _group_by_dtype(tensors: Sequence[Tensor]) -> dict[torch.dtype, list[Tensor]]:
