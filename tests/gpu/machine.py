@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import os
 import sys
+from datetime import timedelta
 
 import pytest
 import torch
+import torch.distributed as dist
 
 from tests import emulated_gpu
+from tests.emulated_gpu import memory
 
 IS_REAL = os.environ.get("QUORATE_REAL_GPUS") == "1"
 _FEWEST = 2
@@ -29,6 +32,21 @@ def use_gpus(patch: pytest.MonkeyPatch, count: int) -> None:
     require_gpus(count)
     if not IS_REAL:
         emulated_gpu.install(patch, gpus=count)
+
+
+def start_rank() -> None:
+    """Give this rank the GPU of its `LOCAL_RANK`, as a script does."""
+    if not IS_REAL and not memory.GPUS:
+        emulated_gpu.install(pytest.MonkeyPatch(), gpus=int(os.environ["WORLD_SIZE"]))
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+
+
+def join_nccl() -> int:
+    """Join a process group that has only NCCL, as frameworks make it, unless there is one; return the rank."""
+    start_rank()
+    if not dist.is_initialized():
+        dist.init_process_group("nccl", timeout=timedelta(seconds=120))
+    return dist.get_rank()
 
 
 def main() -> None:

@@ -1,6 +1,6 @@
-"""Many cases in one launch of two processes, since importing a framework takes seconds.
+"""Many cases in one launch of several processes, since importing a framework takes seconds.
 
-A module of cases has functions `case_NAME(folder)`, which both ranks call, and ends with `run_cases(globals())`.
+A module of cases has functions `case_NAME(folder)`, which all ranks call, and ends with `run_cases(globals())`.
 To run some cases alone: `python -m tests.integrations.lightning_cases FOLDER NAME ...`.
 """
 
@@ -40,55 +40,66 @@ _SHORTER = {
 """Replacements that shorten the examples; a synchronisation still follows the first checkpoint."""
 
 
-def list_cases(module: str) -> list[str]:
+def list_cases(module: str, package: str) -> list[str]:
     """Return the names of a module's cases, without importing it."""
-    tree = ast.parse(Path(__file__).with_name(f"{module}.py").read_text())
+    tree = ast.parse((ROOT / "tests" / package / f"{module}.py").read_text())
     names = [each.name for each in tree.body if isinstance(each, ast.FunctionDef)]
     return [name.removeprefix("case_") for name in names if name.startswith("case_")]
 
 
-def require_cases_pass(module: str, folder: Path, prefix: Sequence[str] = (), **variables: str) -> None:
-    """Run all cases of a module, and fail with the traceback of each that has not passed on both ranks.
+def require_cases_pass(
+    module: str,
+    folder: Path,
+    prefix: Sequence[str] = (),
+    package: str = "integrations",
+    ranks: int = 2,
+    **variables: str,
+) -> None:
+    """Run all cases of a module, and fail with the traceback of each that has not passed on all ranks.
 
     Args:
         prefix: The words before the command.
+        package: The folder of the module in `tests/`.
+        ranks: The number of processes.
         variables: Additional environment variables.
     """
-    command = [*prefix, sys.executable, "-m", f"tests.integrations.{module}", str(folder)]
-    environment = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1"} | variables
+    command = [*prefix, sys.executable, "-m", f"tests.{package}.{module}", str(folder)]
+    environment = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1", "CASE_RANKS": str(ranks)} | variables
     with (folder / "output.txt").open("w") as output:
         subprocess.run(command, cwd=ROOT, env=environment, stdout=output, stderr=output, timeout=280, check=False)
     failures = []
-    for name in list_cases(module):
+    for name in list_cases(module, package):
         outcomes = [path.read_text() for path in sorted(folder.glob(f"{name}.rank-*"))]
-        if outcomes != ["passed"] * 2:
+        if outcomes != ["passed"] * ranks:
             failures += [f"case_{name}:", *(outcomes or [(folder / "output.txt").read_text()[-1000:]])]
     if failures:
         pytest.fail("\n".join(failures), pytrace=False)
 
 
 def run_cases(namespace: dict[str, Any]) -> None:
-    """Run the cases in two copies of this process. After a failure, new copies go on with the next case."""
+    """Run the cases in `CASE_RANKS` copies of this process. After a failure, new copies go on with the next case."""
+    size = int(os.environ.get("CASE_RANKS", 2))
     folder = Path(sys.argv[1])
     names = sys.argv[2:] or [name.removeprefix("case_") for name in namespace if name.startswith("case_")]
-    torch.optim.SGD([torch.zeros(1)])  # imports much of torch, once for both ranks
+    torch.optim.SGD([torch.zeros(1)])  # imports much of torch, once for all ranks
     gc.freeze()  # the ranks' garbage collections would copy all memory
     context = multiprocessing.get_context("fork")
     while left := {name: namespace[f"case_{name}"] for name in names if not any(folder.glob(f"{name}.rank-*"))}:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
-        ranks = [context.Process(target=_run_rank, args=(left, folder, rank, port)) for rank in range(2)]
+        ranks = [context.Process(target=_run_rank, args=(left, folder, rank, size, port)) for rank in range(size)]
         for each in ranks:
             each.start()
         ended = wait([each.sentinel for each in ranks])
-        first, other = ranks if ranks[0].sentinel in ended else ranks[::-1]
+        first = next(each for each in ranks if each.sentinel in ended)
         first.join()
-        other.join(2 if first.exitcode else None)
-        other.kill()
+        for other in ranks:
+            other.join(2 if first.exitcode else None)
+            other.kill()
 
 
-def _run_rank(cases: dict[str, Callable[[Path], None]], folder: Path, rank: int, port: int) -> None:
-    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+def _run_rank(cases: dict[str, Callable[[Path], None]], folder: Path, rank: int, size: int, port: int) -> None:
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size))
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), TORCHELASTIC_RUN_ID="cases")
     warnings.simplefilter("ignore")
     warnings.simplefilter("error", QuorateWarning)
