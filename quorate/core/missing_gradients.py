@@ -8,6 +8,7 @@ non-negative factors keep the sign. So a weighted mean is marked exactly if no w
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import compress
 
 import torch
 from torch import Tensor
@@ -40,18 +41,21 @@ def _find_zeros(layout: Layout, gradient: Tensor, of_any_sign: Collection[str]) 
     """Return the parameters whose entries are all -0.0; usually, only the first entry of each is read."""
     if not layout.entries or gradient.is_meta:
         return frozenset()
-    first = gradient.index_select(-1, layout.first_entries(gradient.device))
+    first = gradient.index_select(-1, layout.first_entries(gradient.device)).cpu()
     if 0 not in first.view(-1).tolist():
         return frozenset()
     negative = ((first == 0) & first.real.signbit()).view(-1, len(layout.entries)).any(0).tolist()
-    found = set[str]()
+    are_zero = dict[str, Tensor]()
     for (name, place), is_negative in zip(layout.entries.items(), negative, strict=True):
         if is_negative or name in of_any_sign:
             values = gradient[..., place]
-            zeros = values == 0 if name in of_any_sign else (values == 0) & values.real.signbit()
-            if zeros.all(-1).any():
-                found.add(name)
-    return frozenset(found)
+            zeros = values == 0
+            if name not in of_any_sign:
+                zeros &= values.real.signbit()
+            are_zero[name] = zeros.all(-1).any()
+    if not are_zero:
+        return frozenset()
+    return frozenset(compress(are_zero, torch.stack(list(are_zero.values())).tolist()))
 
 
 def set_marks(layout: Layout, gradient: Tensor, missing: Collection[str] = ()) -> Tensor:
@@ -59,8 +63,11 @@ def set_marks(layout: Layout, gradient: Tensor, missing: Collection[str] = ()) -
 
     A gradient that happens to be -0.0 in all entries of a parameter becomes 0.0.
     """
-    for name in find_marked(layout, gradient).difference(missing):
-        gradient[..., layout.entries[name]] += 0.0
+    if gradient.is_cpu:
+        for name in find_marked(layout, gradient).difference(missing):
+            gradient[..., layout.entries[name]] += 0.0
+    else:
+        gradient.add_(0.0)  # it clears the sign of every zero; a search would make the host wait
     for name in missing:
         mark(gradient[..., layout.entries[name]])
     return gradient

@@ -87,6 +87,7 @@ class TrainingSettings(_Settings):
     Args:
         accumulate: number of equal micro-batches whose gradients are accumulated, to save memory.
         precision: dtype of the forward pass, through `torch.autocast`; parameters and gradients keep their dtype.
+            "tf32": float32, but a GPU multiplies matrices in TensorFloat-32. A GPU also evaluates in this precision.
         loss_scale: factor by which the loss is multiplied with "float16", so that small gradients don't underflow. A
             gradient that is not finite is computed again with half the factor, so no step is skipped.
         objective: the loss that the workers minimise together. "samples": the mean over all samples, so a worker with
@@ -94,18 +95,21 @@ class TrainingSettings(_Settings):
         checkpoint_activations: the modules that keep only their inputs and are computed again in the backward pass, to
             save memory. true: the model's blocks; or a list of names of modules or classes, or of patterns such as
             "encoder.layers.*". The gradients are the same.
+        compile: whether training steps call the model through `torch.compile`; checks and evaluations don't.
     """
 
     accumulate: int = Field(default=1, ge=1)
-    precision: Literal["float32", "bfloat16", "float16"] = "float32"
+    precision: Literal["float32", "tf32", "bfloat16", "float16"] = "float32"
     loss_scale: float = Field(default=1024.0, gt=0)
     objective: Literal["samples", "workers"] = "samples"
     checkpoint_activations: bool | tuple[str, ...] = False
+    compile: bool = False
 
     @model_serializer(mode="wrap")
     def _omit_newer_defaults(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Serialize without newer settings that have their default, since the hashes of stored recipes lack them."""
-        return {key: value for key, value in serialize(self).items() if key != "checkpoint_activations" or value}
+        newer = ("checkpoint_activations", "compile")
+        return {key: value for key, value in serialize(self).items() if key not in newer or value}
 
 
 class BufferSettings(_Settings):

@@ -29,6 +29,7 @@ from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
 from quorate.training._model_building import build_model as build_model
+from quorate.training._passes import Passes, PassResult, compute_loss
 from quorate.training._task_errors import TaskError as TaskError
 from quorate.training._task_errors import _TaskDiverged as _TaskDiverged
 from quorate.training._task_errors import describe_exception as describe_exception
@@ -85,6 +86,9 @@ class Objective(nn.Module):
         distance_correlation: weights by layer; see `quorate.tasks.Task`.
     """
 
+    precision = "float32"
+    """The precision in which the model is trained, and in which a GPU evaluates it."""
+
     def __init__(
         self,
         model: nn.Module,
@@ -129,17 +133,19 @@ class Objective(nn.Module):
         keyword = next((name for name in TARGETS if name in taken), TARGETS[0])
         return {keyword: y}
 
-    def forward(self, x: Tensor, y: Tensor, observer: Observer | None = None) -> Tensor:
+    def forward(self, x: Tensor, y: Tensor, observer: Observer | None = None, compiled: Any = None) -> Tensor:
         """Return the mean loss of a batch, with the l2 penalty and the distance correlation.
 
         Args:
             observer: a context that observes the model and its loss; it may reweight the loss, but not the penalties.
+            compiled: the compiled model, which is called in place of the model.
         """
+        model = self.model if compiled is None else compiled
         targets = self.targets(y)
         leakage = None
         with observer or nullcontext():
             if self.no_peek is None:
-                output = apply(self.model, x, **targets)
+                output = apply(model, x, **targets)
                 if not isinstance(output, Tensor):
                     self._reject_torch_loss(output)
             else:
@@ -186,6 +192,9 @@ class Gradient:
         buffer_factor: the factor that scales a batch's buffer changes: a number, or a function of the batch; None: 1.
     """
 
+    waits_for_device = True
+    """Whether a call returns only after the device has computed; it does, since it reads the loss."""
+
     def __init__(
         self,
         objective: Objective,
@@ -220,6 +229,8 @@ class Gradient:
 
             changing = [name.removeprefix("model.") for name in self._buffers]
             self.checkpoints = activation_checkpointing.ActivationCheckpoints(objective.model, chosen, changing)
+        self._passes = Passes(objective, self.settings, self._backward_pass, self.checkpoints)
+        objective.precision = self.settings.precision
         self.loss_weights = LossWeights(
             objective.loss, partial(_observe, objective, tuple(self._buffers), self.settings), data
         )
@@ -424,6 +435,8 @@ class Gradient:
             return "gradients are accumulated"
         if self.settings.precision != "float32":
             return "the precision is mixed"
+        if self.settings.compile:
+            return "the model is compiled"
         if self.checkpoints is not None:
             return "activations are checkpointed"
         if self.layout.first_steps:
@@ -551,8 +564,9 @@ class Gradient:
             weighting = None
             if whole is not None:
                 weighting = Weighting(self.loss_weights.terms, y, len(indices), whole)
+            run = partial(self._passes.run, x, y, weighting, share=share, is_trial=batch.is_trial or self._is_isolated)
             try:
-                value, found = self._backward(x, y, share, weighting)
+                value, found, _ = self._backward(run)
             except TaskError as error:
                 raise _blame_non_finite_sample(error, x, y, indices) from error.__cause__
             total += value * share
@@ -605,61 +619,28 @@ class Gradient:
         except Exception as error:
             raise TaskError(f"reading the training data failed: {describe_exception(error)}") from error
 
-    def _backward(self, x: Any, y: Any, share: float, weighting: Weighting | None) -> tuple[float, list[Tensor]]:
-        """Return the loss, and each parameter's flat gradient times `share`; with float16, retry after an overflow."""
+    def _backward(self, run: Callable[..., PassResult]) -> PassResult:
+        """Run the passes of a micro-batch; with float16, retry after an overflow."""
         if self.settings.precision != "float16":
-            return self._forward_backward(x, y, share, 1.0, weighting)
+            return run()
         self._reattach_buffers()
         held = [*self.objective.buffers(), *self._buffers.values()]
         buffers = [buffer.clone() for buffer in held]
         scale = self.settings.loss_scale
         while True:
             with self.rollback.attempt() as undo:
-                value, gradients = self._forward_backward(x, y, share, scale, weighting)
-                if scale < 1 or all(bool(each.isfinite().all()) for each in gradients):
-                    return value, gradients
+                result = run(scale=scale)
+                if scale < 1 or not result.has_overflow:
+                    return result
                 undo()
             scale /= 2
             self._reattach_buffers()
             for buffer, before in zip(held, buffers, strict=True):
                 buffer.copy_(before)
 
-    def _forward_backward(
-        self, x: Any, y: Any, share: float, scale: float, weighting: Weighting | None
-    ) -> tuple[float, list[Tensor]]:
-        """Run one forward and backward pass with a loss scale.
-
-        Return the loss, and the unscaled gradients times `share`.
-        """
-        checkpointing: AbstractContextManager[None] = nullcontext()
-        if self.checkpoints is not None:
-            checkpointing = self.checkpoints.apply(is_weighted=weighting is not None)
-        with report_failure(), checkpointing:
-            loss = self._loss(x, y, weighting)
-        value = require_scalar(loss).item()
-        require_finite(value)
-        if not loss.requires_grad:
-            raise TaskError(
-                "the loss does not depend on the model's parameters", "leave out `.item()`, `.detach()` and `no_grad`"
-            )
-        if share != 1:
-            loss = loss / (1 / share)
-        if scale != 1:
-            loss = loss * scale
-        try:
-            gradients = self._backward_pass(loss)
-        except Exception as error:
-            raise TaskError(f"the gradient of the loss failed: {describe_exception(error)}") from error
-        if self.checkpoints is not None:
-            self.checkpoints.verify()
-        flat = [_flatten(gradient) for gradient in gradients]
-        if scale != 1:
-            flat = [gradient / scale for gradient in flat]
-        return value, flat
-
     def _loss(self, x: Any, y: Any, observer: Observer | None = None) -> Any:
         """Run the model and its loss on a batch, in the configured precision."""
-        return _compute_loss(self.objective, self.settings, x, y, observer)
+        return compute_loss(self.objective, self.settings.precision, x, y, observer)
 
     def buffer_factor(self, batch: Batch) -> float:
         """Return the factor by which a batch's buffer changes are scaled."""
@@ -683,13 +664,6 @@ class Gradient:
         if factor == 1:
             return changes
         return [change * factor for change in changes]
-
-
-def _flatten(gradient: Tensor) -> Tensor:
-    """Return a parameter's gradient as a dense vector."""
-    if gradient.is_sparse:
-        gradient = gradient.to_dense()
-    return gradient.reshape(-1)
 
 
 def _list_buffer_owners(objective: Objective, names: Collection[str]) -> list[tuple[str, nn.Module, str]]:
@@ -719,18 +693,6 @@ def _reshaped_buffer_error(name: str) -> TaskError:
     )
 
 
-def _compute_loss(objective: Objective, settings: TrainingSettings, x: Any, y: Any, observer: Observer | None) -> Any:
-    """Run the objective on a batch, under autocast unless the configured precision is float32."""
-    arguments = [x, y]
-    if observer is not None:
-        arguments.append(observer)
-    if settings.precision == "float32":
-        return objective(*arguments)
-    device = next(objective.parameters()).device
-    with torch.autocast(device.type, getattr(torch, settings.precision)):
-        return objective(*arguments)
-
-
 def _observe(
     objective: Objective,
     changing: Collection[str],
@@ -743,7 +705,7 @@ def _observe(
     if not objective.training:
         objective.resume_training()
     with isolate(objective, changing=changing):
-        _compute_loss(objective, settings, x, y, observer)
+        compute_loss(objective, settings.precision, x, y, observer)
 
 
 def changing_buffers(objective: Objective, data: Data, rand: Rand, *, has_tokens: bool = False) -> frozenset[str]:

@@ -27,6 +27,8 @@ _ELEMENTWISE = frozenset(
 _ADAPTIVE = frozenset(["adam", "adamw", "nadam", "radam", "rmsprop", "adagrad", "adamax"])
 _PIECE = 1 << 20
 """Elements per chunk of an update; the optimizer's temporary copies of a chunk fit into the CPU cache."""
+_GPU_PIECE = 1 << 24
+"""The same on a GPU, where a kernel should take longer than its launch; a temporary copy takes 64 MiB."""
 _NEW = "new"
 _UNSUPPORTED = {"lbfgs": "needs the loss more than once per step", "sparseadam": "needs sparse gradients"}
 
@@ -271,7 +273,7 @@ class Update:
             return self._step_plain(parameters, gradient, lr * factor, decay, missing), {}
         if not self.elementwise:
             return parameters, self._step_by_tensor(parameters, gradient, state, factor, missing)
-        is_long = parameters.dim() == 1 and len(parameters) > _PIECE
+        is_long = parameters.dim() == 1 and len(parameters) > _piece_size(parameters)
         if missing or not is_flat(state) or is_long:
             return parameters, self._step_in_pieces(parameters, gradient, state, factor, missing)
         return parameters, self._step_flat(parameters, gradient, state, factor)
@@ -283,7 +285,8 @@ class Update:
         if not decay:
             return parameters.add_(gradient, alpha=-lr)
         if not missing and parameters.dim() == 1 and is_large(parameters.nbytes):
-            for piece, change in zip(parameters.split(_PIECE), gradient.split(_PIECE), strict=True):
+            size = _piece_size(parameters)
+            for piece, change in zip(parameters.split(size), gradient.split(size), strict=True):
                 piece.add_(change.add(piece, alpha=decay), alpha=-lr)
             return parameters
         decayed = gradient.add(parameters, alpha=decay)
@@ -300,8 +303,8 @@ class Update:
     ) -> Tree:
         """Step the model's parameters in their own shapes, and return the new state, with a branch for each."""
         clips = self.optimizer.clip_norm is not None
-        one_by_one = clips and self.optimizer.name.lower() in _ELEMENTWISE and is_large(gradient.nbytes)
-        if clips and not one_by_one:
+        in_groups = clips and self.optimizer.name.lower() in _ELEMENTWISE and is_large(gradient.nbytes)
+        if clips and not in_groups:
             gradient = gradient.clone()  # clipping writes to it
         views = self.layout.views(parameters)
         gradients = self.layout.views(gradient)
@@ -311,27 +314,31 @@ class Update:
         if not views:
             return state
         before = {name: branch(state, keys[name]) for name in views}
-        if one_by_one:
-            after = self._clip_and_step_each(views, gradients, before, factor)
+        if in_groups:
+            after = self._clip_and_step_groups(views, gradients, before, factor)
         else:
             after = self._step(views, gradients, before, factor)
         stepped = {keys[name]: tree for name, tree in after.items()}
         kept = {key: branch(state, key) for name, key in keys.items() if name not in views and key in state}
         return stepped | kept
 
-    def _clip_and_step_each(
+    def _clip_and_step_groups(
         self, views: Mapping[str, Tensor], gradients: Mapping[str, Tensor], state: Mapping[str, Tree], factor: float
     ) -> dict[str, Tree]:
-        """Clip by the global norm and step one parameter at a time, so that only one gradient is copied at once."""
+        """Clip by the global norm and step group by group, so that only one group's gradients are copied at once."""
         assert self.optimizer.clip_norm is not None
         norm = nn.utils.get_total_norm([gradients[name] for name in views])
         after = dict[str, Tree]()
         unclipped = Update(self.optimizer.without_clipping, self.layout)
-        for name, view in views.items():
-            parameter = nn.Parameter(view)
-            parameter.grad = gradients[name].clone()
-            nn.utils.clip_grads_with_norm_(parameter, self.optimizer.clip_norm, norm)
-            after |= unclipped._step({name: view}, {name: parameter.grad}, state, factor)
+        for group in _group_views(views):
+            joined = torch.cat([gradients[name].reshape(-1) for name in group])
+            holder = nn.Parameter(joined)  # torch clips only the gradients of parameters
+            holder.grad = joined
+            nn.utils.clip_grads_with_norm_(holder, self.optimizer.clip_norm, norm)
+            pieces = joined.split([view.numel() for view in group.values()])
+            clipped = {name: piece.view_as(group[name]) for name, piece in zip(group, pieces, strict=True)}
+            after |= unclipped._step(group, clipped, state, factor)
+            del joined, holder, pieces, clipped  # before the next group is copied
         return after
 
     def _step_in_pieces(
@@ -345,12 +352,13 @@ class Update:
         tensors = {key: value for key, value in state.items() if isinstance(value, Tensor)}
         vectors = {key: value for key, value in tensors.items() if value.shape == parameters.shape}
         common = {key: value for key, value in tensors.items() if key not in vectors}
+        size = _piece_size(parameters)
 
         def step(entries: slice, scalars: Tree) -> dict[str, Tensor]:
             """Update a slice of the flat parameters in chunks, and return the new scalar state."""
             after = dict[str, Tensor]()
-            for first in range(entries.start, entries.stop, _PIECE):
-                place = slice(first, min(first + _PIECE, entries.stop))
+            for first in range(entries.start, entries.stop, size):
+                place = slice(first, min(first + size, entries.stop))
                 before = dict[str, Tensor]()
                 if _NEW not in scalars:
                     before = {key: value[place] for key, value in vectors.items()}
@@ -400,7 +408,7 @@ class Update:
         for name, parameter in named.items():
             parameter.grad = gradients[name]
             if state[name]:
-                optimizer.state[parameter] = dict(state[name])
+                optimizer.state[parameter] = self._place_state(state[name])
         self._clip(named.values())
         optimizer.step()
         after: dict[str, Tree] = {}
@@ -412,10 +420,41 @@ class Update:
             after[name] = new
         return after
 
+    def _place_state(self, state: Tree) -> dict[str, Any]:
+        """Return a parameter's state with the step count on the CPU, if torch reads it there.
+
+        A checkpoint is restored to the GPU as a whole, where each read of a count would make the host wait.
+        """
+        placed = dict(state)
+        count = placed.get("step")
+        if isinstance(count, Tensor) and not count.is_cpu and self.optimizer.adaptive:
+            settings = self.optimizer.settings
+            if not settings.get("fused") and not settings.get("capturable"):
+                placed["step"] = count.cpu()
+        return placed
+
     def _clip(self, parameters: Collection[nn.Parameter]) -> None:
         """Clip the gradients in place by their global norm, if `clip_norm` is set."""
         if self.optimizer.clip_norm is not None:
             nn.utils.clip_grad_norm_(parameters, self.optimizer.clip_norm)
+
+
+def _piece_size(parameters: Tensor) -> int:
+    """Return the number of elements that are updated at once on the parameters' device."""
+    return _PIECE if parameters.is_cpu else _GPU_PIECE
+
+
+def _group_views(views: Mapping[str, Tensor]) -> list[dict[str, Tensor]]:
+    """Group the parameters that one optimizer steps: each alone on the CPU, a chunk's worth on a GPU."""
+    groups = list[dict[str, Tensor]]()
+    size = 0
+    for name, view in views.items():
+        size += view.numel()
+        if not groups or view.is_cpu or size > _GPU_PIECE:
+            groups.append({})
+            size = view.numel()
+        groups[-1][name] = view
+    return groups
 
 
 def state_key(name: str) -> str:

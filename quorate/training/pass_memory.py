@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from quorate.core._precision import use_precision
 from quorate.core._torch_internals import make_fake_mode, tree_map_only
 from quorate.core.errors import QuorateError
 from quorate.core.memory import is_large
@@ -92,8 +93,7 @@ def trace_gradient(task: Task, model: nn.Module, samples: int) -> PassMemory:
 
                 checkpoints = ActivationCheckpoints(objective.model, True if isinstance(chosen, bool) else chosen)
                 stack.enter_context(checkpoints.apply(False))
-            if settings.precision != "float32":
-                stack.enter_context(torch.autocast("cpu", getattr(torch, settings.precision)))
+            stack.enter_context(use_precision(settings.precision, torch.device("cpu")))
             loss = objective(x, y)
         loss.backward()
 

@@ -58,6 +58,15 @@ def test_task_with_a_factory_and_class_weights_on_a_gpu_trains(make_loss, tmp_pa
     assert_plain_step(run, model, loss)
 
 
+def test_pipeline_moves_class_weights_to_the_gpu(tmp_path):
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
+    loss = nn.CrossEntropyLoss(WEIGHT)
+    program = {"name": "pipeline", "steps": 1, "batch": 16, "micro_batches": 2}
+    task = quorate.Task(model, loss, (X, Y), (X, Y))
+    run = quorate.run(task, simulate=2, program=program, device="cuda", out=tmp_path / "run")
+    assert run.metrics[-1]["train_loss"] == pytest.approx(loss(model(X), Y).item())
+
+
 def test_weights_that_are_drawn_on_the_gpu_follow_the_seed():
     def build():
         model = nn.Linear(4, 2, bias=False).to("cuda")

@@ -49,7 +49,10 @@ class RealRank:
                 raise
             except QuorateError as error:
                 raise make_stop_error(self.rank, self._step + 1, error) from error
-            finish(self.device)
+            # The wait serves the trace alone. While a GPU updates a state in place, the host prepares the next batch;
+            # the rest of that time counts for the next computation.
+            if not donate and not getattr(function, "waits_for_device", False):
+                finish(self.device)
             end = self.now()
             self.trace.busy(self.rank, "computing", start, end)
             if isinstance(function, PipelinePass):

@@ -123,7 +123,7 @@ def _describe_gradients(run: RunOutline) -> list[RunPart]:
         why_not='the loss is scaled only with precision = "float16"',
     )
     batch_gradient = RunPart(
-        reads=_keys("training", "accumulate", "precision"),
+        reads=_keys("training", "accumulate", "precision", "compile"),
         exists=run.privacy.example_clip_norm is None,
         why_not="DP-SGD computes the gradient of each example by itself, in the dtype of the parameters",
         parts=[loss_scaling],

@@ -107,8 +107,10 @@ class Trial:
         Args:
             parts: The number of parts whose gradients each worker accumulates.
         """
-        task = replace(self.task, training=self.task.training.model_copy(update={"accumulate": parts}))
-        module, state = self.model, self._state
+        settings = self.task.training.model_copy(update={"accumulate": parts, "compile": False})
+        task = replace(self.task, training=settings)
+        module = self.model
+        state = self._state
 
         class SameModule(Training):
             def _build_model(self, device: torch.device | str) -> nn.Module:

@@ -20,6 +20,7 @@ from quorate.core.prng import Rand
 SKIP = "skip"
 """The setting of every task that leaves out damaged samples; see `quorate.tasks.data.damaged`."""
 _HASHED = 1 << 28  # bytes
+_MOST_PINNED = 1 << 28  # bytes; torch never returns pinned memory to the system
 _WIDENED = 1 << 19  # tokens at a time
 _readable: ContextVar[bool] = ContextVar("readable", default=False)
 
@@ -231,7 +232,17 @@ def to_device(value: Any, device: torch.device | str) -> Any:
         return {name: to_device(each, device) for name, each in value.items()}
     if type(value) in (tuple, list):
         return tuple(to_device(each, device) for each in value)
+    if torch.device(device).type == "cuda" and _can_pin(value):
+        # A copy from pageable memory would wait for all queued work. torch reuses the pinned block once it is read.
+        return value.pin_memory().to(device, non_blocking=True)
     return value.to(device) if hasattr(value, "to") else value
+
+
+def _can_pin(value: Any) -> bool:
+    """Return whether a value is a dense CPU tensor of which `pin_memory` makes a private copy of moderate size."""
+    if type(value) is not Tensor or not value.is_cpu or value.layout != torch.strided or value.is_nested:
+        return False
+    return value.is_contiguous() and value.nbytes <= _MOST_PINNED and not value.is_pinned()
 
 
 def _mixed_frame_to_array(given: Any) -> Any:

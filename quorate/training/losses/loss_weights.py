@@ -104,6 +104,11 @@ class Weighting(ReductionMode):
         self.is_neutral = True
         """Whether all weights so far are 1."""
 
+    @property
+    def intercepts_calls(self) -> bool:
+        """Whether terms are weighted within the forward pass, and not the loss as a whole."""
+        return None not in self._numbers
+
     def __enter__(self) -> Any:
         """Observe the forward pass, unless the loss is weighted as a whole."""
         self._calls.clear()

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from quorate.core._precision import HALF_DTYPES, use_precision
 from quorate.core.errors import QuorateError
 from quorate.core.normalizer import IGNORED
 from quorate.core.prng import Rand
@@ -47,8 +48,12 @@ def compute_output(objective: Objective, x: Any, y: Any = None, device: torch.de
     """
     objective.eval()
     targets = {} if y is None else objective.targets(to_device(y, device))
+    device = torch.device(device)
+    precision = objective.precision if device.type == "cuda" else "float32"
     try:
-        return on_cpu(apply(objective.model, to_device(x, device), **targets))
+        with use_precision(precision, device):
+            output = apply(objective.model, to_device(x, device), **targets)
+        return on_cpu(output, HALF_DTYPES.get(precision))
     except QuorateError:
         raise
     except Exception as error:

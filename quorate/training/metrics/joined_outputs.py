@@ -23,16 +23,24 @@ class Fields(dict[str, Any]):
             raise AttributeError(name) from error
 
 
-def on_cpu(output: Any) -> Any:
-    """Move a nested output's tensors to the CPU; members without tensors, such as a cache, become None."""
+def on_cpu(output: Any, widened: torch.dtype | None = None) -> Any:
+    """Move a nested output's tensors to the CPU; members without tensors, such as a cache, become None.
+
+    Args:
+        widened: A dtype whose tensors are converted to float32.
+    """
     if isinstance(output, Tensor):
+        if output.dtype == widened:
+            return output.cpu().float()
         return output.cpu()
     if isinstance(output, Mapping):
-        return _rebuild_container(output, {name: on_cpu(each) for name, each in output.items()})
+        return _rebuild_container(output, {name: on_cpu(each, widened) for name, each in output.items()})
     if isinstance(output, tuple | list):
-        return _rebuild_container(output, map(on_cpu, output))
+        return _rebuild_container(output, (on_cpu(each, widened) for each in output))
     held = getattr(output, "__dict__", {})
-    return on_cpu(Fields(held)) if any(isinstance(each, Tensor) for each in held.values()) else None
+    if any(isinstance(each, Tensor) for each in held.values()):
+        return on_cpu(Fields(held), widened)
+    return None
 
 
 def output_bytes(output: Any) -> int:

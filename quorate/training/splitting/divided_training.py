@@ -25,6 +25,7 @@ from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, FoundUnits, Units, build_chain
 from quorate.training._trial_pass import isolate
 from quorate.training.call_mode import find_tensors
+from quorate.training.device_gradient import move_loss
 from quorate.training.frozen_state import UndoneWrites, frozen_parameters
 from quorate.training.gradient import Batch, Objective, apply, build_model, describe_exception, report_failure
 from quorate.training.initial_weights import load_weights
@@ -65,6 +66,7 @@ class DividedTraining(Training):
         """Set the device on which model parts are built from now on; the whole model stays on the "meta" device."""
         self._use_device(torch.device(device))
         self.gradient.data = self.train
+        self.gradient.objective.loss = move_loss(self.gradient.objective.loss, device)
 
     def _changing_buffers(self, objective: Objective) -> Collection[str]:
         """Return the names of the buffers that a forward pass in training mode writes to.
@@ -344,6 +346,7 @@ def _require_divisible(training: Training) -> None:
         (task.buffers.name != "average", f"[buffers] `{task.buffers.name}`", 'name = "average"'),
         (task.training.accumulate > 1, "[training] `accumulate`", "leave it out; a pipeline has `micro_batches`"),
         (task.training.checkpoint_activations, "[training] `checkpoint_activations`", "leave it out"),
+        (task.training.compile, "[training] `compile`", "leave it out"),
         (task.training.precision != "float32", "[training] `precision`", 'precision = "float32"'),
     )
     for given, what, instead in refused:

@@ -397,6 +397,8 @@ def require_separable(training: Training, first: Sequence[str], traced: bool = F
     gradient = training.gradient
     if gradient.settings.precision != "float32" or gradient.settings.accumulate > 1:
         raise RecipeError("split learning has no mixed precision and no accumulation", "leave out [training]")
+    if gradient.settings.compile:
+        raise RecipeError("split learning can't compile the model", "leave out `compile`")
     if gradient.settings.checkpoint_activations:
         raise RecipeError("split learning has no activation checkpointing", "leave out `checkpoint_activations`")
     layers = [{id(each) for each in layer.parameters()} for layer in gradient.objective.model.children()]

@@ -128,6 +128,8 @@ def list_values() -> dict[str, list[Any]]:
             choices = _list_choices(field.annotation, field.default)
             if choices and table not in ("processes", "federation", "cluster"):
                 values[f"{table}.{key}"] = choices
+    del values["training.compile"]  # each compilation takes many seconds
+    values["training.precision"].remove("tf32")  # on the CPU, it is float32
     return values
 
 
