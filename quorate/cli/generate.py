@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from quorate.cli._precision import Precision, PrecisionOption
 from quorate.cli.declarations import Command
 from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.options import RunFolder, err_console
@@ -60,6 +61,7 @@ def generate(
     ] = None,
     device: Device = None,
     threads: Threads = None,
+    precision: PrecisionOption = Precision.FLOAT32,
 ) -> None:
     """Generate text with a run's language model: each prompt and its continuation, or with --chat only the answers."""
     from quorate.serving.endpoint.access import read_key
@@ -70,16 +72,16 @@ def generate(
 
     if server is not None and client is not None:
         raise RecipeError("a server serves one model, not the clients' personal models", "leave out --client")
-    if server is not None and (device is not None or threads is not None):
+    if server is not None and (device is not None or threads is not None or precision != Precision.FLOAT32):
         raise RecipeError(
-            "with --server, this machine computes nothing", "give --device and --threads to quorate serve"
+            "with --server, this machine computes nothing", "give --device, --threads and --precision to quorate serve"
         )
     if server is None and api_key_file is not None:
         raise RecipeError("--api-key-file is for --server", "leave it out")
     model, api_key = None, None
     if server is None:
         chosen = set_up_device(device, threads)
-        model = language_model.load(run, client).to(chosen)
+        model = language_model.load(run, client).set_precision(precision.value).to(chosen)
     else:
         api_key = read_key(api_key_file)
     for note in () if model is None else model.generation_notes:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from quorate.cli._precision import Precision, PrecisionOption
 from quorate.cli.declarations import Command
 from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.federation_identity import require_installed
@@ -144,6 +145,7 @@ def serve(
     ] = None,
     device: Device = None,
     threads: Threads = None,
+    precision: PrecisionOption = Precision.FLOAT32,
 ) -> None:
     """Serve a run's model over HTTP until Ctrl-C: POST /predict, GET /health, GET /metrics.
 
@@ -187,6 +189,7 @@ def serve(
         timeout=timeout,
         log=_log,
         device=set_up_device("cpu" if has_tiers and device in (None, "auto") else device, threads),
+        precision=precision.value,
     )
     with _stop_on_ctrl_c(), ExitStack() as stack:
         served = stack.enter_context(running(asked))

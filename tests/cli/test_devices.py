@@ -77,6 +77,26 @@ def test_serve_predicts_on_the_gpu_what_it_does_on_the_cpu(monkeypatch, capsys, 
     for device in ("cpu", "cuda"):
         serve(monkeypatch, capsys, ask, run, "--device", device)
     assert outputs[0] == outputs[1]
+    serve(monkeypatch, capsys, ask, run, "--device", "cuda", "--precision", "bfloat16")
+    with torch.autocast("cpu", torch.bfloat16):
+        assert outputs[2] == quorate.load(run).model(torch.full((1, 64), 0.5)).tolist()
+
+
+def test_generate_and_serve_compute_in_the_given_precision(run, monkeypatch, capsys):
+    dtypes = []
+    compute = Gpt.compute
+
+    def record(*given):
+        logits = compute(*given)
+        dtypes.append(logits.dtype)
+        return logits
+
+    monkeypatch.setattr(Gpt, "compute", record)
+    words = ("generate", run, "abc", "--max-tokens", 1)
+    assert call(monkeypatch, *words) == 0
+    assert call(monkeypatch, *words, "--precision", "float16") == 0
+    serve(monkeypatch, capsys, lambda url: call(monkeypatch, *words, "--server", url), run, "--precision", "bfloat16")
+    assert dtypes == [torch.float32, torch.float16, torch.bfloat16]
 
 
 def write_short(folder, **tables):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor
 
+from quorate.core._precision import HALF_DTYPES, use_precision
 from quorate.runs import final_model, run_folder
 from quorate.runs.final_model import Final
 from quorate.serving.endpoint.cut import resolve_cut
@@ -22,6 +23,7 @@ from quorate.serving.tiers.latencies import Latencies, ServingStatistics
 from quorate.serving.tiers.tier import NextTier, Tier
 from quorate.tasks import logits
 from quorate.training.gradient import apply
+from quorate.training.metrics.joined_outputs import on_cpu
 from quorate.training.splitting.inference_units import InferenceUnits
 
 if TYPE_CHECKING:
@@ -105,7 +107,12 @@ def _model_digest(final: Final) -> str:
 
 @contextmanager
 def serve_whole_model(
-    run: Path, data: Path | None, client: int | None, settings: BatchSettings, device: str = "cpu"
+    run: Path,
+    data: Path | None,
+    client: int | None,
+    settings: BatchSettings,
+    device: str = "cpu",
+    precision: str = "float32",
 ) -> Iterator[Running]:
     """Serve the whole model; see `final_model.load` for the arguments and errors."""
     final = final_model.load_for_inputs(run, data, client)
@@ -114,8 +121,9 @@ def serve_whole_model(
 
     def compute(x: Tensor) -> Answer:
         """Run the whole model on a batch without gradients, and return the logits as the server's answer."""
-        with torch.no_grad():
-            return Answer(logits(apply(final.module, x.to(device))).cpu(), ("server",) * len(x))
+        with torch.no_grad(), use_precision(precision, torch.device(device)):
+            output = logits(apply(final.module, x.to(device)))
+        return Answer(on_cpu(output, HALF_DTYPES.get(precision)), ("server",) * len(x))
 
     service = Service(final, compute, settings)
     try:

@@ -29,6 +29,7 @@ class Asked:
         timeout: seconds after which an unanswered computation is moved to another machine.
         log: receives lines about other machines.
         device: The device that computes, such as "cpu" or "cuda:0".
+        precision: The precision of the computation, as in [training].
     """
 
     run: Path
@@ -43,6 +44,7 @@ class Asked:
     timeout: float = 1.0
     log: Callable[[str], None] = lambda text: None
     device: str = "cpu"
+    precision: str = "float32"
 
 
 def running(asked: Asked) -> AbstractContextManager[Running]:
@@ -56,9 +58,13 @@ def running(asked: Asked) -> AbstractContextManager[Running]:
         found: AbstractContextManager[Running] = own.running(asked)
         return found
     if asked.role is None:
-        return roles.serve_whole_model(asked.run, asked.data, asked.client, asked.settings, asked.device)
+        return roles.serve_whole_model(
+            asked.run, asked.data, asked.client, asked.settings, asked.device, asked.precision
+        )
     if asked.device != "cpu" and asked.role in ("device", "edge", "cloud"):
         raise RecipeError(f"--as {asked.role} computes on the CPU only", "leave out --device, or --as")
+    if asked.precision != "float32" and asked.role in ("device", "edge", "cloud"):
+        raise RecipeError(f"--as {asked.role} computes in float32 only", "leave out --precision, or --as")
     if asked.role == "device":
         assert asked.following is not None
         return roles.serve_device_tier(asked.run, asked.data, asked.following, asked.settings, asked.log)

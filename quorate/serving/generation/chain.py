@@ -174,11 +174,12 @@ class Chain:
 
     def logits(self, tokens: Tensor, rows: Sequence[Rows]) -> Tensor:
         """Pass the tokens through all stages, and return the next-token logits of each text."""
-        return self._ends.compute(self._compute_blocks(tokens, rows), rows, self._blocks)
+        return self._ends.compute_on_device(self._compute_blocks(tokens, rows), rows, self._blocks)
 
     def all_logits(self, tokens: Tensor, rows: Rows) -> Tensor:
         """Pass one text's tokens through all stages, and return the logits at every position."""
-        return self._ends.compute(self._compute_blocks(tokens, [rows]), [rows], self._blocks, outputs=rows.tokens)
+        hidden = self._compute_blocks(tokens, [rows])
+        return self._ends.compute_on_device(hidden, [rows], self._blocks, outputs=rows.tokens)
 
     def _compute_blocks(self, tokens: Tensor, rows: Sequence[Rows]) -> Tensor:
         """Embed the tokens and return the hidden states after all stages; a text at position 0 is reset first."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -30,7 +30,7 @@ def running(asked: Asked) -> Iterator[Running]:
     if asked.role is None:
         whole = model.load(asked.run, asked.client)
         digest = run_folder.sha256(*whole.state_dict().values())
-        whole.to(asked.device)
+        whole.set_precision(asked.precision).to(asked.device)
         with _open_completions(asked, whole, OneMachine(whole)) as completions:
             yield _build_running(asked, "server", digest, completions)
     elif asked.role == "leader":
@@ -83,7 +83,7 @@ def _serve_as_leader(asked: Asked) -> Iterator[Running]:
         raise DataError(
             f"`{asked.run / plan.FILE}` lists different units than the model has", "make it again: quorate place"
         )
-    part.to(asked.device)
+    part.set_precision(asked.precision).to(asked.device)
     chain, digest = Chain(part, name, build_stages(placement), asked.timeout, asked.log), model.digest(asked.run)
     port = LeaderPort(chain, held, digest, part.width, own, asked.timeout)
     with (
@@ -105,7 +105,11 @@ def _serve_as_worker(asked: Asked) -> Iterator[Running]:
 
     assert asked.invitation is not None
     digest = model.digest(asked.run)
-    load: Callable[[Held], LanguageModel] = lambda held: model.load_part(asked.run, held).to(asked.device)  # noqa: E731
+
+    def load(held: Held) -> LanguageModel:
+        """Load the blocks that the leader assigns."""
+        return model.load_part(asked.run, held).set_precision(asked.precision).to(asked.device)
+
     worker = Worker(ClientIdentity.load(asked.invitation), digest, load, asked.log)
     try:
         yield Running("worker", asked.run, digest, Latencies(), lambda: 0, wait=worker.run)

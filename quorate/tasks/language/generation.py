@@ -9,6 +9,8 @@ from typing import Literal, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
+from quorate.core._precision import use_precision
+from quorate.core.devices import find_device
 from quorate.core.errors import RunError
 from quorate.core.prng import Rand
 from quorate.tasks.language.generation_config import make_processor
@@ -62,22 +64,28 @@ class OneMachine:
     ) -> Tensor:
         """Run the blocks from `begin` to `end`; see `LanguageModel.compute` and `Part.outputs`.
 
-        The blocks are run on new tokens or activations.
+        The blocks are run on new tokens or activations. The result is on the CPU, from where it can be sent.
         """
+        return self.compute_on_device(x, rows, begin, end, outputs).cpu()
+
+    def compute_on_device(
+        self, x: Tensor, rows: Sequence[Rows], begin: int = 0, end: int | None = None, outputs: int = 1
+    ) -> Tensor:
+        """Run blocks like `compute`, but leave the result on the model's device."""
         for text, start, _ in rows:
             if start == 0 or text not in self._caches:
                 self._caches[text] = Cache()
         parts = [Part(self._caches[text] if text else None, start, count, outputs) for text, start, count in rows]
-        with torch.inference_mode():
-            return self._model.compute(x.to(self._device), parts, begin, end).float().cpu()
+        with torch.inference_mode(), use_precision(self._model.precision, self._device):
+            return self._model.compute(x.to(self._device), parts, begin, end).float()
 
     def logits(self, tokens: Tensor, rows: Sequence[Rows]) -> Tensor:
         """Feed each text's new tokens to the model, and return the next-token logits (texts, vocabulary)."""
-        return self.compute(tokens, rows)
+        return self.compute_on_device(tokens, rows)
 
     def all_logits(self, tokens: Tensor, rows: Rows) -> Tensor:
         """Feed one text's n new tokens to the model, and return the logits (n, vocabulary) after each token."""
-        return self.compute(tokens, [rows], outputs=rows.tokens)
+        return self.compute_on_device(tokens, [rows], outputs=rows.tokens)
 
     def forget(self, text: int) -> None:
         """Free the key-value cache of the text with this id."""
@@ -104,7 +112,8 @@ class Continuation:
     def __init__(self, model: LanguageModel, text: int, prompt: Sequence[int], sampling: Sampling) -> None:
         """Set up the random generator, logits processing and initial context for generating after `prompt`."""
         self.text, self._sampling, self._model = text, sampling, model
-        self._generator = Rand(sampling.seed).fold("generation").generator()
+        self._device = find_device(model)
+        self._generator = Rand(sampling.seed).fold("generation").generator(self._device)
         self._written, self._count = list(prompt) or [model.tokens.end], 0
         self.over = sampling.max_tokens == 0 and not sampling.scores_prompt
         self.scores, self.prompt_scores = list[Score](), list[Score]()
@@ -113,7 +122,9 @@ class Continuation:
         if config is not None and self._penalty is not None:  # it replaces the model's own
             config = copy.copy(config)
             config.repetition_penalty, self._penalty = self._penalty, None
-        self._process = None if config is None else make_processor(config, len(self._written), sampling.max_tokens)
+        self._process = None
+        if config is not None:
+            self._process = make_processor(config, len(self._written), sampling.max_tokens, self._device)
         fits = len(self._written) <= model.context
         if sampling.scores_prompt and not fits:
             raise ValueError(f"a prompt of {len(prompt)} tokens can't be scored in a context of {model.context}")
@@ -170,9 +181,13 @@ class Continuation:
         Raises:
             RunError: if the logits are not finite.
         """
-        every, sampling = logits.reshape(-1, logits.shape[-1]), self._sampling
+        every = logits.reshape(-1, logits.shape[-1]).to(self._device)
+        sampling = self._sampling
         if not every.amax(dim=1).isfinite().all():
-            raise RunError("the model's logits are NaN or infinite", "its training may have diverged")
+            hint = "its training may have diverged"
+            if self._model.precision == "float16":
+                hint = "float16 may have overflowed: try --precision bfloat16"
+            raise RunError("the model's logits are NaN or infinite", hint)
         if self._scores_prompt and (targets := self._written[self._start + 1 : self._start + 1 + len(self.new)]):
             self.prompt_scores += score_tokens(every[: len(targets)], targets, sampling.logprobs or 0)
         self._start += len(self.new)

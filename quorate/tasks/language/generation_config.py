@@ -15,7 +15,9 @@ _NOT_APPLIED = (
 )
 
 
-def make_processor(config: Any, prompt_length: int, max_tokens: int) -> Callable[[list[int], Tensor], Tensor] | None:
+def make_processor(
+    config: Any, prompt_length: int, max_tokens: int, device: torch.device | str = "cpu"
+) -> Callable[[list[int], Tensor], Tensor] | None:
     """Return a function that applies the config to logits; None if it would change nothing.
 
     The function maps (tokens so far, next logits (vocabulary,)) to logits.
@@ -24,7 +26,8 @@ def make_processor(config: Any, prompt_length: int, max_tokens: int) -> Callable
     """
     import transformers as library
 
-    ends, steps = config.eos_token_id, library.LogitsProcessorList()
+    ends = config.eos_token_id
+    steps = library.LogitsProcessorList()
     if config.sequence_bias:
         steps.append(library.SequenceBiasLogitsProcessor(config.sequence_bias))
     if config.repetition_penalty not in (None, 1):
@@ -35,19 +38,21 @@ def make_processor(config: Any, prompt_length: int, max_tokens: int) -> Callable
         steps.append(library.NoBadWordsLogitsProcessor(config.bad_words_ids, ends))
     least = config.min_length if config.min_new_tokens is None else prompt_length + config.min_new_tokens
     if least and ends is not None:
-        steps.append(library.MinLengthLogitsProcessor(least, ends))
+        steps.append(library.MinLengthLogitsProcessor(least, ends, device))
     if config.forced_bos_token_id is not None:
         steps.append(library.ForcedBOSTokenLogitsProcessor(config.forced_bos_token_id))
     if config.forced_eos_token_id is not None:
-        steps.append(library.ForcedEOSTokenLogitsProcessor(prompt_length + max_tokens, config.forced_eos_token_id))
+        steps.append(
+            library.ForcedEOSTokenLogitsProcessor(prompt_length + max_tokens, config.forced_eos_token_id, device)
+        )
     if config.suppress_tokens:
-        steps.append(library.SuppressTokensLogitsProcessor(config.suppress_tokens))
+        steps.append(library.SuppressTokensLogitsProcessor(config.suppress_tokens, device))
     if config.begin_suppress_tokens:
         begin = prompt_length + (prompt_length == 1 and config.forced_bos_token_id is not None)
-        steps.append(library.SuppressTokensAtBeginLogitsProcessor(config.begin_suppress_tokens, begin))
+        steps.append(library.SuppressTokensAtBeginLogitsProcessor(config.begin_suppress_tokens, begin, device))
     if not steps:
         return None
-    return lambda tokens, logits: steps(torch.tensor([tokens]), logits[None].clone())[0]
+    return lambda tokens, logits: steps(torch.tensor([tokens], device=device), logits[None].clone())[0]
 
 
 def describe_unused(config: Any) -> str | None:

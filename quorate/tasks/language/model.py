@@ -7,12 +7,13 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from quorate.core._precision import HALF_DTYPES
 from quorate.core.errors import RecipeError
 from quorate.tasks.language import rows
 from quorate.tasks.language._gpt_units import GptUnits
@@ -56,11 +57,13 @@ class LanguageModel(nn.Module, ABC):
         generation_config: that of `transformers`, if the model has one.
         keeps_prompt: whether it sees a whole prompt as long as that fits; otherwise, room is left for the new tokens.
         rope_switch: the length above which all positions of a text are encoded in another way; None: there is none.
+        precision: the precision in which it generates; see `set_precision`.
     """
 
     generation_config: Any = None
     keeps_prompt = False
     rope_switch: int | None = None
+    precision = "float32"
 
     def __init__(self, tokens: Tokens, context: int) -> None:
         super().__init__()
@@ -74,6 +77,21 @@ class LanguageModel(nn.Module, ABC):
         if torch.is_grad_enabled():
             return self._packed_losses(x)
         return torch.cat([self._packed_losses(part) for part in x.split(self.count_at_once(x.shape[-1] - 1))])
+
+    def set_precision(self, precision: str) -> Self:
+        """Generate in a precision from now on, and return the model, which is then good for nothing else.
+
+        The weights of linear layers are rounded once, since autocast would convert them again for each token.
+        """
+        self.precision = precision
+        if precision not in HALF_DTYPES:
+            return self
+        for layer in self.modules():
+            # `Conv1D` is the linear layer of GPT-2 in `transformers`.
+            is_linear = type(layer) is nn.Linear or type(layer).__name__ == "Conv1D"
+            if is_linear and type(layer.weight) is nn.Parameter:  # a frozen weight is compact already
+                layer.weight = nn.Parameter(layer.weight.detach().to(HALF_DTYPES[precision]), requires_grad=False)
+        return self
 
     def count_at_once(self, length: int) -> int:
         """Return the number of sequences of this length that an evaluation computes in one batch."""

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from functools import cached_property, partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Literal, cast
+from typing import Any, Literal, Self, cast
 
 import torch
 from pydantic import BaseModel, ConfigDict, Field
@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core import extras
+from quorate.core._precision import HALF_DTYPES
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.memory import announce_use
 from quorate.core.registry import short
@@ -228,6 +229,12 @@ class PretrainedModel(LanguageModel):
     @property
     def width(self) -> int:
         return int(self.model.config.get_text_config().hidden_size)
+
+    def set_precision(self, precision: str) -> Self:
+        """Choose the generation path while the weights are exact, and generate in a precision from then on."""
+        if precision in HALF_DTYPES:
+            _ = self._generation_path
+        return super().set_precision(precision)
 
     def compute(self, x: Tensor, parts: Sequence[Part], begin: int = 0, end: int | None = None) -> Tensor:
         """Run a generation step: blocks `begin` to `end` if supported, else the whole model on each text."""

@@ -71,12 +71,12 @@ class NormalFloat4:
     def decode(self, begin: int, end: int, out: Tensor | None = None) -> Tensor:
         """Dequantise the elements from `begin` to `end` to float32, writing into `out` if it is given."""
         if out is None:
-            return self._decode_with_library(begin, end)
+            return self.decode_as(begin, end)
         whole = 0 if begin % _BLOCK else (end - begin) // _BLOCK * _BLOCK
         for start in range(0, whole, _AT_ONCE):
             self._decode_by_lookup(begin + start, out[start : min(start + _AT_ONCE, whole)])
         for start in range(whole, end - begin, _AT_ONCE):
-            out[start : start + _AT_ONCE] = self._decode_with_library(begin + start, min(begin + start + _AT_ONCE, end))
+            out[start : start + _AT_ONCE] = self.decode_as(begin + start, min(begin + start + _AT_ONCE, end))
         return out
 
     def _decode_by_lookup(self, begin: int, out: Tensor) -> None:
@@ -94,11 +94,13 @@ class NormalFloat4:
         np.take(_decode_all_bytes(), indices, out=floats.view(np.int64), mode="wrap")
         out.view(-1, _BLOCK).mul_(self.scales[begin // _BLOCK :][: len(out) // _BLOCK, None])
 
-    def _decode_with_library(self, begin: int, end: int) -> Tensor:
+    def decode_as(self, begin: int, end: int, dtype: torch.dtype = torch.float32) -> Tensor:
         """Dequantise the elements from `begin` to `end` with `bitsandbytes`."""
-        library, first, last = _import_library(), begin // _BLOCK, -(-end // _BLOCK)
+        library = _import_library()
+        first = begin // _BLOCK
+        last = -(-end // _BLOCK)
         shape = torch.Size([last - first, _BLOCK])  # with AVX-512, version 0.50 is wrong if a block spans two rows
-        state = library.QuantState(self.scales[first:last], shape, None, _BLOCK, "nf4", torch.float32)
+        state = library.QuantState(self.scales[first:last], shape, None, _BLOCK, "nf4", dtype)
         found: Tensor = library.dequantize_4bit(self.tensor[first * _BLOCK // 2 : last * _BLOCK // 2, None], state)
         return found.flatten()[begin - first * _BLOCK : end - first * _BLOCK]
 

@@ -3,17 +3,21 @@
 Each text has its own keys and values, and attention sees one text after the other, so that texts of any length share a
 step. Source: Yu et al., "Orca: a distributed serving system for transformer-based generative models", OSDI 2022,
 section 3.2 (selective batching).
+
+On a GPU, texts of similar length that each get one token share one call of attention.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn import functional
+
+from quorate.tasks.language._stacked_cache import StackedCache, choose_capacity
 
 _LEAST = 64  # tokens for which there is room at first
 
@@ -24,6 +28,7 @@ class Cache:
     def __init__(self) -> None:
         """Create an empty key-value cache for one text."""
         self._held = dict[int, tuple[Tensor, Tensor, int]]()
+        self._stacked = dict[int, tuple[StackedCache, int]]()  # with the text's slot; in place of `_held`
         self.past: object = None
         """The text's cached state, for a model that can't be divided into blocks."""
 
@@ -33,13 +38,47 @@ class Cache:
         Args:
             keys: (heads, n, width), the keys of the new tokens.
         """
-        held_keys, held_values, seen = self._held.get(block, (keys[:, :0], values[:, :0], 0))
+        held_keys, held_values, seen = self._take(block, keys, values)
         total = seen + keys.shape[1]
         if total > held_keys.shape[1]:
             held_keys, held_values = (_grow_buffer(each, seen, 2 * total) for each in (held_keys, held_values))
         held_keys[:, seen:total], held_values[:, seen:total] = keys, values
         self._held[block] = held_keys, held_values, total
         return held_keys[:, :total], held_values[:, :total]
+
+    def _take(self, block: int, keys: Tensor, values: Tensor) -> tuple[Tensor, Tensor, int]:
+        """Remove and return a block's buffers and their number of tokens; empty ones are like `keys` and `values`."""
+        if block in self._stacked:
+            stack, slot = self._stacked.pop(block)
+            return stack.select(slot)
+        return self._held.pop(block, (keys[:, :0], values[:, :0], 0))
+
+    def _count_tokens(self, block: int) -> int:
+        """Return the number of tokens in a block's cache."""
+        if block in self._stacked:
+            stack, slot = self._stacked[block]
+            return stack.lengths[slot]
+        if block in self._held:
+            return self._held[block][2]
+        return 0
+
+
+def _stack_caches(caches: Mapping[int, Cache], block: int, capacity: int, keys: Tensor, values: Tensor) -> StackedCache:
+    """Return the stack of a block's caches, given by their rows; they are copied only if a text has joined or left."""
+    places = [each._stacked.get(block) for each in caches.values()]
+    if places[0] is not None:
+        stack = places[0][0]
+        has_same_texts = places == [(stack, slot) for slot in range(len(stack.rows))]
+        if has_same_texts and stack.rows == list(caches) and stack.capacity == capacity:
+            return stack
+    earlier = list[tuple[Tensor, Tensor]]()
+    for cache in caches.values():
+        held_keys, held_values, seen = cache._take(block, keys, values)
+        earlier.append((held_keys[:, :seen], held_values[:, :seen]))
+    stack = StackedCache(list(caches), earlier, capacity)
+    for slot, cache in enumerate(caches.values()):
+        cache._stacked[block] = stack, slot
+    return stack
 
 
 def _grow_buffer(held: Tensor, seen: int, tokens: int) -> Tensor:
@@ -121,9 +160,17 @@ def attention(
         keys: the keys of the new rows, (heads or a divisor, rows, width); each text's cache holds the earlier ones.
         window: size of the sliding window, including the token itself; None: no limit.
     """
+    if values.dtype != keys.dtype:  # under autocast, rotary embeddings give float32, which would fill the cache
+        query = query.to(values.dtype)
+        keys = keys.to(values.dtype)
     if len(parts) == 1 and parts[0].cache is not None:
         return _attend_one_text(*parts[0].cache.add(block, keys, values), query, scale, window)
-    found, begin = torch.zeros_like(query), 0
+    found = torch.zeros_like(query)
+    if query.is_cuda and all(each.tokens == 1 for each in parts):
+        for capacity, caches in _group_by_capacity(parts, block).items():
+            _stack_caches(caches, block, capacity, keys, values).attend(query, keys, values, scale, window, found)
+        return found
+    begin = 0
     for cache, _, count, _ in parts:
         rows = slice(begin, begin + count)
         if cache is not None:
@@ -131,6 +178,16 @@ def attention(
             found[:, rows] = _attend_one_text(all_keys, all_values, query[:, rows], scale, window)
         begin += count
     return found
+
+
+def _group_by_capacity(parts: Sequence[Part], block: int) -> dict[int, dict[int, Cache]]:
+    """Return the caches of parts with one token each, by the capacity that they need and by their row."""
+    groups = dict[int, dict[int, Cache]]()
+    for row, part in enumerate(parts):
+        if part.cache is not None:
+            capacity = choose_capacity(part.cache._count_tokens(block))
+            groups.setdefault(capacity, {})[row] = part.cache
+    return groups
 
 
 def _attend_one_text(keys: Tensor, values: Tensor, query: Tensor, scale: float | None, window: int | None) -> Tensor:

@@ -72,7 +72,7 @@ def score_tokens(logits: Tensor, tokens: Sequence[int], top: int) -> list[Score]
 
 def penalize_repetition(logits: Tensor, tokens: Sequence[int], penalty: float) -> Tensor:
     """Apply the repetition penalty of Keskar et al., "CTRL", 2019, section 4.1, in the form of `transformers`."""
-    seen = torch.tensor(list(set(tokens)))
+    seen = torch.tensor(list(set(tokens)), device=logits.device)
     own = logits[seen]
     return logits.index_put((seen,), torch.where(own < 0, own * penalty, own / penalty))
 
@@ -81,24 +81,25 @@ def penalize_occurrences(logits: Tensor, new_tokens: Sequence[int], sampling: Sa
     """Apply the frequency and presence penalties of OpenAI's API."""
     if not new_tokens or not (sampling.frequency_penalty or sampling.presence_penalty):
         return logits
-    counts = torch.bincount(torch.tensor(new_tokens), minlength=len(logits))
+    counts = torch.bincount(torch.tensor(new_tokens, device=logits.device), minlength=len(logits))
     return logits - counts * sampling.frequency_penalty - (counts > 0) * sampling.presence_penalty
 
 
 def choose_token(logits: Tensor, sampling: Sampling, generator: torch.Generator) -> int:
-    """Draw the next token from its logits (vocabulary,)."""
+    """Draw the next token from its logits (vocabulary,), with a generator of their device."""
     if sampling.temperature <= 0:
         return int(logits.argmax())
     scaled = logits / sampling.temperature
     if not math.isfinite(scaled.max()):  # the temperature is so low that the quotient overflows
         return int(logits.argmax())
     if 0 < sampling.top_k < len(scaled):
-        scaled[scaled < scaled.topk(sampling.top_k).values[-1]] = -math.inf
+        scaled.masked_fill_(scaled < scaled.topk(sampling.top_k).values[-1], -math.inf)
     likely = scaled.softmax(dim=0)
     if sampling.top_p < 1:
         order = likely.sort(descending=True)
         before = order.values.cumsum(0) - order.values
-        likely[order.indices[1:][before[1:] >= sampling.top_p]] = 0
+        kept = order.values[1:].masked_fill(before[1:] >= sampling.top_p, 0)
+        likely.scatter_(0, order.indices[1:], kept)
     if sampling.min_p > 0:
-        likely[likely < sampling.min_p * likely.max()] = 0
+        likely.masked_fill_(likely < sampling.min_p * likely.max(), 0)
     return int(torch.multinomial(likely, 1, generator=generator))

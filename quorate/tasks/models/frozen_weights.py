@@ -3,7 +3,7 @@
 A `FrozenWeight` is a float32 tensor for all code that uses it, so that any architecture, `peft` and `torch.vmap` work
 with it unchanged. Its views are not converted either. Autograd therefore saves the stored weight for the backward pass,
 and at any time only the weight of one layer exists in float32. The conversion from bfloat16 and float16 is exact, so
-results have the bits of a model that was converted as a whole.
+results have the bits of a model that was converted as a whole. Under autocast, a GPU converts straight to its dtype.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
+from quorate.core._precision import HALF_DTYPES
 from quorate.core._torch_internals import tree_leaves, tree_map_only
 
 _aten = torch.ops.aten
@@ -48,6 +49,9 @@ class Encoded(Protocol):
     def decode(self, begin: int, end: int, out: Tensor | None = None) -> Tensor:
         """Return the elements from `begin` to `end` as float32, (end - begin,), writing into `out` if it is given."""
 
+    def decode_as(self, begin: int, end: int, dtype: torch.dtype) -> Tensor:
+        """Return the same elements in a dtype, without a float32 copy; the result may be a view of `tensor`."""
+
     def to(self, device: torch.device) -> Encoded:
         """Return the same encoded values on a device."""
 
@@ -65,6 +69,10 @@ class Stored:
     def decode(self, begin: int, end: int, out: Tensor | None = None) -> Tensor:
         """Return the values from `begin` to `end` as float32, or copy them into `out` if it is given."""
         return self.tensor[begin:end].float() if out is None else out.copy_(self.tensor[begin:end])
+
+    def decode_as(self, begin: int, end: int, dtype: torch.dtype) -> Tensor:
+        """Return the values from `begin` to `end` in a dtype; a view if they are stored in it."""
+        return self.tensor[begin:end].to(dtype)
 
     def to(self, device: torch.device) -> Stored:
         return Stored(self.tensor.to(device))
@@ -117,11 +125,17 @@ class FrozenWeight(Tensor):
         """Return the values as an ordinary tensor with the same strides.
 
         Args:
-            briefly: Whether the result may live in a reused buffer, which this thread's next such call overwrites.
+            briefly: Whether the result is only read, and only until this thread's next such call, which may overwrite
+            it.
         """
         begin = int(self.storage_offset())
         extent = 1 + sum((size - 1) * stride for size, stride in zip(self.shape, self.stride(), strict=True))
         extent = extent if self.numel() else 0
+        if self.dtype in HALF_DTYPES.values() and not self._is_in_main_memory and not self._memory.is_written:
+            flat = self._memory.encoded.decode_as(begin, begin + extent, self.dtype)
+            if not briefly and self._memory.encoded.tensor.dtype == self.dtype:
+                flat = flat.clone()  # the caller may write to it
+            return flat.as_strided(self.shape, self.stride())
         out = _take_buffer(extent) if briefly and self._is_in_main_memory and extent <= _MOST_REUSED else None
         flat = self._memory.encoded.decode(begin, begin + extent, out)
         return flat.to(self.dtype).as_strided(self.shape, self.stride())
@@ -225,6 +239,10 @@ class FrozenWeight(Tensor):
                 return tree_map_only(Tensor, first._view, function(like, *args[1:], **kwargs))
             if kind is _aten._to_copy and (found := first._convert(**kwargs)) is not None:
                 return found
+            if function is _aten.to.dtype and args[1] in HALF_DTYPES.values():  # autocast in inference mode
+                found = first._convert(args[1])
+                if found is not None:
+                    return found
             if kind is _aten.embedding and (found := first._select_rows(args[1])) is not None:
                 return found
         if function in _PRODUCTS and sum(isinstance(each, FrozenWeight) for each in args) == 1:
