@@ -262,11 +262,11 @@ class OwnUpdate(Update):
         skipped = self._missing(gradient).union(self.layout.frozen or ())
         may_write = self.optimizer.clip_norm is not None or not type(optimizer).__module__.startswith("torch.optim.")
         gradients = self.layout.views(gradient.clone() if may_write else gradient)
-        for name, parameter in named.items():
-            parameter.grad = gradients[name] if parameter.requires_grad and name not in skipped else None
         # Of a model with buffers, each step gets a new view of the same parameters.
         if self._last.get("state") is not state or self._last["parameters"].data_ptr() != parameters.data_ptr():
             self._load(parameters, state)
+        for name, parameter in named.items():
+            parameter.grad = gradients[name] if parameter.requires_grad and name not in skipped else None
         self._clip(named.values())
         places = [parameter.data_ptr() for parameter in named.values()]
         try:
@@ -297,11 +297,15 @@ class OwnUpdate(Update):
     def _load(self, parameters: Tensor, state: Tree) -> None:
         """Point the optimizer's parameters at the flat tensor, and load its per-parameter state from a tree."""
         named, optimizer, _ = self._made
-        views, first = self.layout.views(parameters), self._first_state
+        views = self.layout.views(parameters)
+        first = self._first_state
         optimizer.state.clear()
         for name, parameter in named.items():
             parameter.data = views[name]
-            if held := _from_tensors(branch(state, state_key(name))) or copy.deepcopy(first.get(parameter, {})):
+            held = _from_tensors(branch(state, state_key(name)))
+            if not held:
+                held = _copy_first_state(first.get(parameter, {}), parameter.device)
+            if held:
                 optimizer.state[parameter] = held
 
     def _export_state(self, steps: int, before: list[dict[str, Any]], learnt: Tree) -> dict[str, Tensor | Tree]:
@@ -337,6 +341,15 @@ class OwnUpdate(Update):
                     "use an optimizer of torch.optim",
                 )
         return found
+
+
+def _copy_first_state(state: dict[str, Any], device: torch.device) -> dict[str, Any]:
+    """Copy a parameter's initial state to its device, since the optimizer may have been built on the CPU."""
+    copied = copy.deepcopy(state)
+    for key, value in copied.items():
+        if isinstance(value, Tensor) and key != "step":  # as in torch's `load_state_dict`
+            copied[key] = value.to(device)
+    return copied
 
 
 def _from_tensors(state: Tree) -> dict[str, Any]:

@@ -33,10 +33,10 @@ def gpu(monkeypatch):
     torch.manual_seed(0)
 
 
-def assert_plain_step(run, model, loss):
+def assert_plain_step(run, model, loss, optimizer=torch.optim.SGD):
     assert model.weight.is_cuda
     loss(model(X.to("cuda")), Y.to("cuda")).backward()
-    torch.optim.SGD(model.parameters(), lr=0.1).step()
+    optimizer(model.parameters(), lr=0.1).step()
     torch.testing.assert_close(run.model.weight.detach(), model.weight.detach().cpu())
     assert run.loss == pytest.approx(loss(model(X.to("cuda")), Y.to("cuda")).item())
 
@@ -56,6 +56,13 @@ def test_task_with_a_factory_and_class_weights_on_a_gpu_trains(make_loss, tmp_pa
     data = (X.to("cuda"), Y.to("cuda"))
     run = quorate.run(quorate.Task(lambda: model, loss, data, data), device="cuda", out=tmp_path / "run", **STEP)
     assert_plain_step(run, model, loss)
+
+
+def test_own_optimizer_with_an_initial_state_steps_on_the_gpu(tmp_path):
+    model = nn.Linear(4, 2).to("cuda")
+    settings = STEP | {"optimizer": lambda params: torch.optim.Adagrad(params, lr=0.1)}
+    run = quorate.run(model, (X, Y), test_data=(X, Y), device="cuda", out=tmp_path / "run", **settings)
+    assert_plain_step(run, model, functional.cross_entropy, torch.optim.Adagrad)
 
 
 def test_pipeline_moves_class_weights_to_the_gpu(tmp_path):
