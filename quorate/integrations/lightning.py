@@ -108,11 +108,15 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
             self._has_trained = True
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """Change to synchronous SGD for the last epoch of `StochasticWeightAveraging`, which only updates BatchNorm.
+        """Broadcast changed buffers, and change to synchronous SGD for the last epoch of `StochasticWeightAveraging`.
 
-        The callback has replaced the parameters. DiLoCo would take that for progress, and make an outer step with it.
+        That epoch only updates BatchNorm, after the callback has replaced the parameters. DiLoCo would take that for
+        progress, and make an outer step with it.
         """
-        if self.loop is not None and batch_idx == 0 and self.lightning_module.trainer.fit_loop._skip_backward:
+        if self.loop is None:
+            return
+        self.loop.begin_batch()
+        if batch_idx == 0 and self.lightning_module.trainer.fit_loop._skip_backward:
             self.on_train_end()
             for optimizer in self.optimizers:
                 optimizer.param_groups[0].pop(KEY, None)

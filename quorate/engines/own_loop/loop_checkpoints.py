@@ -12,11 +12,11 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from torch import Tensor
-
 from quorate.core.errors import QuorateError
 from quorate.core.trees import leaves
 from quorate.engines.own_loop import loop_state
+from quorate.engines.own_loop._hooks import LoadHook
+from quorate.engines.own_loop._loads import Loads
 from quorate.engines.own_loop.loop_state import RESUMABLE, SavedState, State, warn
 from quorate.engines.own_loop.optimizer_loop import OptimizerLoop
 from quorate.engines.own_loop.program_adapter import ProgramState
@@ -32,12 +32,16 @@ _OTHER_MODEL = "the model's parameters are not those that it was saved with"
 class LoopCheckpoints:
     """Saves and restores the program state of each of a model's optimizers."""
 
-    def __init__(self, loops: Sequence[OptimizerLoop], model: ReplicatedModel) -> None:
-        self._loops, self._model, self._everyone = loops, model, model.everyone
+    def __init__(self, loops: Sequence[OptimizerLoop], model: ReplicatedModel, loads: Loads | None = None) -> None:
+        self._loads = loads
+        self._loops = loops
+        self._model = model
+        self._everyone = model.everyone
         self._gathered: dict[OptimizerLoop, State] = {}
         self._final_headers: dict[OptimizerLoop, str] = {}
         self._pending: dict[OptimizerLoop, SavedState] = {}  # loaded before the model's parameters
-        self._hooks, self._model_hook = ExitStack(), ExitStack()
+        self._hooks = ExitStack()
+        self._model_hook = ExitStack()
         self._was_saved = self._was_asked = self._has_ended = False
 
     @staticmethod
@@ -53,6 +57,10 @@ class LoopCheckpoints:
                 self._report_unused(_OTHER_MODEL)
                 found[loop] = None
         self._model.broadcast()
+        if self._model.is_sharded or not self._loops[0].traits.equal_replicas:
+            self._model.outside.record_common_values(
+                without=[each for loop in self._loops for each in loop.find_parameters().values() if each.requires_grad]
+            )
         for loop, saved in found.items():
             if saved is None:
                 loop.start(ProgramState())
@@ -151,6 +159,8 @@ class LoopCheckpoints:
             for loop in self._pending:
                 self._model.replicas.broadcast([self._model.get_own_value(each) for each in loop.trained.values()])
                 loop.start(ProgramState(), tuple(loop.trained))
+                if self._loads is not None:
+                    self._loads.reset(loop)
             self._pending.clear()
         self._model_hook.close()
 
@@ -167,16 +177,6 @@ class LoopCheckpoints:
         """Return whether a loop's program is resumable, and has state of its own to save."""
         return loop.traits.resumable_in_loop and (not loop.traits.equal_replicas or self.has_memory(loop))
 
-    def _find_tensors(self, loop: OptimizerLoop, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return `parameters` and the buffers saved with them, by name; unassigned buffers go to the first loop."""
-        buffers = self._model.find_buffers() if loop is self._loops[0] else {}
-        taken = {name for each in self._loops for name in each.statistics}
-        return {
-            **parameters,
-            **loop.find_statistics(),
-            **{name: each for name, each in buffers.items() if name not in taken},
-        }
-
     def _capture(self, loop: OptimizerLoop, with_optimizer: bool) -> State:
         """Return a snapshot of this process's state for one loop.
 
@@ -185,15 +185,29 @@ class LoopCheckpoints:
         reshard(self._model.module)
         if loop in self._final_headers:
             return self._read_final_state(loop)
+        own = {}
+        loaded = None
         are_equal = self._has_ended or (loop.traits.equal_replicas and not self._model.is_sharded)
-        tensors = {} if are_equal else self._find_tensors(loop, loop.trained)
-        own = {name: self._model.get_own_value(each) for name, each in tensors.items()}
+        if not are_equal:
+            tensors = loop.trained | loop.find_statistics()
+            own = {name: self._model.get_own_value(each) for name, each in tensors.items()}
+            if loop is self._loops[0]:
+                own |= self._model.outside.capture()
+            if self._loads is not None:
+                loaded = self._loads.find_changed(loop)
         node = self._everyone.node
-        return loop_state.capture(loop, node.rank, node.size, own, with_optimizer, self._model.is_set_aside)
+        return loop_state.capture(loop, node.rank, node.size, own, with_optimizer, self._model.is_set_aside, loaded)
 
     def _restore(self, loop: OptimizerLoop, saved: SavedState) -> None:
         """Load a saved program state into the tensors of one optimizer's loop."""
-        saved.restore(self._everyone, self._model.replicas, self._find_tensors(loop, loop.find_parameters()))
+        saved.restore(self._everyone, self._model.replicas, loop.find_parameters() | loop.find_statistics())
+        if saved.own_values is None:
+            self._model.outside.unify()
+        else:
+            self._model.outside.restore(saved.own_values)
+        if self._loads is not None:
+            self._loads.reset(loop, saved.loaded)
+            self._loads.untrained.clear()
 
     def _add_to_state_dict(self, loop: OptimizerLoop, _: Any, state_dict: dict[str, Any]) -> None:
         """Add the loop's state to the first parameter group of an optimizer's `state_dict`, unless sharded."""
@@ -211,7 +225,9 @@ class LoopCheckpoints:
             self._restore_pending()
             if self._pending:
                 self._model_hook.close()
-                hook = self._model.module.register_load_state_dict_post_hook(lambda *_: self._restore_pending())
+                hook = self._model.module.register_load_state_dict_post_hook(
+                    LoadHook(lambda *_: self._restore_pending())
+                )
                 self._model_hook.enter_context(hook)
 
     def _restore_pending(self) -> None:

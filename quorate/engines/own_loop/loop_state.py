@@ -8,7 +8,8 @@ The state of one optimizer is `{"header": JSON text, "tensors": {name: tensor}}`
 - `checksum` of the parameters that the model showed when the state was taken.
 - `is_exchanging`, whether an overlapping exchange was in transit, which is not stored.
 - `ranks`: for each process whose own state is there, `tensors`, their names, and `optimizer`, its state with
-  `{"tensor": name}` in place of tensors, or null.
+  `{"tensor": name}` in place of tensors, or null. `loaded`, if not null, names the parameters that the script had
+  loaded since the last step.
 
 The names of tensors are `shared.NAME` for what is equal on all workers, and for rank R `R.own.NAME`, `R.model.NAME` and
 `R.optimizer.NUMBER`. The program's copy of the model's parameters is left out.
@@ -83,6 +84,7 @@ def capture(
     model: Mapping[str, Tensor],
     with_optimizer: bool,
     is_final: Callable[[Tensor], bool] = lambda _: False,
+    loaded: list[str] | None = None,
 ) -> State:
     """Return a copy of this process's loop state, without any communication.
 
@@ -92,6 +94,7 @@ def capture(
         model: This process's own values of the model's tensors that may differ from those of others.
         with_optimizer: Whether to include the state of the optimizer.
         is_final: Whether a tensor will not change any more, so that it needs no copy if it is in host memory.
+        loaded: The names of the parameters that the script has loaded since the last step.
     """
     state = loop.node.state
     tensors = {
@@ -112,7 +115,7 @@ def capture(
         "steps": loop.steps,
         "checksum": compute_checksum(get_local(each) for each in loop.trained.values()),
         "is_exchanging": loop.node.is_exchanging,
-        "ranks": {str(rank): {"tensors": list(tensors), "optimizer": optimizer}},
+        "ranks": {str(rank): {"tensors": list(tensors), "optimizer": optimizer, "loaded": loaded}},
     }
     copies = {
         name: each.detach().to("cpu", copy=not is_final(each), memory_format=torch.contiguous_format).contiguous()
@@ -177,8 +180,13 @@ class SavedState:
     def __init__(self, state: Any, loop: OptimizerLoop) -> None:
         """Parse a `loop.state_dict()`, checking its format version and that all listed tensors are present."""
         self._loop = loop
+        self.own_values: dict[str, Tensor] | None = None
+        """This process's values of the model's tensors, after `restore` has found those of all processes."""
+        self.loaded: list[str] | None = None
+        """See `capture`; it is set by `restore`."""
         try:
-            self._header, self._tensors = json.loads(state["header"]), state["tensors"]
+            self._header = json.loads(state["header"])
+            self._tensors = state["tensors"]
             version = self._header["format"]
         except (TypeError, KeyError, ValueError) as error:
             raise QuorateError(
@@ -197,7 +205,8 @@ class SavedState:
 
     def find_mismatch(self) -> str:
         """Return why the state does not belong to the loop's program and parameters; "" if it does."""
-        now, before = describe_program(self._loop), self._header["program"]
+        now = describe_program(self._loop)
+        before = self._header["program"]
         for key, value in now.items():
             if before.get(key, value) != value:
                 return f"it was saved with {key} = {before[key]}, and the loop has {value}"
@@ -234,7 +243,9 @@ class SavedState:
         Raises:
             QuorateError: If the processes have states of different steps, or of other shards.
         """
-        loop, header, rank = self._loop, self._header, everyone.node.rank
+        loop = self._loop
+        header = self._header
+        rank = everyone.node.rank
         has_own = str(rank) in header["ranks"] and header["size"] == everyone.node.size
         steps, have_own = zip(*everyone.gather_numbers([header["step"], has_own]), strict=True)
         if len(set(steps)) > 1:
@@ -243,8 +254,11 @@ class SavedState:
                 "load the same checkpoint on all processes",
             )
         held = loop.find_parameters()
+        loaded = [name for each in header["ranks"].values() for name in each.get("loaded") or ()]
+        self.loaded = loaded or None
         if all(have_own):
-            for name, value in self._tensors_with_prefix(f"{rank}.model.").items():
+            self.own_values = self._tensors_with_prefix(f"{rank}.model.")
+            for name, value in self.own_values.items():
                 if name in model:
                     get_local(model[name]).copy_(value)
             self._restore_optimizer(header["ranks"][str(rank)]["optimizer"], held)

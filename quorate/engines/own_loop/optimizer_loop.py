@@ -97,6 +97,8 @@ class OptimizerLoop:
         self._before_exchange = before_exchange
         self.after_step: list[Callable[[bool], None]] = []
         """Called at the end of each step, with whether the workers have synchronised in it."""
+        self.announce: Callable[[bool, bool], None] = lambda is_update, is_scaled: None
+        """Called before the program gets gradients or an update, after which it may communicate."""
         self._coroutine: Coroutine[Any, Any, Tensor] | None = None
         self._exchanged = False  # the gradients are those of the next update
         self._is_scaled = False  # a `GradScaler` reads the gradients that are being exchanged
@@ -262,6 +264,7 @@ class OptimizerLoop:
         self._warn_of_skipped_step()
         self.finish_step()
         self._unmark()
+        self.announce(False, is_scaled)
         self._before_exchange(self)
         self._exchanged = True
         self.steps += 1
@@ -278,6 +281,17 @@ class OptimizerLoop:
             # The scaler skips `optimizer.step()`, maybe on this worker alone, while the others wait to synchronise.
             self.finish_step()
             self._exchanged = True
+
+    def exchange_nothing(self, is_scaled: bool) -> None:
+        """Take part in an exchange without gradients, and drop its result, as a worker that has no more inputs."""
+        self._unmark()
+        gradients = {parameter: parameter.grad for parameter in self._parameters}
+        for parameter in gradients:
+            parameter.grad = None
+        self._exchanged = False
+        self.exchange(is_scaled)
+        for parameter, gradient in gradients.items():
+            parameter.grad = gradient
 
     def _pass_gradients(self) -> None:
         """Run the program with the loop's gradients up to its next request."""
@@ -355,6 +369,7 @@ class OptimizerLoop:
         """Pass the model's parameters to the program if it waits for an update, also for one that the loop skipped."""
         if not self._request.is_update:
             return
+        self.announce(True, False)
         self._exchanged = False
         self.copy_from_model()
         is_copy = self.flat is not self._view

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from quorate.core.errors import QuorateError
-from quorate.engines.own_loop.replicas import Replicas
+from quorate.engines.own_loop._outside_state import OPEN_LOOPS, OutsideState, is_statistic
+from quorate.engines.own_loop.replicas import Replicas, compute_checksum
 from quorate.engines.own_loop.sharding import find_replicas, get_local, is_sharded, reshard
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same_model
-
-_STATISTICS = ("running_mean", "running_var")
 
 
 def _list_parameters(optimizer: Optimizer) -> list[Tensor]:
@@ -50,7 +49,7 @@ def assign_statistics(model: nn.Module, optimizers: Sequence[Optimizer]) -> list
     assigned: list[list[str]] = [[] for _ in optimizers]
     for name, buffer in model.named_buffers():
         path = name.split(".")
-        if path[-1] in _STATISTICS and buffer.is_floating_point():
+        if is_statistic(name, buffer):
             around = (model.get_submodule(".".join(path[:length])) for length in reversed(range(len(path))))
             found = (owners[id(each)] for module in around for each in module.parameters() if id(each) in owners)
             assigned[next(found, 0)].append(name)
@@ -67,12 +66,15 @@ class ReplicatedModel:
     def __init__(self, module: nn.Module, optimizers: Sequence[Optimizer], node: ProcessNode) -> None:
         """Check that all processes have the same model, and find those that hold the same parameters or shards."""
         require_same_model(module)
-        self.module, self._optimizers = module, optimizers
+        self.module = module
+        self._optimizers = optimizers
         ranks = find_replicas(module, node)
         self.is_sharded = len(ranks) < node.size
         self.everyone = Replicas(node, node.device)
         self.replicas = Replicas(node.among(ranks), node.device) if self.is_sharded else self.everyone
         """The processes that hold the same parameters, or the same shards of them."""
+        self.outside = OutsideState(module, self.everyone, self.replicas)
+        self._before_loads: dict[tuple[int, int], int] = {}  # checksums of what is loaded within `show_average`
         self._own_values: dict[tuple[int, int], Tensor] = {}
         self._depth = 0
 
@@ -82,15 +84,8 @@ class ReplicatedModel:
         return self._depth > 0
 
     def find_buffers(self) -> dict[str, Tensor]:
-        """Return the floating-point buffers of the model's `state_dict`; others are caches, counters or constants."""
-        return {
-            f"{prefix}.{name}".lstrip("."): buffer
-            for prefix, module in self.module.named_modules()
-            for name, buffer in module.named_buffers(recurse=False)
-            if buffer.is_floating_point()
-            and not buffer.is_sparse
-            and name not in getattr(module, "_non_persistent_buffers_set", ())
-        }
+        """Return the buffers that are averaged: the running statistics."""
+        return {name: each for name, each in self.module.named_buffers() if is_statistic(name, each)}
 
     def _group_by_holders(self, tensors: Sequence[Tensor]) -> list[tuple[Replicas, list[Tensor]]]:
         """Return the tensors' local parts, grouped by the processes that hold copies: sharded ones, then the others."""
@@ -113,21 +108,22 @@ class ReplicatedModel:
         """Give all workers the parameters and buffers of rank 0."""
         reshard(self.module)
         tensors = [*self.module.parameters(), *self.module.buffers(), *self._list_optimized()]
-        for holders, parts in self._group_by_holders([each for each in tensors if not each.is_sparse]):
+        local = {id(slot.tensor) for slot in self.outside.find_local_buffers().values()}
+        shared = [each for each in tensors if not each.is_sparse and id(each) not in local]
+        for holders, parts in self._group_by_holders(shared):
             holders.broadcast(parts)
 
     def average(self, weight: float | None, own_values: list[tuple[Tensor, Tensor]] | None = None) -> None:
-        """Give all workers the average of their parameters and buffers.
+        """Give all workers the average of their trained parameters and running statistics.
 
         Args:
             weight: This worker's weight; None: equal weights.
             own_values: Receives each tensor that changes, with a copy of its values before.
         """
         reshard(self.module)
-        trainable = [each for each in self.module.parameters() if each.requires_grad]
-        parameters = [
-            each for each in (*self._list_optimized(), *trainable) if each.is_floating_point() or each.is_complex()
-        ]
+        trained = {id(each) for loop in OPEN_LOOPS for each in loop.trained.values()}
+        trained.update(id(each) for each in self._list_optimized() if each.requires_grad)
+        parameters = [each for each in (*self._list_optimized(), *self.module.parameters()) if id(each) in trained]
         for holders, parts in self._group_by_holders([*parameters, *self.find_buffers().values()]):
             different = holders.find_different(parts)
             if own_values is not None:
@@ -140,20 +136,43 @@ class ReplicatedModel:
         """Load the workers' average into the model within this context, and restore the local values afterwards."""
         own_values: list[tuple[Tensor, Tensor]] = []
         before = self._own_values
+        outside = ExitStack()
         self._depth += 1
         try:
             self.average(weight, own_values)
             self._own_values = {_memory_key(tensor): value for tensor, value in own_values} | before
+            outside.enter_context(self.outside.show_unified(self._undo))
             yield
         finally:
-            self._depth, self._own_values = self._depth - 1, before
+            self._depth -= 1
+            self._own_values = before
             reshard(self.module)
+            outside.close()
             for tensor, value in own_values:
-                tensor.copy_(value)
+                self._undo(tensor, value)
+            if not self._depth:
+                self._before_loads.clear()
+
+    def expect_load(self, tensor: Tensor) -> None:
+        """Keep the end of `show_average` from undoing a load into a tensor, which is about to happen."""
+        if self.shows_average and not tensor.is_sparse:
+            local = get_local(tensor)
+            self._before_loads.setdefault(_memory_key(local), compute_checksum([local]))
+
+    def _was_loaded(self, local: Tensor) -> bool:
+        """Return whether loads have changed a tensor within `show_average`."""
+        before = self._before_loads.get(_memory_key(local))
+        return before is not None and before != compute_checksum([local])
+
+    def _undo(self, local: Tensor, own_value: Tensor) -> None:
+        if not self._was_loaded(local):
+            local.copy_(own_value)
 
     def get_own_value(self, tensor: Tensor) -> Tensor:
         """Return this process's local, unaveraged part of a tensor, even within `show_average`."""
         local = get_local(tensor)
+        if self._was_loaded(local):
+            return local
         return self._own_values.get(_memory_key(local), local)
 
     def is_set_aside(self, tensor: Tensor) -> bool:

@@ -11,28 +11,10 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from quorate.core._torch_internals import tree_leaves
+from quorate.engines.own_loop._hooks import Hook as _Hook  # models that version 0.4 has pickled refer to this name
 from quorate.engines.own_loop.loop_state import warn
 from quorate.engines.own_loop.replicas import Replicas, compute_checksum
 from quorate.engines.own_loop.sharding import get_local
-
-
-class _Hook:
-    """A forward pre-hook that does nothing in copies of its model, such as a moving average's."""
-
-    def __init__(self, record: Callable[[Any], None] | None = None) -> None:
-        """Create a forward pre-hook that passes a model's inputs to `record`, or does nothing if that is None."""
-        self._record = record
-
-    def __call__(self, _: nn.Module, args: Any, kwargs: Any) -> None:
-        """Pass the forward call's arguments to the `record` callback, if there is one."""
-        if torch.compiler.is_compiling():  # the callback would break the graph
-            return
-        if self._record is not None:
-            self._record((args, kwargs))
-
-    def __reduce__(self) -> tuple[type, tuple[()]]:
-        """Drop the callback when pickled or copied, so that the hook does nothing in copies of the model."""
-        return _Hook, ()
 
 
 class FirstBatch:
@@ -48,11 +30,9 @@ class FirstBatch:
         self._handle = None
         self._on_ddp = on_ddp
         with contextlib.suppress(RuntimeError):  # TorchScript has no hooks
-            self._handle = model.register_forward_pre_hook(
-                _Hook(torch.compiler.disable(self._record)), with_kwargs=True
-            )
+            self._handle = model.register_forward_pre_hook(_Hook(self._record), with_kwargs=True)
 
-    def _record(self, inputs: Any) -> None:
+    def _record(self, _: nn.Module, *inputs: Any) -> None:
         """Record a checksum of the model's inputs, and report a `DistributedDataParallel` that is calling the model."""
         if (wrapper := DistributedDataParallel._get_active_ddp_module()) is not None:
             self._on_ddp(wrapper)

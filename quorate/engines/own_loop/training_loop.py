@@ -11,9 +11,13 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from quorate.core.errors import QuorateError
+from quorate.engines.own_loop._loads import Loads
+from quorate.engines.own_loop._outside_state import OPEN_LOOPS, BufferSync
+from quorate.engines.own_loop._uneven_inputs import Event, UnevenInputs
 from quorate.engines.own_loop.loop_checkpoints import LoopCheckpoints
 from quorate.engines.own_loop.loop_state import warn
 from quorate.engines.own_loop.optimizer_loop import OptimizerLoop, Program
@@ -32,13 +36,22 @@ unequal.
 """
 
 
+def _remembers_parameters(loop: OptimizerLoop) -> bool:
+    """Return whether a program may compare the parameters with earlier ones, and so take a load for progress."""
+    if loop.traits.equal_replicas:
+        return False
+    overlaps = bool(getattr(loop.program, "keywords", {}).get("overlap"))
+    return overlaps or LoopCheckpoints.has_memory(loop) or not loop.traits.steps_locally
+
+
 class DistributedLoop:
     """Trains a model by a distributed program in the user's own loop; a context manager.
 
     The loop may clip gradients, accumulate them over several `backward()`, use a `GradScaler`, call
     `optimizer.step(closure)`, freeze or unfreeze layers, and add parameter groups: the same on all workers. All workers
-    must make the same number of steps. Running statistics, such as BatchNorm's, are averaged wherever gradients or
-    parameters are. At the end of the context, all workers get the average of their parameters and buffers.
+    must make the same number of steps, except within DDP's `join()`. Running statistics, such as BatchNorm's, are
+    averaged wherever gradients or parameters are; other buffers get the values of rank 0 there. At the end of the
+    context, all workers get the average of their trained parameters, and the remaining state of rank 0.
 
     `optimizer.state_dict()` includes the state of the program, and loading it resumes the program.
 
@@ -71,9 +84,11 @@ class DistributedLoop:
         seed: int = 0,
     ) -> None:
         """Unwrap the model and optimizers, and attach the distributed program to each optimizer."""
-        model, optimizers = unwrap_model(model), unwrap_optimizers(optimizer)
+        model = unwrap_model(model)
+        optimizers = unwrap_optimizers(optimizer)
         require_disjoint(model, optimizers)
-        self._node, self._model = node, ReplicatedModel(model, optimizers, node)
+        self._node = node
+        self._model = ReplicatedModel(model, optimizers, node)
         self._loops = [
             OptimizerLoop(
                 *(model, each, statistics, program, exchange or Exchange(), node, self._model.replicas.node),
@@ -88,20 +103,39 @@ class DistributedLoop:
                 f"`{self._loops[0].name or 'this program'}` can't train a sharded model",
                 'use "diloco", "local_sgd" or "synchronous_sgd"',
             )
-        self._silenced: list[DistributedDataParallel] = []
+        self._number = next(_COMPARISONS.setdefault(node, itertools.count()))
         with ExitStack() as stack:
             self._cleanup = stack
-            for wrapper in find_ddp_wrappers(model):
-                self._disable_ddp_sync(wrapper)
-            for loop in self._loops:
-                stack.callback(loop.close)
-            self._checkpoints = LoopCheckpoints(self._loops, self._model)
-            stack.callback(self._checkpoints.close)
-            self._checkpoints.start()
-            self._first_batch: FirstBatch | None = FirstBatch(model, lambda wrapper: self._disable_ddp_sync(wrapper))
-            stack.callback(self._first_batch.close)
+            self._attach(stack)
             self._cleanup = stack.pop_all()
         self._has_ended = False
+
+    def _attach(self, stack: ExitStack) -> None:
+        """Start the programs and register all hooks; closing `stack` removes them."""
+        model = self._model.module
+        self._buffers = BufferSync(self._model.outside, follows_ddp=self._loops[0].traits.equal_replicas)
+        stack.callback(self._buffers.close)
+        for loop in self._loops:
+            stack.callback(loop.close)
+            OPEN_LOOPS.append(loop)
+            stack.callback(OPEN_LOOPS.remove, loop)
+            if loop.traits.resumable_in_loop:  # in other programs, some workers may synchronise without the rest
+                loop.after_step.append(self._buffers.after_step)
+        self._uneven = UnevenInputs(self._model, self._loops, self._buffers)
+        stack.callback(self._uneven.close)
+        for wrapper in find_ddp_wrappers(model):
+            self._disable_ddp_sync(wrapper)
+        stack.enter_context(register_module_module_registration_hook(self._notice_new_wrapper))
+        self._loads = Loads(self._model, self._loops, self._buffers)
+        stack.callback(self._loads.close)
+        self._checkpoints = LoopCheckpoints(self._loops, self._model, self._loads)
+        stack.callback(self._checkpoints.close)
+        self._checkpoints.start()
+        for loop in self._loops:
+            if not loop.steps and loop.traits.resumable_in_loop and _remembers_parameters(loop):
+                self._loads.watch_all(loop)
+        self._first_batch: FirstBatch | None = FirstBatch(model, self._disable_ddp_sync)
+        stack.callback(self._first_batch.close)
 
     @property
     def steps(self) -> int:
@@ -139,14 +173,14 @@ class DistributedLoop:
             loop.exchange(is_scaled)
 
     def synchronize(self) -> None:
-        """Give all workers the average of their parameters and buffers now. All processes must call this.
+        """Give all workers the same model now, as the end of the context does. All processes must call this.
 
         The average is not compressed. The program's own synchronisations stay at their steps.
         """
         if self._has_ended:
             return
         self._require_equal_steps("`loop.synchronize()`")
-        self._model.average(self._weight)
+        self._average()
         for loop in self._loops:
             loop.copy_from_model(statistics=True)
 
@@ -159,10 +193,7 @@ class DistributedLoop:
         if self._has_ended:
             raise QuorateError("the loop has ended", "call `loop.average_copy` within the `with`")
         self._require_equal_steps("`loop.average_copy()`")
-        replicas, tensors = self._model.replicas, (*model.parameters(), *model.buffers())
-        parts = [get_local(each) for each in tensors if each.is_floating_point() or each.is_complex()]
-        weight = 1 / replicas.node.size if self._weight is None else self._weight
-        replicas.average(replicas.find_different(parts), weight)
+        self._model.outside.unify_copy(model, self._share)
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
@@ -218,11 +249,49 @@ class DistributedLoop:
         weights = self._loops[0].training.weights
         return None if weights is None else weights[self._model.replicas.node.rank]
 
+    @property
+    def _share(self) -> float:
+        """This worker's weight in averages, also if the weights are equal."""
+        if self._weight is None:
+            return 1 / self._model.replicas.node.size
+        return self._weight
+
     def _disable_ddp_sync(self, wrapper: DistributedDataParallel) -> None:
         """Keep a `DistributedDataParallel` wrapper from communicating until the loop ends."""
-        if wrapper not in self._silenced:
-            self._silenced.append(wrapper)
-            self._cleanup.enter_context(silence_ddp(wrapper))
+        if wrapper not in self._uneven.wrappers:
+            self._cleanup.enter_context(silence_ddp(wrapper, self._before_ddp_forward))
+            self._uneven.add_wrapper(wrapper)
+            self._read_ddp_options(wrapper)
+
+    def _notice_new_wrapper(self, parent: nn.Module, _: str, child: nn.Module | None) -> None:
+        """Silence a `DistributedDataParallel` that is being constructed around the model or a part of it."""
+        if isinstance(parent, DistributedDataParallel) and child is not None:
+            own = {id(each) for each in self._model.module.parameters()}
+            if any(id(each) in own for each in child.parameters()):
+                self._disable_ddp_sync(parent)
+
+    def _read_ddp_options(self, wrapper: DistributedDataParallel) -> None:
+        """Leave buffers local if the program stands for DDP, and the wrapper would not broadcast them."""
+        local = self._model.outside.with_local_buffers
+        broadcasts = getattr(wrapper, "forward_sync_buffers", getattr(wrapper, "broadcast_buffers", True))
+        if not broadcasts and self._loops[0].traits.equal_replicas and wrapper not in local:
+            local.update(wrapper.modules())
+
+    def _before_ddp_forward(self, wrapper: DistributedDataParallel) -> None:
+        self._read_ddp_options(wrapper)
+        self._uneven.before_forward(wrapper)
+        self._buffers.before_ddp_forward(wrapper)
+
+    def begin_batch(self) -> None:
+        """Broadcast changed buffers as a call of the model does, in a loop that calls only parts of the model."""
+        self._buffers.catch_up()
+
+    def _average(self) -> None:
+        """Give all workers the same model."""
+        for loop in self._loops:
+            self._adopt_loads(loop, warns=False)
+        self._model.average(self._weight)
+        self._model.outside.unify()
 
     def _prepare_exchange(self, loop: OptimizerLoop) -> None:
         """Run the checks before a gradient exchange; restart the program if new parameters became trainable."""
@@ -231,34 +300,85 @@ class DistributedLoop:
                 "the loop has made a step within `loop.averaged()` or `loop.checkpoint()`, which would be undone",
                 "train outside these contexts; to keep the average, call `loop.synchronize()`",
             )
+        self._buffers.catch_up()
         self._checkpoints.drop_pending()
         if self._first_batch is not None:
-            first, self._first_batch = self._first_batch, None
-            first.compare(loop.trained.values(), self._model.everyone)
-            if names := self._model.find_unoptimized():
-                warn(
-                    self._model.everyone,
-                    f"no optimizer of the loop has the parameter `{names[0]}`, so its gradient is not exchanged; pass a"
-                    " list of all optimizers, or freeze it by `requires_grad_(False)`",
-                )
+            self._prepare_first_exchange(loop, self._first_batch)
+        if _remembers_parameters(loop) and self._have_all_loaded(loop):
+            self._adopt_loads(loop)
+        self._loads.reset(loop)
         if loop.has_new_parameters():
+            self._warn_of_restart(loop, f"more parameters are trained from step {loop.steps + 1} on")
             self._restart(loop)
 
-    def _restart(self, loop: OptimizerLoop) -> None:
-        """Start the program again, with the parameters that have become trainable."""
-        replicas: Replicas = self._model.replicas
-        known: list[Tensor] = [get_local(each) for each in (loop.trained | loop.find_statistics()).values()]
-        weight = 1 / replicas.node.size if self._weight is None else self._weight
-        replicas.average(replicas.find_different(known), weight)
-        replicas.broadcast(
-            [get_local(each) for name, each in loop.find_parameters().items() if name not in loop.trained]
-        )
+    def _prepare_first_exchange(self, loop: OptimizerLoop, first_batch: FirstBatch) -> None:
+        """Warn of common mistakes, and start from the weights that any worker has loaded since the context began."""
+        self._first_batch = None
+        first_batch.compare(loop.trained.values(), self._model.everyone)
+        names = self._model.find_unoptimized()
+        if names:
+            warn(
+                self._model.everyone,
+                f"no optimizer of the loop has the parameter `{names[0]}`, so its gradient is not exchanged; pass a"
+                " list of all optimizers, or freeze it by `requires_grad_(False)`",
+            )
+        self._loads.begin_training()
+        for each in self._loops:
+            self._adopt_loads(each)
+
+    def _have_all_loaded(self, loop: OptimizerLoop) -> bool:
+        """Return whether all workers have loaded weights since the last step; only those that have communicate."""
+        changed = self._loads.find_changed(loop)
+        if changed is None:
+            return False
+        what = f"`load_state_dict` before step {loop.steps + 1} ({self._number}, {self._loops.index(loop)})"
+        missing = [rank for rank, each in self._node.compare_with_peers(what, 0).items() if each is None]
+        if missing and changed:
+            raise QuorateError(
+                f"rank {self._node.rank} has loaded `{changed[0]}` after step {loop.steps},"
+                f" but rank {missing[0]} has not",
+                "load on all processes, or call `loop.synchronize()` on all after rank 0 has loaded",
+            )
+        return not missing
+
+    def _adopt_loads(self, loop: OptimizerLoop, warns: bool = True) -> None:
+        """Continue from the weights that were loaded since the last step, if any; all processes must call this."""
+        found = self._model.everyone.gather_json(self._loads.find_changed(loop))
+        self._loads.reset(loop)
+        names = {name for each in found for name in each or ()}
+        may_differ = not loop.traits.equal_replicas and None not in found
+        if not names or (may_differ and not _remembers_parameters(loop)):
+            return
+        replicas = self._model.replicas
+        different = replicas.find_different([get_local(each) for name, each in loop.trained.items() if name in names])
+        replicas.overwrite(different)
+        if different and warns:
+            warn(
+                self._model.everyone,
+                f"the workers have loaded different weights before step {loop.steps + 1}, and computed its gradient"
+                " with them; all continue from those of rank 0. Load the same weights on all, or before the `with`",
+            )
+        if _remembers_parameters(loop):
+            if warns:
+                self._warn_of_restart(loop, f"weights were loaded after step {loop.steps}")
+            self._restart(loop)
+
+    def _warn_of_restart(self, loop: OptimizerLoop, cause: str) -> None:
         if loop.steps and self._checkpoints.has_memory(loop):
             warn(
                 self._model.everyone,
-                f"more parameters are trained from step {loop.steps + 1} on, so the workers have averaged their models,"
+                f"{cause}, so the workers have averaged their models,"
                 " and outer momentum and the residuals of the codec start from zero",
             )
+
+    def _restart(self, loop: OptimizerLoop) -> None:
+        """Start the program again from the workers' average, with any parameters that have become trainable."""
+        replicas: Replicas = self._model.replicas
+        known: list[Tensor] = [get_local(each) for each in (loop.trained | loop.find_statistics()).values()]
+        replicas.average(replicas.find_different(known), self._share)
+        replicas.broadcast(
+            [get_local(each) for name, each in loop.find_parameters().items() if name not in loop.trained]
+        )
         step = loop.node.state.step
         if loop.traits.chooses_strategy:
             step = 0  # it measures the machines again
@@ -268,6 +388,9 @@ class DistributedLoop:
         """Finish the current step, and raise unless all workers have made equally many; `what` names the caller."""
         for loop in self._loops:
             loop.finish_step()
+        self._uneven.announce(Event.AVERAGE)
+        self._buffers.catch_up()
+        self._buffers.expect_forward()
         own = sum(loop.steps for loop in self._loops)
         number = next(_COMPARISONS.setdefault(self._node, itertools.count()))
         steps = self._node.compare_with_peers(f"{what or 'the end of the loop'} ({number})", own)
@@ -297,8 +420,9 @@ class DistributedLoop:
         with self._cleanup:
             try:
                 if kind is None:
+                    self._uneven.finish()
                     self._require_equal_steps("")
-                    self._model.average(self._weight)
+                    self._average()
                     self._checkpoints.finish()
                     for loop in self._loops:
                         loop.stop()

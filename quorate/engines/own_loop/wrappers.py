@@ -8,11 +8,13 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial, wraps
 from typing import Any
 
+import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import LBFGS, Optimizer
 
 from quorate.core.errors import QuorateError
+from quorate.engines.own_loop._hooks import replace_attributes, replace_methods
 
 _INNER_OPTIMIZERS = ("optimizer", "_optimizer", "base_optimizer", "_base_optimizer")
 _SAVING = ("save_state", "save_model")
@@ -88,30 +90,51 @@ def find_ddp_wrappers(model: nn.Module) -> list[DistributedDataParallel]:
     return [each for each in built if any(id(parameter) in own for parameter in each.parameters())]
 
 
-def _skip_synchronisation(wrapper: DistributedDataParallel, *_: Any) -> None:
-    """Turn off a DDP wrapper's own gradient all-reduce and buffer broadcast."""
-    wrapper.require_backward_grad_sync = wrapper.require_forward_param_sync = False
-
-
-@contextmanager
-def silence_ddp(wrapper: DistributedDataParallel) -> Iterator[None]:
-    """Keep a `DistributedDataParallel` from averaging gradients and broadcasting buffers, as its `no_sync` does.
-
-    Raises:
-        QuorateError: If it has a static graph, with which it always averages.
-    """
-    if wrapper.static_graph:
+def _require_dynamic_graph(wrapper: DistributedDataParallel) -> None:
+    if getattr(wrapper, "static_graph", False):  # a wrapper that is being constructed lacks the attribute
         raise QuorateError(
             "the model is wrapped in `DistributedDataParallel` with `static_graph=True`, which always averages",
             "leave out `static_graph`, or the wrapper",
         )
-    before = wrapper.require_backward_grad_sync
-    _skip_synchronisation(wrapper)
-    with wrapper.register_forward_pre_hook(_skip_synchronisation):  # frameworks set the flags again
+
+
+@contextmanager
+def silence_ddp(
+    wrapper: DistributedDataParallel, before_forward: Callable[[DistributedDataParallel], None] = lambda _: None
+) -> Iterator[None]:
+    """Keep a `DistributedDataParallel` from averaging gradients and broadcasting buffers, as its `no_sync` does.
+
+    Args:
+        before_forward: Called before each forward pass, when the wrapper's flags say what it would have done.
+
+    Raises:
+        QuorateError: If it has a static graph, with which it always averages.
+    """
+    _require_dynamic_graph(wrapper)
+    plain_before = wrapper._pre_forward
+    plain_after = wrapper._post_forward
+    silent = {"require_backward_grad_sync": False, "require_forward_param_sync": False}
+    synchronised = getattr(wrapper, "require_backward_grad_sync", True)
+
+    def before(*args: Any, **kwargs: Any) -> Any:
+        _require_dynamic_graph(wrapper)
+        before_forward(wrapper)
+        with replace_attributes(wrapper, _join_config=wrapper._join_config._replace(enable=False), **silent):
+            return plain_before(*args, **kwargs)
+
+    def after(output: Any) -> Any:
+        wrapper.require_forward_param_sync = torch.is_grad_enabled() and wrapper.require_backward_grad_sync
+        if wrapper._use_python_reducer:  # which reads the flag in the backward pass
+            wrapper.require_backward_grad_sync = False
+        with replace_attributes(wrapper, **silent):
+            return plain_after(output)
+
+    with replace_methods(wrapper, _pre_forward=before, _post_forward=after):
         try:
             yield
         finally:
-            wrapper.require_backward_grad_sync, wrapper.require_forward_param_sync = before, True
+            wrapper.require_backward_grad_sync = synchronised
+            wrapper.require_forward_param_sync = True
 
 
 @contextmanager
@@ -120,7 +143,6 @@ def wrap_saving(accelerator: Any, context: Callable[[], AbstractContextManager[A
 
     Its `load_state` reads into host memory meanwhile, because a checkpoint holds the state of all workers.
     """
-    before = {name: vars(accelerator).get(name) for name in (*_SAVING, "load_state")}
 
     def wrap(method: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap one of the accelerator's saving methods so that it runs inside `context()`."""
@@ -133,14 +155,6 @@ def wrap_saving(accelerator: Any, context: Callable[[], AbstractContextManager[A
 
         return save
 
-    for name in _SAVING:
-        setattr(accelerator, name, wrap(getattr(accelerator, name)))
-    accelerator.load_state = partial(accelerator.load_state, map_location="cpu")
-    try:
+    saving = {name: wrap(getattr(accelerator, name)) for name in _SAVING}
+    with replace_attributes(accelerator, load_state=partial(accelerator.load_state, map_location="cpu"), **saving):
         yield
-    finally:
-        for name, method in before.items():
-            if method is None:
-                delattr(accelerator, name)
-            else:
-                setattr(accelerator, name, method)

@@ -149,3 +149,8 @@ def test_a_loop_is_a_good_guest_in_a_script_with_its_own_process_group(tmp_path)
 @pytest.mark.processes
 def test_two_sites_with_fsdp2_train_as_two_unsharded_workers(tmp_path):
     assert as_torchrun("tests.runs.own_loop.sharded_program", 4, tmp_path).count("passed") == 4
+
+
+@pytest.mark.processes
+def test_buffers_loaded_weights_and_join_behave_as_with_ddp(tmp_path):
+    assert as_torchrun("tests.runs.own_loop.state_program", 3, tmp_path).count("passed") == 3
