@@ -14,20 +14,47 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
-from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
-from torch.nn.modules.conv import _ConvNd
-from torch.nn.modules.dropout import _DropoutNd
-from torch.utils import _python_dispatch, _pytree
+from torch.nn.modules import batchnorm, conv, dropout
+
+from quorate.core._library_versions import require_attributes, require_supported
 
 if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
     from torch._subclasses.fake_tensor import FakeTensorMode
 
+require_supported("all features of Quorate", "torch")
+require_attributes(
+    "torch",
+    torch,
+    "nn.modules.batchnorm._BatchNorm",
+    "nn.modules.batchnorm._NormBase",
+    "nn.modules.conv._ConvNd",
+    "nn.modules.dropout._DropoutNd",
+    "utils._python_dispatch.TorchDispatchMode",
+    "utils._pytree.tree_leaves",
+    "utils._pytree.tree_map_only",
+    "utils._foreach_utils._foreach_supported_types",
+    "_subclasses.fake_tensor.FakeTensorMode",
+    "autograd.Variable._execution_engine.queue_callback",
+    "Tensor._values",
+    "Tensor._version",
+    "UntypedStorage._cdata",
+    "_C.DisableTorchFunctionSubclass",
+    "_C._are_functorch_transforms_active",
+    "_C._current_graph_task_id",
+    "_C._disabled_torch_function_impl",
+    "_amp_foreach_non_finite_check_and_unscale_",
+    "_foreach_copy_",
+    "_foreach_zero_",
+)
+
+from torch.utils import _python_dispatch, _pytree  # noqa: E402
+
 # Other libraries derive their layers from these bases, so that a list of the public classes would miss some.
-AnyBatchNorm = _BatchNorm
-AnyBatchOrInstanceNorm = _NormBase
-AnyConvolution = _ConvNd
-AnyDropout = _DropoutNd
+AnyBatchNorm = batchnorm._BatchNorm
+AnyBatchOrInstanceNorm = batchnorm._NormBase
+AnyConvolution = conv._ConvNd
+AnyDropout = dropout._DropoutNd
 
 TorchDispatchMode = _python_dispatch.TorchDispatchMode
 
@@ -79,6 +106,7 @@ def call_after_backward(function: Callable[[], None]) -> None:
 
 def get_default_store() -> Store:
     """Return the key-value store of the default process group."""
+    require_attributes("torch", torch, "distributed.distributed_c10d._get_default_store")
     from torch.distributed.distributed_c10d import _get_default_store
 
     return _get_default_store()
@@ -86,6 +114,7 @@ def get_default_store() -> Store:
 
 def abort_process_groups() -> None:
     """Destroy all process groups without waiting for their operations."""
+    require_attributes("torch", torch, "distributed.distributed_c10d._abort_process_group")
     from torch.distributed.distributed_c10d import _abort_process_group
 
     _abort_process_group()

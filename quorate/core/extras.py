@@ -10,6 +10,7 @@ from importlib import metadata
 from importlib.util import find_spec
 from urllib.parse import unquote, urlsplit
 
+from quorate.core._library_versions import require_supported, require_version
 from quorate.core.errors import RecipeError
 
 NAME = "quorate-ml"
@@ -37,18 +38,28 @@ EXTRAS = {
 }
 """The extra for each package, by the name under which it is imported."""
 
+_DISTRIBUTIONS = {"grpc": "grpcio"}
 
-def require(what: str, *packages: str) -> None:
-    """Raise an error unless the given optional packages are installed.
+
+def require(what: str, *packages: str, version: str | None = None) -> None:
+    """Raise an error unless the given optional packages are installed, and new enough.
 
     Args:
         what: name of the feature that needs them, in the plural, for the message.
+        version: the oldest version that the feature works with, if it is not the bound of the extra.
 
     Raises:
-        RecipeError: naming the missing packages, with the command that installs them.
+        RecipeError: naming the missing packages or the needed version, with the command that installs them.
     """
-    if missing := [name for name in packages if find_spec(name) is None]:
+    missing = [name for name in packages if find_spec(name) is None]
+    if missing:
         raise RecipeError(f"{what} need {' and '.join(missing)}", package_install_command(missing[0]))
+    for name in packages:
+        distribution = _DISTRIBUTIONS.get(name, name)
+        if version is None:
+            require_supported(what, distribution)
+        else:
+            require_version(what, distribution, version)
 
 
 def package_install_command(package: str) -> str:

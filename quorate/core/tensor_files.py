@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
+from functools import cache
 from itertools import chain
 from pathlib import Path
 
 import torch
-from safetensors import TensorSpec, safe_open
+from safetensors import safe_open
+from safetensors.torch import save
 from torch import Tensor
 
+from quorate.core._library_versions import is_older
 from quorate.core.files import write_atomically
 
 _PIECE = 1 << 24  # bytes that are copied from a GPU at once
@@ -29,6 +32,15 @@ def iterate_bytes(tensor: Tensor) -> Iterator[memoryview]:
         yield piece.as_strided(piece.shape, (1,)).view(torch.uint8).numpy().data  # one entry may have any stride
 
 
+@cache
+def _describe_dtype(dtype: torch.dtype) -> tuple[str, int]:
+    """Return the name of a dtype in safetensors files, and the number of values that one entry packs."""
+    content = save({"sample": torch.empty(1, dtype=dtype, device="cpu")})
+    length = int.from_bytes(content[:8], "little")
+    sample = json.loads(content[8 : 8 + length])["sample"]
+    return sample["dtype"], sample["shape"][0]
+
+
 def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str] | None = None) -> None:
     """Write a safetensors file atomically. The tensors may share memory, and may be on any device.
 
@@ -40,9 +52,12 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[s
     offset = 0
     for name in names:
         tensor = tensors[name]
-        dtype, size = str(tensor.dtype).removeprefix("torch."), tensor.numel() * tensor.element_size()
-        spec = TensorSpec(dtype=dtype, shape=tensor.shape, data_ptr=0, data_len=size)
-        header[name] = {"dtype": spec.dtype, "shape": spec.shape, "data_offsets": [offset, offset + size]}
+        size = tensor.numel() * tensor.element_size()
+        dtype, packed = _describe_dtype(tensor.dtype)
+        shape = list(tensor.shape)
+        if shape:
+            shape[-1] *= packed
+        header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [offset, offset + size]}
         offset += size
     text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
     text += b" " * (-len(text) % 8)
@@ -57,6 +72,9 @@ def read_tensors(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
         SafetensorError: If the file is damaged.
         OSError: If it can't be read.
     """
+    if is_older("safetensors", "0.8"):  # which can only map the file into memory
+        with safe_open(path, framework="pt") as file:
+            return {name: file.get_tensor(name).clone() for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
     with safe_open(path, framework="pt", backend="pread") as file:
         return {name: align(file.get_tensor(name)) for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
 

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import OneCycleLR
 
+from quorate.core._library_versions import OLDEST, require_attributes, require_version
 from quorate.core._torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.global_generators import seed_all_temporarily
@@ -124,6 +125,7 @@ def _find_package(instance: Any) -> Any:
     for kind in type(instance).__mro__:
         for name in ("lightning.pytorch", "pytorch_lightning"):
             if kind.__module__.startswith(f"{name}.core."):
+                require_version("Lightning clients", name.partition(".")[0], OLDEST["lightning"])
                 return import_module(name)
     raise RecipeError(
         f"`{type(instance).__name__}` is not a Lightning class", "for a plain module, use `quorate.own_training`"
@@ -205,6 +207,8 @@ class _Rounds:
         options["plugins"] = [*_as_list(options.get("plugins")), alone]
         with self._silence_lightning(), _without_global_seed():
             trainer = lightning.Trainer(**options)
+            distribution = lightning.__name__.partition(".")[0]
+            require_attributes(distribution, trainer, "_signal_connector.register_signal_handlers")
             trainer._signal_connector.register_signal_handlers = lambda: None  # Quorate's own stop the run
             interrupt = signal.getsignal(signal.SIGINT)
             try:

@@ -15,13 +15,15 @@ from typing import Any, TypeVar
 
 import torch
 
+from quorate.core._library_versions import OLDEST_FOR_TRAINER, require_attributes
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.runs.own_loop.distributed import distributed
 from quorate.runs.own_loop.settings import LoopSettings
 
-require("Integrations with `Trainer`", "transformers")
+for _package, _version in OLDEST_FOR_TRAINER.items():
+    require("Integrations with `Trainer`", _package, version=_version)
 
 from transformers import Trainer, TrainerCallback  # noqa: E402
 
@@ -73,11 +75,12 @@ def _require_supported(trainer: Trainer) -> None:
         )
     args, accelerator = trainer.args, trainer.accelerator
     kind = accelerator.distributed_type.value
-    parallelism = accelerator.parallelism_config
+    parallelism = getattr(accelerator, "parallelism_config", None)  # older versions of accelerate have none
     dividing = {
         "DeepSpeed": trainer.is_deepspeed_enabled,
         "FSDP": trainer.is_fsdp_enabled or trainer.is_fsdp_xla_enabled,
         "a model that is sharded at loading": getattr(trainer, "is_distributed_loading_by_transformers", False),
+        "tensor parallelism": getattr(trainer, "is_tp_enabled", False),  # of transformers 4
         "`parallelism_config`": parallelism is not None and parallelism.total_size > parallelism.dp_replicate_size,
         f"the distributed type {kind}": kind not in ("NO", "MULTI_CPU", "MULTI_GPU"),
     }
@@ -111,7 +114,6 @@ def _attach(trainer: Trainer) -> QuorateCallback:
         if isinstance(each, QuorateCallback):
             return each
     callback = QuorateCallback(trainer)
-    trainer.callback_handler.callbacks.insert(0, callback)  # the others see the average in `on_train_end`
     # Trainer has events after evaluating, saving and loading, but none before them, and none for exceptions.
     contexts: dict[str, Callable[[], AbstractContextManager[Any]]] = {
         "train": callback.training,
@@ -123,6 +125,8 @@ def _attach(trainer: Trainer) -> QuorateCallback:
         "_load_best_model": callback.finish_before_loading,
         "_load_optimizer_and_scheduler": partial(_load_on_host, trainer),
     }
+    require_attributes("transformers", trainer, *contexts)
+    trainer.callback_handler.callbacks.insert(0, callback)  # the others see the average in `on_train_end`
     for name, context in contexts.items():
         setattr(trainer, name, _run_within(context, getattr(trainer, name)))
     return callback

@@ -24,6 +24,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save
 from torch import Tensor, nn
 
+from quorate.core._library_versions import require_supported
 from quorate.core.devices import find_device, move_model
 from quorate.core.errors import DataError, QuorateWarning, RunError
 from quorate.core.extras import install_command
@@ -428,6 +429,7 @@ def to_onnx(final: Final, where: Path) -> Path:
     """
     if find_spec("onnx") is None or find_spec("onnxscript") is None:
         raise RunError("ONNX files need two more packages", install_command("onnx"))
+    require_supported("ONNX files", "onnx", "onnxscript")
     module, args, kwargs, shapes = _prepare_for_export(final)
     try:
         with warnings.catch_warnings():

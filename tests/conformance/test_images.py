@@ -113,7 +113,7 @@ def test_mixed_depths_are_refused_unless_their_scale_is_known(tmp_path):
     task = load(tmp_path)
     assert np.abs(shares(task) - picture / 255).max() < 1e-6
     assert "1 of 8 bits are read from 0 to 255" in task.notes[1]
-    write_tiff(place(tmp_path, 1), picture * np.uint16(16))
+    write_tiff(place(tmp_path, 1), picture.astype(np.uint16) * 16)
     with pytest.raises(DataError, match="several types, uint16 and uint8"):
         load(tmp_path)
     assert np.abs(shares(load(tmp_path, pixel_range=[0, 4080])) - picture / 255).max() < 1e-6
@@ -234,7 +234,7 @@ def test_inputs_are_the_pixel_values_of_the_processor_at_any_depth(tmp_path, fam
     assert torch.equal(load(tmp_path, model=str(tmp_path / "base"), size=64).train.x, expected)
     assert load(tmp_path, model=str(tmp_path / "base"), size=32).train.x.shape == (4, 3, 32, 32)
     for number, each in enumerate(pictures):
-        write_png(place(tmp_path / "deep", number, "png"), np.asarray(each) * np.uint16(16))
+        write_png(place(tmp_path / "deep", number, "png"), np.asarray(each, np.uint16) * 16)
     deep = load(tmp_path / "deep", model=str(tmp_path / "base"), size=64, pixel_range=[0, 4080])
     black, white = processor([Image.new("RGB", (16, 16), each) for each in ("black", "white")])["pixel_values"]
     assert (deep.train.x - expected).abs().max() < 1.2 * (white - black).max() / 255  # with 8 bits, it rounds twice

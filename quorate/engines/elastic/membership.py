@@ -22,6 +22,7 @@ from typing import Any
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
+from quorate.core._library_versions import require_supported
 from quorate.core.errors import RunError
 from quorate.core.extras import install_command
 from quorate.engines.elastic.store_client import REPLY_TIMEOUT, Unreachable, connect, duration, with_timeout
@@ -331,6 +332,7 @@ class Membership:
 def _import_torchft() -> Any:
     """Import torchft's coordination module; raise `RunError` if it is not installed."""
     os.environ.setdefault("RUST_LOG", "error")
+    require_supported("elastic runs", "torchft")
     try:
         from torchft import coordination
     except ImportError as error:

@@ -23,6 +23,7 @@ from torch import Tensor
 from torch.distributed import distributed_c10d
 from torch.distributed.distributed_c10d import PrefixStore
 
+from quorate.core._library_versions import require_attributes
 from quorate.core.errors import RunError
 from quorate.engines import Recorder
 from quorate.engines.elastic.failure_detector import FailureDetector, MembershipView, find_live_workers
@@ -103,6 +104,8 @@ class ElasticRecorder(Protocol):
     def log(self, text: str) -> None:
         """Log a message for the user, for instance that the run is paused."""
 
+
+require_attributes("torch", distributed_c10d, "_world.group_count")
 
 _set_timeout: Any = getattr(dist, "set_timeout", None) or distributed_c10d._set_pg_timeout
 """Sets the timeout of the default process group; a public function from torch 2.14 on."""

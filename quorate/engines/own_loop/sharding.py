@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from quorate.core._library_versions import is_older
 from quorate.core.errors import QuorateError
 from quorate.engines.processes.node import ProcessNode
 
@@ -29,15 +30,28 @@ def get_local(tensor: Tensor) -> Tensor:
     return tensor.data
 
 
+def _list_sharded_modules(model: nn.Module) -> list[Any]:
+    """Return the modules that `fully_shard` was applied to, without importing its slow module."""
+    return [module for module in model.modules() if any(each.__name__ == "FSDPModule" for each in type(module).__mro__)]
+
+
 def reshard(model: nn.Module) -> None:
     """Free the unsharded parameters that FSDP2 keeps after a forward pass, so that the next pass reads the shards."""
-    for module in model.modules():
-        if any(each.__name__ == "FSDPModule" for each in type(module).__mro__):
-            module.reshard()  # type: ignore[operator]
+    for module in _list_sharded_modules(model):
+        module.reshard()
+
+
+def _correct_gloo_average(model: nn.Module) -> None:
+    """Make FSDP2 sum a site's gradients and then divide them. In torch 2.8, gloo's reduce-scatter takes AVG for SUM."""
+    if is_older("torch", "2.13"):  # the first version that is known to average
+        for module in _list_sharded_modules(model):
+            module.set_force_sum_reduction_for_comms(True)
 
 
 def find_replicas(model: nn.Module, node: ProcessNode) -> list[int]:
     """Return the ranks that hold the same part of a model as this process; all must call this.
+
+    With an older torch, this also corrects the average of gradients within a site of CPUs.
 
     Raises:
         QuorateError: If the model is sharded over all processes, only in part, or differently at the sites.
@@ -61,6 +75,8 @@ def find_replicas(model: nn.Module, node: ProcessNode) -> list[int]:
             f"the model's device mesh has all {node.size} processes, so FSDP2 itself synchronises them in every step",
             _HINT,
         )
+    if sharded[0].device_mesh.device_type == "cpu":
+        _correct_gloo_average(model)
     own = torch.tensor([site.index(node.rank), len(site)], device=node.device)
     places = [each.tolist() for (each,) in node.all_gather((own,)).wait()]
     if len({size for _, size in places}) > 1:

@@ -19,6 +19,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
+from quorate.core._library_versions import require_supported
 from quorate.core.errors import RecipeError
 from quorate.core.extras import install_command
 
@@ -142,6 +143,7 @@ def import_accounting() -> Any:
     Raises:
         RecipeError: if it is not installed.
     """
+    require_supported("privacy budgets", "dp-accounting")
     try:
         import dp_accounting.rdp
     except ImportError as error:

@@ -15,9 +15,12 @@ from typing import TypeVar
 import polars as pl
 from torch import Tensor
 
+from quorate.core._library_versions import require_supported
 from quorate.core.errors import DataError, suggestion
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers.tables import normalize_name as normalize_name
+
+require_supported("tables", "polars")
 
 MISSING = (
     r"(?i)^(?:|\?|\.|-{1,2}|\u2013|\u2014|nan|nat|null|none|nil|<na>|n/?a|n\. ?a\.|k\. ?a\."
@@ -106,9 +109,8 @@ class Cells:
     def without(self, missing: pl.Series) -> Cells:
         """Return a copy in which the cells selected by the mask `missing` (n,) are null."""
         others = (self.numbers, self.dates, self.markers)
-        return Cells(
-            self.text.set(missing, None), *(None if each is None else each.set(missing, None) for each in others)
-        )
+        text = self.text.clear(len(missing)).zip_with(missing, self.text)  # early polars 1 can't `set` in an Enum
+        return Cells(text, *(None if each is None else each.set(missing, None) for each in others))
 
     def with_categories(self, markers: Collection[str]) -> Cells:
         """Return a copy in which the given missing-value markers, such as "None", are restored as ordinary text."""

@@ -14,11 +14,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import polars as pl
 from clevercsv.detect import Detector
 
 from quorate.core import limits
+from quorate.core._library_versions import is_older
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
 from quorate.tasks.columns._notes import NO_HEADER
@@ -207,6 +209,9 @@ def _read_with_polars(path: Path, encoding: str, separator: str, width: int, ski
         with open_file(path) as file:
             plain = file.read(2) != b"\x1f\x8b" and b"\r" not in file.read(_BLOCK).replace(b"\r\n", b"")
     source = path if plain else _read_text(path, encoding).encode()
+    options: dict[str, Any] = {}
+    if not is_older("polars", "2"):  # earlier versions insert them without being asked
+        options["missing_columns"] = "insert"
     try:
         frame = pl.read_csv(
             source,
@@ -214,9 +219,9 @@ def _read_with_polars(path: Path, encoding: str, separator: str, width: int, ski
             has_header=False,
             separator=separator,
             schema=dict.fromkeys(names, pl.String),
-            missing_columns="insert",
             skip_lines=skipped,
             truncate_ragged_lines=False,
+            **options,
         )
     except pl.exceptions.PolarsError:
         return None

@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from quorate.core._library_versions import require_version
 from quorate.core.errors import RecipeError
 from quorate.core.registry import short
 from quorate.tasks.language.measurement import are_close, call_plain, sample_logits, synthetic_tokens
@@ -95,6 +96,11 @@ def choose_path(model: Any, name: str, length: int) -> TrainingPath:
     except RecipeError:
         raise
     except Exception as error:
+        if (
+            isinstance(error, NotImplementedError)
+            and getattr(model.config, "_experts_implementation", "") == "grouped_mm"
+        ):
+            require_version("mixtures of experts in this version of transformers", "torch", "2.9")
         raise RecipeError(
             f"`{name}` fails in `transformers` on a text of up to {length} tokens: {short(error)}",
             "a smaller `length`, or a causal language model that takes `input_ids` alone",

@@ -66,6 +66,10 @@ class Muon(torch.optim.Optimizer):
         adamw: tuple[str, ...] = (),
     ) -> None:
         """Assign the matrices of hidden layers to Muon, and all other parameters to AdamW."""
+        if not lr >= 0:
+            raise ValueError(f"Invalid learning rate: {lr}")
+        if adjust_lr_fn not in (None, "original", "match_rms_adamw"):
+            raise ValueError(f"Adjust learning rate function {adjust_lr_fn} is not supported")
         if not 0 <= momentum < 1:
             raise ValueError(f"Invalid momentum value: {momentum}")
         if not 1 <= ns_steps < 100:
@@ -76,24 +80,25 @@ class Muon(torch.optim.Optimizer):
         hidden = [parameter.dim() == 2 and not _matches(name, (*_NOT_HIDDEN, *adamw)) for name, parameter in named]
         if adamw_lr is None:
             adamw_lr = lr if adjust_lr_fn == "match_rms_adamw" else 3e-4
-        muon = strip_compiler_wrappers(torch.optim.Muon)(  # checks the settings
-            [{"params": [parameter for (_, parameter), each in zip(named, hidden, strict=True) if each]}],
-            lr=lr,
-            weight_decay=weight_decay,
-            momentum=momentum,
-            nesterov=nesterov,
-            ns_coefficients=ns_coefficients,
-            eps=eps,
-            ns_steps=ns_steps,
-            adjust_lr_fn=adjust_lr_fn,
-        )
+        muon = {
+            "params": [parameter for (_, parameter), each in zip(named, hidden, strict=True) if each],
+            "lr": lr,
+            "weight_decay": weight_decay,
+            "momentum": momentum,
+            "nesterov": nesterov,
+            "ns_coefficients": ns_coefficients,
+            "eps": eps,
+            "ns_steps": ns_steps,
+            "adjust_lr_fn": adjust_lr_fn,
+            "ns_dtype": ns_dtype,
+        }
         others = strip_compiler_wrappers(torch.optim.AdamW)(
             [{"params": [parameter for (_, parameter), each in zip(named, hidden, strict=True) if not each]}],
             lr=adamw_lr,
             betas=adamw_betas,
             weight_decay=weight_decay,
         )
-        super().__init__([{**muon.param_groups[0], "ns_dtype": ns_dtype}, others.param_groups[0]], {})
+        super().__init__([muon, others.param_groups[0]], {})
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:

@@ -381,9 +381,9 @@ def _describe_nearest(memory: Memory, members: Members, counted: str) -> Iterato
             continue
         other = memory.read_members(answer).everybody
         length = min(len(other), len(members.everybody))
-        shared = int(np.bitwise_count(other[:length] & members.everybody[:length]).sum())
-        added = int(np.bitwise_count(members.everybody).sum()) - shared
-        dropped = int(np.bitwise_count(other).sum()) - shared
+        shared = int.from_bytes((other[:length] & members.everybody[:length]).tobytes()).bit_count()
+        added = int.from_bytes(members.everybody.tobytes()).bit_count() - shared
+        dropped = int.from_bytes(other.tobytes()).bit_count() - shared
         text = f"it shares {shared:,} {counted} with `{answer.name}`, adds {added:,} and leaves out {dropped:,}"
         overlaps.append((added + dropped, text))
     if overlaps:
