@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import weakref
+from collections.abc import Iterable, Sequence
+
+from torch import Tensor
 
 
 class BackwardForecast:
     """Counts how often each gradient is accumulated in a step, and expects the same of the next step.
 
-    Args:
-        parameters: The number of parameters.
+    Nothing is predicted for a loop that replaces or clears gradients after its last backward pass. Its raw gradients
+    may be private, and sending them would be in vain.
     """
 
-    def __init__(self, parameters: int) -> None:
-        self._counts = [0] * parameters
-        self._expected = [0] * parameters
-        self._arrivals = [0] * parameters  # of each parameter's last gradient, counted in gradients
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self._parameters = parameters
+        self._gradients: dict[int, weakref.ref[Tensor]] = {}  # as the backward passes of this step left them
+        self._was_zeroed = False  # since the last backward pass
+        self._counts = [0] * len(parameters)
+        self._expected = [0] * len(parameters)
+        self._arrivals = [0] * len(parameters)  # of each parameter's last gradient, counted in gradients
         self._clock = 0
         self._equal_steps = 0  # in a row, with the same number of backward passes
         self._needed_steps = 2
@@ -27,9 +33,24 @@ class BackwardForecast:
 
     def count(self, position: int) -> None:
         """Note that a backward pass has added to a parameter's gradient."""
+        gradient = self._parameters[position].grad
+        if gradient is not None:
+            self._gradients[position] = weakref.ref(gradient)
+        self._was_zeroed = False
         self._counts[position] += 1
         self._clock += 1
         self._arrivals[position] = self._clock
+
+    def note_zeroing(self) -> None:
+        """Note that the loop sets a gradient to zero."""
+        self._was_zeroed = True
+
+    def _has_replaced_gradient(self) -> bool:
+        for position, reference in self._gradients.items():
+            gradient = self._parameters[position].grad
+            if gradient is None or gradient is not reference():
+                return True
+        return False
 
     def are_complete(self, positions: Iterable[int]) -> bool:
         """Return whether no further gradient is expected for these parameters in this step."""
@@ -47,9 +68,11 @@ class BackwardForecast:
         else:
             self._equal_steps = 1
             self._expected = self._counts
-        if was_wrong:
+        if was_wrong or self._was_zeroed or self._has_replaced_gradient():
             self._equal_steps = 0
+        if was_wrong:
             self._needed_steps *= 4
+        self._gradients.clear()
         self._counts = [0] * len(self._counts)
         self._arrivals = [0] * len(self._counts)
         self._clock = 0

@@ -80,7 +80,7 @@ class GradientExchange:
         self._gradients = gradients
         self._process = process
         self._node = node
-        self._forecast = BackwardForecast(len(gradients.parameters))
+        self._forecast = BackwardForecast(gradients.parameters)
         self._exchange: Exchange | None = None
         self._channel: ProcessGroupNode | None = None
         self._trial: tuple[_Attempt, BucketQueue[_Result]] | None = None
@@ -119,11 +119,9 @@ class GradientExchange:
 
     def add_gradient(self, position: int, weights: Weights) -> None:
         """Note that a backward pass has added to a gradient, and send the buckets that seem to be complete."""
-        if self._channel is None:
-            return
-        self._forecast.count(position)
         if self._trial is None:
             return
+        self._forecast.count(position)
         attempt, queue = self._trial
         if position in attempt.copied:
             attempt.is_outdated = True
@@ -138,6 +136,7 @@ class GradientExchange:
 
     def note_zeroing(self) -> None:
         """Note that the loop sets a gradient to zero, which a bucket on trial may hold."""
+        self._forecast.note_zeroing()
         if self._trial is not None and self._trial[1].sent:
             self._trial[0].is_outdated = True
 
