@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from quorate.core._library_versions import is_older, require_attributes
 from quorate.core.errors import QuorateWarning
 from quorate.core.extras import require
 from quorate.engines.own_loop.joining import join_processes
@@ -28,9 +29,12 @@ from quorate.runs.own_loop.settings import LoopSettings
 
 require("Lightning strategies", "lightning")
 
-from lightning.pytorch import Callback, Trainer  # noqa: E402
-from lightning.pytorch.callbacks import StochasticWeightAveraging, WeightAveraging  # noqa: E402
+from lightning.pytorch import Callback, Trainer, callbacks  # noqa: E402
 from lightning.pytorch.strategies import DDPStrategy  # noqa: E402
+
+_AVERAGING_CALLBACKS: Any = (callbacks.StochasticWeightAveraging,)
+if not is_older("lightning", "2.6"):
+    _AVERAGING_CALLBACKS += (callbacks.WeightAveraging,)
 
 
 class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
@@ -95,6 +99,10 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
 
     def setup(self, trainer: Trainer) -> None:
         """Set up as DDP does, and attach to the trainer's callbacks and checkpoints."""
+        require_attributes("lightning", trainer, "fit_loop._skip_backward", "strategy._timeout")
+        for each in trainer.callbacks:
+            if isinstance(each, _AVERAGING_CALLBACKS):
+                require_attributes("lightning", each, "_average_model")
         super().setup(trainer)
         trainer.callbacks = [_EarlyHooks(), *(each for each in trainer.callbacks if not isinstance(each, _EarlyHooks))]
         # No hook of a strategy encloses both the collection of a checkpoint and the user's `on_save_checkpoint`.
@@ -216,7 +224,7 @@ def _average_copies(loop: DistributedLoop, trainer: Trainer) -> None:
     They are linear in the workers' models, so they can keep the average: their later mean is the same up to rounding.
     """
     for each in trainer.callbacks:
-        if isinstance(each, WeightAveraging | StochasticWeightAveraging) and each._average_model is not None:
+        if isinstance(each, _AVERAGING_CALLBACKS) and each._average_model is not None:
             loop.average_copy(each._average_model)
 
 

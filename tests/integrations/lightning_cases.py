@@ -353,5 +353,13 @@ def case_a_wrong_setting_is_refused(folder):
         QuorateStrategy("local_sgd", perod=4)
 
 
+def case_a_callback_without_its_private_copy_is_refused(folder):
+    callback = StochasticWeightAveraging(0.1)
+    callback.setup = lambda *_, **__: None
+    del callback._average_model
+    with pytest.raises(QuorateError, match="_average_model`, which lightning"):
+        fit(diloco(), callbacks=[callback])
+
+
 if __name__ == "__main__":
     run_cases(globals())

@@ -195,6 +195,15 @@ def case_local_steps_need_no_collective_without_the_token_count(folder):
     assert is_same_on_both(train(folder, [Wait], average_tokens_across_devices=False).model)
 
 
+def case_a_trainer_without_a_wrapped_method_is_refused_every_time(folder):
+    trainer = make_trainer(folder)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(Trainer, "_save_checkpoint")
+        for _ in range(2):
+            with pytest.raises(QuorateError, match="_save_checkpoint`, which transformers"):
+                distribute(trainer)
+
+
 def case_unsupported_trainers_are_refused(folder):
     trainer = make_trainer(folder)
     for owner, name, value, message in (
