@@ -403,7 +403,14 @@ class Communication:
             [each.to(device) for rank, message in enumerate(messages) if rank != self.rank for each in message], device
         )
         received = torch.empty(sum(coming), dtype=torch.uint8, device=device)
-        group = self._process_group(device)
+
+        def begin() -> Any:
+            group = self._process_group(device)
+            if group is None:
+                work = dist.all_to_all_single(received, sent, coming, leaving, async_op=True)
+            else:  # a backend lacks the method that `all_to_all_single` calls in newer versions of torch
+                work = group.alltoall_base(received, sent, coming, leaving, dist.AllToAllOptions())
+            return self._awaitable(work, device)
 
         def finish(_: Any) -> list[Message]:
             """Split the received buffer into one message per rank, using this rank's own message unchanged."""
@@ -419,9 +426,7 @@ class Communication:
 
         return self._worker.start_call(
             "all_to_all",
-            lambda: self._awaitable(
-                dist.all_to_all_single(received, sent, coming, leaving, group=group, async_op=True), device
-            ),
+            begin,
             finish,
             lambda _: self._trace_collective(sum(leaving), self.size - 1),
             self._members,
