@@ -38,6 +38,7 @@ _devices: dict[Any, torch.device] = {}
 _init_process_group = dist.init_process_group
 _destroy_process_group = dist.destroy_process_group
 _new_group = dist.new_group
+_all_reduce = dist.all_reduce
 _barrier = dist.barrier
 
 
@@ -73,6 +74,11 @@ class _Backend:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._gloo, name)
+
+    def alltoall_base(self, *args: Any) -> _Work:
+        _require_usable(list_tensors(args), self)
+        with torch._C._DisableTorchDispatch():
+            return _Work(self._gloo.alltoall_base(*args))
 
     def abort(self) -> None:
         _devices.pop(self, None)
@@ -114,12 +120,20 @@ def _require_usable(tensors: list[Tensor], group: Any) -> None:
     """Raise unless NCCL can use the tensors in a group."""
     device = _devices.setdefault(group or dist.group.WORLD, tensors[0].device)
     for tensor in tensors:
-        if tensor.device != device:
+        if not tensor.is_cuda or tensor.device != device:
             raise RuntimeError(f"Tensor found on device {tensor.device} but backend constrained to {device}")
         if tensor.dtype in _UNKNOWN_TO_NCCL:
             raise TypeError(f"Input tensor data type is not supported for NCCL process group: {tensor.dtype}")
         if tensor.is_sparse or not tensor.is_contiguous():
             raise ValueError("Tensors must be dense and contiguous")
+
+
+def _average(tensor: Tensor, group: Any, async_op: bool) -> _Work | None:
+    """Average over a group; unlike gloo, NCCL does so for integers, too."""
+    work = _all_reduce(tensor, group=group, async_op=True)
+    work.wait()
+    tensor.copy_(tensor / dist.get_world_size(group))
+    return _Work(work) if async_op else None
 
 
 def _wrap(name: str, call: Callable[..., Any]) -> Callable[..., Any]:
@@ -140,6 +154,8 @@ def _wrap(name: str, call: Callable[..., Any]) -> Callable[..., Any]:
         if uses_nccl:
             _require_usable(tensors, group)
         with torch._C._DisableTorchDispatch():  # gloo's buffers are no memory of the GPU
+            if uses_nccl and name == "all_reduce" and kwargs.get("op") is dist.ReduceOp.AVG:
+                return _average(tensors[0], group, kwargs.get("async_op", False))
             work = call(*args, **kwargs)
         return _Work(work) if uses_nccl and work is not None else work
 
@@ -158,5 +174,6 @@ def install(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(dist, "barrier", lambda group=None, async_op=False, device_ids=None: _barrier(group, async_op))
     patch.setattr(dist, "get_backend", _get_backend)
     patch.setattr(dist, "get_backend_config", _get_config)
+    patch.setattr("torch.cuda.nccl.version", lambda: (2, 27, 0))
     patch.setattr(dist, "is_nccl_available", lambda: True)
     patch.setattr(dist, "ProcessGroupNCCL", _Backend, raising=False)

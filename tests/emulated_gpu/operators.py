@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor
+from torch._subclasses.fake_tensor import FakeTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from quorate.tasks.models.frozen_weights import FrozenWeight
@@ -143,6 +144,8 @@ class _DeviceMode(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if not memory.GPUS:  # in a thread that outlives the emulation
+            return func(*args, **kwargs)
+        if FakeTensor in types:
             return func(*args, **kwargs)
         if func is torch.ops.aten._to_copy.default and isinstance(args[0], FrozenWeight):
             if kwargs.get("device") in (None, CPU):

@@ -46,6 +46,9 @@ class _Event:
 class _Stream:
     __init__ = synchronize = wait_event = wait_stream = _do_nothing
 
+    def is_capturing(self) -> bool:
+        return False
+
     def record_event(self, event: _Event | None = None) -> _Event:
         event = event or _Event()
         event.record()
@@ -146,6 +149,16 @@ def install(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(torch.cuda, "Stream", _Stream)
     patch.setattr(torch.cuda, "default_generators", tuple(gpu.generator for gpu in memory.GPUS))
     patch.setattr(torch.backends.cudnn, "is_acceptable", lambda tensor: False)
+    accelerator = {
+        "current_accelerator": lambda check_available=False: torch.device("cuda"),
+        "current_device_index": functions["current_device"],
+        "set_device_index": _set_device,
+        "current_stream": _Stream,
+        "synchronize": _do_nothing,
+        "empty_cache": _do_nothing,
+    }
+    for name, function in accelerator.items():
+        patch.setattr(torch.accelerator, name, function, raising=False)
     patch.setattr(Rand, "generator", _make_generator)
     patch.setattr(torch.autocast, "__init__", _init_autocast_on_cpu)
     for name in ("is_autocast_enabled", "get_autocast_dtype"):

@@ -29,9 +29,17 @@ _parse = torch._C._nn._parse_to
 _make_wrapper = Tensor._make_wrapper_subclass
 
 
-def _get_device(self: Tensor) -> torch.device:
-    with torch._C.DisableTorchFunction():
-        return find_gpu(self) or _Base.device.__get__(self)
+def _make_property(get: Callable[[Tensor], Any]) -> property:
+    """Return a property that a subclass's `__torch_function__` may answer, as those of torch."""
+
+    def answer(self: Tensor) -> Any:
+        if type(self) is not Tensor and torch.overrides.has_torch_function_unary(self):
+            return torch.overrides.handle_torch_function(made.__get__, (self,), self)
+        with torch._C.DisableTorchFunction():
+            return get(self)
+
+    made = property(answer)
+    return made
 
 
 def _after_overrides(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -213,9 +221,9 @@ def install(patch: pytest.MonkeyPatch) -> None:
     for name in ("tensor", "as_tensor", "asarray"):
         patch.setattr(torch, name, _wrap_conversion(getattr(torch, name)))
     members = {
-        "device": property(_get_device),
-        "is_cuda": property(lambda self: find_gpu(self) is not None),
-        "is_cpu": property(lambda self: self.device.type == "cpu"),
+        "device": _make_property(lambda self: find_gpu(self) or _Base.device.__get__(self)),
+        "is_cuda": _make_property(lambda self: find_gpu(self) is not None),
+        "is_cpu": _make_property(lambda self: self.device.type == "cpu"),
         "grad": property(_Base.grad.__get__, _set_gradient, _Base.grad.__delete__),
         "get_device": lambda self: self.device.index if self.is_cuda else -1,
         "to": _move,

@@ -5,6 +5,11 @@ from __future__ import annotations
 from tests.tasks.vertical.parties import PARTIES
 
 RUNS = {
+    "diloco, offloaded": {
+        "program": {"offload": True},
+        "period": {"name": "every", "tau": 2},
+        "codec": [{"name": "error_feedback"}, {"name": "int8"}],
+    },
     "audited_local_sgd": {"workers": 4},
     "blind_vote": {"workers": 4, "program": {"s": 0}},
     "coded_sgd": {"workers": 3, "code": {"name": "repetition", "s": 1}},

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -8,6 +9,7 @@ from torch.distributed import HashStore
 
 from quorate.core.errors import RunError
 from quorate.core.torchrun import count_local_ranks
+from quorate.engines.processes import _gloo_interface, gpus
 from quorate.engines.processes.gpus import GpuCollective, choose_gpu, claim_gpu, own_device
 from tests import emulated_gpu
 from tests.engines.processes.gpu_program import EXPERIMENTS
@@ -77,3 +79,27 @@ def test_the_result_of_a_collective_is_awaited_before_it_is_used():
     work = Work()
     GpuCollective(work, lambda: None).wait()
     assert work.waited
+
+
+def test_a_collective_that_never_ends_times_out():
+    work = SimpleNamespace(is_completed=lambda: False)
+    with pytest.raises(RuntimeError, match=r"timed out after 0\.01 s"):
+        GpuCollective(work, lambda: None, 0.01).wait()
+
+
+def test_a_short_collective_is_awaited_without_sleeping(monkeypatch):
+    monkeypatch.setattr(gpus, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=pytest.fail))
+    answers = [True, False, False]
+    GpuCollective(SimpleNamespace(is_completed=answers.pop, wait=lambda: None), lambda: None).wait()
+    assert not answers
+
+
+@pytest.mark.parametrize(
+    ("found", "given", "used"), [("eth1", {}, "eth1"), ("lo", {}, None), ("eth1", {"GLOO_SOCKET_IFNAME": "ib0"}, "ib0")]
+)
+def test_gloo_beside_nccl_listens_on_the_route_to_rank_0(monkeypatch, found, given, used):
+    variables = {"MASTER_ADDR": "127.0.0.1"} | given
+    monkeypatch.setattr(_gloo_interface, "os", SimpleNamespace(environ=variables))
+    monkeypatch.setattr(_gloo_interface, "interface_towards", lambda address: found)
+    _gloo_interface.choose_interface_beside_nccl(2)
+    assert variables.get("GLOO_SOCKET_IFNAME") == used

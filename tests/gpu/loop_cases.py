@@ -1,0 +1,269 @@
+"""Cases of `test_training.py`: own training loops on GPUs. The first ones come before the ranks join a group."""
+
+from __future__ import annotations
+
+import os
+import runpy
+
+import pytest
+import torch
+import torch.distributed as dist
+from sklearn.datasets import load_digits
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+
+import quorate
+from quorate import distributed
+from quorate.core.errors import RunError
+from quorate.engines.own_loop.joining import join_processes
+from quorate.engines.processes.same_on_all import require_same
+from tests.gpu import plain
+from tests.gpu.machine import IS_REAL, join_nccl, start_rank
+from tests.gpu.plain import PROGRAMS, STEPS, assert_close, flatten, make_model, make_optimizer, train, train_plainly
+from tests.integrations.launch import ROOT, run_cases
+
+CODEC_TOLERANCE = 1e-2 if IS_REAL else 1e-5  # a real GPU rounds otherwise, which may change an encoded number
+
+
+def get_size():
+    return int(os.environ["WORLD_SIZE"])
+
+
+def run_loop(place, program, dtype=torch.float32, **settings):
+    """Return the parameters after training on the device `place`; each rank initialises its model otherwise."""
+    rank = int(os.environ["RANK"])
+    model = make_model(rank).to(place, dtype)
+    before = {(each.device, each.dtype) for each in model.parameters()}
+    optimizer = make_optimizer(model)
+    with distributed(model, optimizer, program, **PROGRAMS.get(program, {}) | settings):
+        train(model, optimizer, range(STEPS), [rank])
+    assert {(each.device, each.dtype) for each in model.parameters()} == before
+    return flatten(model)
+
+
+def make_wide_model():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 1100), nn.Tanh(), nn.Linear(1100, 1100), nn.Tanh(), nn.Linear(1100, 1))
+
+
+def make_sgd(model):
+    return torch.optim.SGD(model.parameters(), 0.001)
+
+
+def assert_same_on_all(values):
+    first = values.cuda()
+    dist.broadcast(first, 0)
+    assert torch.equal(first.cpu(), values)
+
+
+def case_a_new_group_refuses_models_on_one_gpu(folder):
+    start_rank()
+    with pytest.raises(RunError, match=r"(?s)ranks 0 and 1 are on the same GPU.*LOCAL_RANK"):
+        run_loop("cuda:0", "synchronous_sgd")
+
+
+def case_a_new_group_uses_the_gpu_of_the_model_and_not_of_the_local_rank(folder):
+    start_rank()
+    gpu = (torch.cuda.current_device() + 1) % get_size()
+    assert_close(run_loop(f"cuda:{gpu}", "diloco"), train_plainly("diloco", get_size()), "diloco")
+
+
+def case_models_share_a_gpu_over_gloo(folder):
+    start_rank()
+    for program in ("synchronous_sgd", "diloco"):
+        assert_close(run_loop("cuda:0", program, device="cpu"), train_plainly(program, get_size()), program)
+
+
+def case_an_existing_group_refuses_models_on_one_gpu(folder):
+    join_nccl()
+    with pytest.raises(RunError, match="ranks 0 and 1 are on the same GPU"):
+        run_loop("cuda:0", "synchronous_sgd")
+
+
+def case_nccl_refuses_cpu_tensors_and_a_node_takes_them(folder):
+    rank = join_nccl()
+    size = get_size()
+    with pytest.raises(RuntimeError, match="No backend type associated with device type cpu"):
+        dist.all_reduce(torch.ones(1))
+    if not IS_REAL:  # NCCL would hang
+        dist.all_reduce(torch.ones(1).cuda())
+        with pytest.raises(RuntimeError, match="constrained to"):
+            dist.all_reduce(torch.ones(1).cuda((rank + 1) % size))
+    require_same({"a text": "equal"}, "")
+    with join_processes(torch.device("cuda", rank), "cuda", None) as everyone:
+        assert everyone.timeout == 120  # that of the group
+        for node in (everyone, everyone.among(range(size)[::-1])):
+            own = torch.tensor([node.rank], dtype=torch.int8)
+            expected = [(each, "cpu") for each in range(size)]
+            assert node.all_reduce(own.clone()).wait().item() == sum(range(size))
+            for work in (
+                node.all_gather((own,)),
+                node.all_gather((own, own.cuda())),
+                node.all_to_all([(own,)] * size, [(own,)] * size),
+            ):
+                assert [(each[0].item(), each[0].device.type) for each in work.wait()] == expected
+            if node.rank == 1:
+                node.send(0, (own,)).wait()
+            if node.rank == 0:
+                assert node.recv(None, (own,)).wait() == (1, (torch.tensor([1]),))
+        dist.barrier()
+
+
+def case_programs_equal_plain_pytorch(folder):
+    join_nccl()
+    for program in PROGRAMS:
+        assert_close(run_loop("cuda", program), train_plainly(program, get_size()), program)
+    for program, settings in (("parameter_server", {}), ("synchronous_sgd", {"collective": "ring"})):
+        assert_close(run_loop("cuda", program, **settings), train_plainly("synchronous_sgd", get_size()), program)
+
+
+def case_other_programs_and_codecs_give_what_they_give_on_cpus(folder):
+    join_nccl()
+    sites = {"ranks": [[0], list(range(1, get_size()))]}
+    for program, settings in (
+        ("gossip", {}),
+        ("push_sum", {}),
+        ("easgd", {"period": 2}),
+        ("hierarchical_local_sgd", {"period": 4, "site_period": 2, "sites": sites}),
+        ("synchronous_sgd", {"codec": "fp16"}),
+        ("local_sgd", {"codec": {"name": "top_k", "ratio": 0.3}}),
+        ("local_sgd", {"aggregator": "median"}),
+        ("diloco", {"codec": "int8", "overlap": 1}),
+    ):
+        found = run_loop("cuda", program, **settings)
+        assert_close(found, run_loop("cpu", program, **settings), (program, settings), CODEC_TOLERANCE)
+
+
+def case_several_buckets_give_what_plain_pytorch_gives(folder):
+    """The model has 5 MB, and buckets of their usual size."""
+    rank = join_nccl()
+    for program, settings, tolerance in (
+        ("synchronous_sgd", {}, 1e-4),
+        ("synchronous_sgd", {"codec": "int8"}, 0.03),
+        ("local_sgd", {"offload": True}, 1e-4),
+        ("diloco", {"codec": "int8", "offload": True}, 0.03),
+    ):
+        model = make_wide_model().cuda()
+        start = flatten(model)
+        optimizer = make_sgd(model)
+        with distributed(model, optimizer, program, **PROGRAMS[program] | settings):
+            train(model, optimizer, range(STEPS), [rank])
+        if rank == 0:
+            expected = train_plainly(program, get_size(), 1, make_wide_model, make_sgd)
+            assert (flatten(model) - expected).norm() < tolerance * (expected - start).norm(), (program, settings)
+        assert_same_on_all(flatten(model))
+
+
+def case_bfloat16_parameters_follow_those_in_float32(folder):
+    join_nccl()
+    for program, codec in (("synchronous_sgd", None), ("local_sgd", None), ("diloco", "int8")):
+        found = run_loop("cuda", program, torch.bfloat16, codec=codec)
+        assert_close(found, train_plainly(program, get_size()), program, 0.01)  # training moves them by up to 0.07
+        assert_same_on_all(found)
+
+
+def case_auto_ends_with_one_trained_model(folder):
+    """Its choice depends on measured times."""
+    join_nccl()
+    for dtype in (torch.float32, torch.bfloat16):
+        found = run_loop("cuda", "auto", dtype)
+        assert_same_on_all(found)
+        assert (found - flatten(make_model())).abs().max() > plain.LR
+
+
+def train_with_scaler(model, optimizer, rank, overflowing_step=None):
+    """Return the final scale. In the given step, the gradients of rank 1 are infinite."""
+    scaler = torch.amp.GradScaler("cuda", init_scale=256.0)
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        with torch.autocast("cuda", dtype=torch.float16):
+            loss = plain.compute_loss(model, plain.make_batch(step, [rank]).cuda())
+        if step == overflowing_step and rank == 1:
+            loss = loss * 1e9
+        scaler.scale(loss).backward()
+        scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(model.parameters(), plain.CLIP)
+        scaler.step(optimizer)
+        scaler.update()
+    return scaler.get_scale()
+
+
+def case_an_overflow_on_one_rank_is_skipped_as_with_ddp(folder):
+    rank = join_nccl()
+    expected = DistributedDataParallel(make_model().cuda())
+    assert train_with_scaler(expected, make_optimizer(expected), rank, 4) == 128
+    for fused in (None, True):
+        model = make_model().cuda()
+        optimizer = make_optimizer(model, fused=fused)
+        with distributed(model, optimizer):
+            assert train_with_scaler(model, optimizer, rank, 4) == 128
+        assert_close(flatten(model), flatten(expected), f"{fused=}", 2e-4)
+
+
+def case_local_steps_with_a_scaler_follow_those_in_float32(folder):
+    rank = join_nccl()
+    model = make_model().cuda()
+    optimizer = make_optimizer(model, fused=True)
+    with distributed(model, optimizer, "diloco", **PROGRAMS["diloco"]):
+        train_with_scaler(model, optimizer, rank)
+    assert_close(flatten(model), train_plainly("diloco", get_size()), "diloco", 1e-3)
+
+
+def case_the_checkpoint_of_rank_0_resumes_exactly_on_other_gpus(folder):
+    """It is loaded without `map_location`, so its tensors arrive on the GPU of rank 0."""
+    rank = join_nccl()
+    folder.mkdir(exist_ok=True)
+
+    def create(seed):
+        model = make_model(seed).insert(2, nn.BatchNorm1d(7)).cuda()
+        return model, make_optimizer(model)
+
+    for program, settings in (
+        ("synchronous_sgd", {"codec": "power_sgd"}),
+        ("diloco", {"period": 3, "codec": ["error_feedback", "int8"], "offload": True}),
+    ):
+        whole, optimizer = create(0)
+        with distributed(whole, optimizer, program, **settings) as loop:
+            train(whole, optimizer, range(4), [rank])
+            with loop.checkpoint():
+                if rank == 0:
+                    torch.save([whole.state_dict(), optimizer.state_dict()], folder / program)
+            train(whole, optimizer, range(4, STEPS), [rank])
+        model, optimizer = create(1)
+        saved = torch.load(folder / program)
+        model.load_state_dict(saved[0])
+        optimizer.load_state_dict(saved[1])
+        with distributed(model, optimizer, program, **settings):
+            train(model, optimizer, range(4, STEPS), [rank])
+        assert_close(model.state_dict(), whole.state_dict(), program, 0)
+
+
+def case_split_batches_in_a_ddp_wrapper_equal_one_process(folder):
+    join_nccl()
+    model = DistributedDataParallel(make_model().cuda())
+    optimizer = make_optimizer(model)
+    samples = torch.cat([plain.make_batch(step, range(get_size())) for step in range(STEPS)])
+    with distributed(model, optimizer):
+        for batch in quorate.split_batches(DataLoader(samples, plain.BATCH * get_size())):
+            optimizer.zero_grad()
+            plain.compute_loss(model, batch.cuda()).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), plain.CLIP)
+            optimizer.step()
+    assert_close(flatten(model), train_plainly("synchronous_sgd", get_size()), "split_batches")
+
+
+def case_the_example_learns_and_resumes(folder):
+    join_nccl()
+    folder.mkdir(exist_ok=True)
+    train_example = runpy.run_path(str(ROOT / "examples" / "own_loop_gpu.py"))["train"]
+    whole = train_example(folder / "whole.pt", epochs=2)
+    train_example(folder / "parts.pt", epochs=1)
+    assert_close(flatten(train_example(folder / "parts.pt", epochs=2)), flatten(whole), "resumed", 0)
+    pixels, labels = load_digits(return_X_y=True)
+    predicted = whole(torch.tensor(pixels / 16, dtype=torch.float32).cuda()).argmax(1)
+    assert (predicted.cpu().numpy() == labels).mean() > 0.7
+
+
+if __name__ == "__main__":
+    run_cases(globals())
