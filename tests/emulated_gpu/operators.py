@@ -119,6 +119,8 @@ def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     name = func.overloadpacket.__name__
     if name in _UNCHECKED or func.namespace in ("c10d", "profiler"):
         return func(*args, **kwargs)
+    if func.is_view and not torch.is_inference_mode_enabled():  # there, `to` and `reshape` arrive, which may copy
+        return func(*args, **kwargs)
     if name.startswith("_foreach_"):
         return _run_foreach(func, name, args, kwargs)
     device = _choose_device(name, args, kwargs)

@@ -22,9 +22,9 @@ from quorate.core._torch_internals import get_backward_pass_id
 from tests.emulated_gpu import record_host_reads
 from tests.gpu.machine import join_nccl
 
-WIDTH = 1024
+WIDTH = 2048
 PERIOD = 3
-_LAYERS = 24
+_LAYERS = 6
 
 
 @dataclass

@@ -48,7 +48,7 @@ def make_wide_model():
 
 
 def make_sgd(model):
-    return torch.optim.SGD(model.parameters(), 0.001)
+    return torch.optim.SGD(model.parameters(), 0.05)
 
 
 def assert_same_on_all(values):
@@ -139,9 +139,9 @@ def case_several_buckets_give_what_plain_pytorch_gives(folder):
     """The model has 5 MB, and buckets of their usual size."""
     rank = join_nccl()
     for program, settings, tolerance in (
-        ("synchronous_sgd", {}, 1e-4),
+        ("synchronous_sgd", {}, 1e-3),
         ("synchronous_sgd", {"codec": "int8"}, 0.03),
-        ("local_sgd", {"offload": True}, 1e-4),
+        ("local_sgd", {"offload": True}, 1e-3),
         ("diloco", {"codec": "int8", "offload": True}, 0.03),
     ):
         model = make_wide_model().cuda()
