@@ -13,7 +13,7 @@ FLOWER_TESTS = tests/engines/flower/test_server.py tests/runs/flower/test_strate
 TESTING = QUORATE_DATA="$${QUORATE_DATA:-$$(test -d ../shared/data && cd ../shared/data && pwd)}" \
 	PYTHONDONTWRITEBYTECODE= OPENBLAS_NUM_THREADS=1 OMP_WAIT_POLICY=passive
 
-.PHONY: venv demo openfhe flower test test-all test-integration test-flower test-lowest check docs bench bench-peers clean
+.PHONY: venv demo openfhe flower test test-all test-integration test-gpu test-flower test-lowest check docs bench bench-peers clean
 
 venv: $(READY)
 
@@ -64,6 +64,11 @@ test-all: test test-integration test-flower test-lowest
 # These tests wait for the processes that they start, so three share two cores.
 test-integration: $(READY) $(VENV)/.openfhe
 	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier rest $(FLOWER_TESTS:%=--ignore %)
+
+# tests/gpu on the real GPUs of this machine; the other targets run these tests on emulated ones.
+test-gpu: $(READY)
+	@$(BIN)/python -m tests.gpu.machine
+	$(TESTING) QUORATE_REAL_GPUS=1 $(BIN)/pytest $(PYTEST_FLAGS) tests/gpu
 
 test-flower: $(FLOWER)/.ready
 	$(TESTING) $(FLOWER)/bin/python -m pytest $(PYTEST_FLAGS) tests/engines/flower tests/runs/flower tests/core/test_moved.py
