@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -51,10 +51,12 @@ class Loads:
         after_loading = LoadHook(self._after_loading)
         for module in model.module.modules():
             if len(module._parameters) or len(module._buffers):
-                with suppress(RuntimeError):  # TorchScript has no hooks
-                    self._hooks.enter_context(module.register_state_dict_pre_hook(before_saving))
-                    self._hooks.enter_context(module.register_load_state_dict_pre_hook(before_loading))
-                    self._hooks.enter_context(module.register_load_state_dict_post_hook(after_loading))
+                # TorchScript modules hide these methods, but call the hooks.
+                self._hooks.enter_context(nn.Module.register_state_dict_pre_hook(module, before_saving))
+                self._hooks.enter_context(
+                    nn.Module._register_load_state_dict_pre_hook(module, before_loading, with_module=True)
+                )
+                self._hooks.enter_context(nn.Module.register_load_state_dict_post_hook(module, after_loading))
 
     def close(self) -> None:
         """Remove the hooks."""

@@ -4,9 +4,11 @@ The expected values come from DistributedDataParallel, from loops written out, a
 """
 
 import copy
+import gc
 import pickle
 import sys
 import warnings
+import weakref
 from contextlib import nullcontext
 
 import pytest
@@ -125,6 +127,16 @@ def case_local_steps_agree_at_the_end_and_resume_without_the_frozen_base():
         with quorate.distributed(model, optimizer, DILOCO):
             train_stateful(model, optimizer, range(5, 8))
         assert_same(model, expected)
+
+
+def case_an_ended_loop_hands_its_state_over_and_the_next_one_frees_it():
+    model, optimizer = create()
+    with quorate.distributed(model, optimizer, DILOCO) as loop:
+        train(model, optimizer, range(3))
+        storage = weakref.ref(loop._loops[0].node.state.shared["parameters"].untyped_storage())
+    assert optimizer.param_groups[0]["quorate"]["tensors"]["shared.parameters"].untyped_storage() is storage()
+    with quorate.distributed(model, optimizer, DILOCO):
+        assert storage() is None
 
 
 def case_constants_do_not_travel_and_local_steps_do_not_communicate():
@@ -306,6 +318,8 @@ def main():
     torch.set_num_threads(1)
     warnings.simplefilter("error", QuorateWarning)
     dist.init_process_group("gloo")
+    create()  # imports much of torch
+    gc.freeze()  # each loop searches all other objects for DDP wrappers
     for name in sys.argv[1:] or [each for each in globals() if each.startswith("case_")]:
         with warnings.catch_warnings():  # `Join` changes the filters
             globals()[name]()
