@@ -37,3 +37,8 @@ def _allow_tf32() -> Iterator[None]:
         yield
     finally:
         matmul.allow_tf32 = False
+
+
+def widen(tensor: torch.Tensor, *, copy: bool = False) -> torch.Tensor:
+    """Return a tensor in at least float32, for a sum: in 16 bits, the mean of equal numbers may be another number."""
+    return tensor.to(torch.promote_types(tensor.dtype, torch.float32), copy=copy)

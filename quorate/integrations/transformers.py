@@ -18,6 +18,7 @@ import torch
 from quorate.core._library_versions import OLDEST_FOR_TRAINER, require_attributes
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
+from quorate.engines.own_loop._hooks import replace_attributes
 from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.runs.own_loop.distributed import distributed
 from quorate.runs.own_loop.settings import LoopSettings
@@ -129,7 +130,28 @@ def _attach(trainer: Trainer) -> QuorateCallback:
     trainer.callback_handler.callbacks.insert(0, callback)  # the others see the average in `on_train_end`
     for name, context in contexts.items():
         setattr(trainer, name, _run_within(context, getattr(trainer, name)))
+    trainer.accelerator.prepare_model = partial(_prepare_model, trainer, trainer.accelerator.prepare_model)
     return callback
+
+
+def _prepare_model(
+    trainer: Trainer, prepare: Callable[..., Any], model: torch.nn.Module, *args: Any, **kwargs: Any
+) -> Any:
+    """Let Accelerate wrap a model in a DDP that ignores all parameters but the smallest, since it needs one.
+
+    Scripts may rely on the wrapper. Its buckets would be an unused copy of the model, and its broadcast would send
+    weights that all workers have.
+    """
+    if model is not trainer.model:  # the script's other models keep their DDP
+        return prepare(model, *args, **kwargs)
+    trainable = [each for each in model.parameters() if each.requires_grad]
+    kept = min(trainable, key=torch.numel, default=None)
+    ignored = list(getattr(model, "_ddp_params_and_buffers_to_ignore", ()))
+    for name, parameter in model.named_parameters(remove_duplicate=False):
+        if parameter is not kept:
+            ignored += [name, f".{name}"]  # DDP writes the root module's own parameters in both ways
+    with replace_attributes(model, _ddp_params_and_buffers_to_ignore=ignored):
+        return prepare(model, *args, **kwargs)
 
 
 class _HostArguments:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from quorate.core._precision import widen
 from quorate.core.node import Node
 from quorate.core.trees import Tree, leaf, map_tree
 from quorate.exchange.exchange import Exchange
@@ -20,7 +21,9 @@ async def mean_of_replicas(
     node: Node, training: Training, exchange: Exchange, step: int, shared: Tree, own: Tree
 ) -> Tensor:
     """Return the mean (d,) of all workers' committed `parameters`."""
-    return training.with_frozen(await node.all_reduce(leaf(own, "parameters") / node.size), step - 1)
+    parameters = leaf(own, "parameters")
+    mean = await node.all_reduce(widen(parameters) / node.size)
+    return training.with_frozen(mean.to(parameters), step - 1)
 
 
 async def model_after_step(

@@ -26,6 +26,7 @@ from typing import Any, Literal, cast
 
 from torch import Tensor
 
+from quorate.core._precision import widen
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
@@ -63,7 +64,8 @@ async def _model(
     if way.left_out:
         rates = Timings.from_state(branch(shared, CHOICE)).rates
         weight = rates[node.rank] / sum(rates[rank] for rank in members) if node.rank in members else 0.0
-        return await node.all_reduce(parameters.clone(), weight)
+        mean = await node.all_reduce(widen(parameters, copy=True), weight)
+        return mean.to(parameters)
     average = find_ending(partial(local_sgd, batch=batch))
     assert average is not None
     averaged: Tensor = await average(node, training, way.exchange(exchange, training.layout), step, shared, own)

@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 from torch import Tensor
 
+from quorate.core._precision import widen
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
@@ -153,9 +154,9 @@ async def easgd(
                     change, codec_state = await exchange(node, difference, codec_state, context, weights)
                     mean = mean + change
                 else:
-                    mean, codec_state = await exchange(node, before.clone(), codec_state, context, weights)
+                    mean, codec_state = await exchange(node, widen(before, copy=True), codec_state, context, weights)
                 parameters = parameters + alpha * (center - before)
-                center = training.with_frozen(center + beta * (mean - center), step)
+                center = training.with_frozen((center + beta * (mean - center)).to(center), step)
         if asynchronous and is_barrier(step + 1, barrier, steps):
             await wait_for_all(node, step + 1)
         node.commit(

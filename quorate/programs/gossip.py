@@ -18,6 +18,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 from torch import Tensor
 
+from quorate.core._precision import widen
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
@@ -178,11 +179,11 @@ async def _average_with_neighbours(
     replicas[node.rank] = parameters
     peers, weights = [peer for peer, _ in neighbors], [weight for _, weight in neighbors]
     mixed = exchange.combine(
-        [replicas[peer] for peer in peers], weights, context, peers, last=parameters, peer=node.rank
+        [widen(replicas[peer]) for peer in peers], weights, context, peers, last=widen(parameters), peer=node.rank
     )
     for each in sending:
         await each
-    return mixed, codec_state
+    return mixed.to(parameters), codec_state
 
 
 async def _choco_gossip_step(

@@ -19,6 +19,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from quorate.core._precision import widen
 from quorate.core.errors import RecipeError
 from quorate.core.group_node import format_ranks
 from quorate.core.node import Node
@@ -225,11 +226,11 @@ class _Stages:
             return own
         parameters, codecs = leaf(own, "parameters"), branch(own, "exchange")
         last, context = own.get("average"), self._context(self.site, step, "site")
-        change = parameters.clone() if last is None else parameters - leaf(own, "average")
+        change = widen(parameters, copy=True) if last is None else parameters - leaf(own, "average")
         change, state = await self.inner(self.site, change, branch(codecs, "within"), context, self.site_weights)
         own = {**own, "exchange": {**codecs, "within": state}}
         if last is None:
-            return {**own, "parameters": change}
+            return {**own, "parameters": change.to(parameters)}
         average = leaf(own, "average") + change
         return {**own, "parameters": average.clone(), "average": average}
 

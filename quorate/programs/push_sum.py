@@ -15,6 +15,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
+from quorate.core._precision import widen
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
@@ -120,7 +121,8 @@ async def push_sum(
         for each in sending:
             await each
         p = [float(pairs[peer][0]) for peer in sources]
-        x = exchange.combine([replicas[peer] for peer in sources], p, context, sources, peer=node.rank) * sum(p)
+        mean = exchange.combine([widen(replicas[peer]) for peer in sources], p, context, sources, peer=node.rank)
+        x = (mean * sum(p)).to(x)
         w = torch.stack([pairs[peer][1:] for peer in sources]).sum(dim=0)
         z = training.with_frozen(x / float(w), step)
         node.commit(

@@ -10,6 +10,7 @@ A rank may send on trial while the others do something else, so the buckets have
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -84,6 +85,8 @@ class GradientExchange:
         self._exchange: Exchange | None = None
         self._channel: ProcessGroupNode | None = None
         self._trial: tuple[_Attempt, BucketQueue[_Result]] | None = None
+        self._early_share = 1.0  # of the buckets, which may leave before the gradients are read
+        self._first_sent = 0.0  # the time at which this step's first bucket left
 
     def announce(self, exchange: Exchange, state: State, at: StepContext) -> None:
         """Prepare the exchange of the gradients that the loop computes next; all ranks must call this."""
@@ -127,9 +130,11 @@ class GradientExchange:
             attempt.is_outdated = True
         if not queue.sent:
             attempt.weights = weights
+            self._first_sent = time.perf_counter()
         if self._forecast.is_reliable and not attempt.is_outdated:
+            most = WINDOW + self._early_share * len(self._buckets)
             with torch.no_grad():
-                queue.send_while(self._is_complete)
+                queue.send_while(lambda number: queue.sent < most and self._is_complete(number))
 
     def _is_complete(self, number: int) -> bool:
         return not self._get_layout(number).buffers and self._forecast.are_complete(self._members[number])
@@ -143,6 +148,8 @@ class GradientExchange:
     async def run(self, exchange: Exchange, state: State, at: StepContext, weights: Weights) -> tuple[Tensor, State]:
         """Replace the gradients by their aggregate, and return them with the codec's new state."""
         self._use(exchange)
+        began = time.perf_counter()
+        has_sent_early = self._trial is not None and self._trial[1].sent > 0
         attempt = _Attempt(state, at, weights)
         queue = self._make_queue(attempt)
         # No bucket may change the codec's state if another one has overflowed.
@@ -161,6 +168,9 @@ class GradientExchange:
                 state = self._buckets.store_state(state, number, result.state)
                 self._buckets.release(result.memory)
         self._gradients.finish_writing()
+        if has_sent_early and self._gradients.template.is_cpu:  # the host's clock does not show a GPU's progress
+            # Copies that a slow link can't carry during the backward pass would only take memory.
+            self._early_share = 2 * (began - self._first_sent) / (time.perf_counter() - self._first_sent)
         return self._gradients, move_state(state, self._buckets.like.device)
 
     def _end_trial(self, actual: _Attempt, has_overflow: bool) -> tuple[BucketQueue[_Result] | None, bool]:

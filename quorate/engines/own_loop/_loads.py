@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
 
 from quorate.core._torch_internals import count_writes, get_storage_id
+from quorate.core.errors import QuorateWarning
 from quorate.engines.own_loop._checksums import compute_checksums
 from quorate.engines.own_loop._hooks import LoadHook
 from quorate.engines.own_loop._outside_state import BufferSync, Slot
@@ -45,6 +48,11 @@ class Loads:
         self._records: dict[OptimizerLoop, _Record] = {}
         self._loading: dict[nn.Module, list[Slot]] = {}
         self._when_saved: dict[int, tuple[int, int]] = {}
+        self._writes: dict[OptimizerLoop, dict[str, int]] = {}  # as counted at the end of the last step
+        self._has_warned = False
+        for loop in loops:
+            if loop.traits.has_outer_state:
+                loop.after_step.append(partial(self._count_writes, loop))
         self._hooks = ExitStack()
         before_saving = LoadHook(self._before_saving)
         before_loading = LoadHook(self._before_loading)
@@ -82,6 +90,7 @@ class Loads:
     def reset(self, loop: OptimizerLoop, changed: Iterable[str] | None = None) -> None:
         """Forget the loads into a loop's parameters, or replace them by a saved result of `find_changed`."""
         self._records.pop(loop, None)
+        self._writes.pop(loop, None)
         if changed is not None:
             self._records[loop] = _Record(dict.fromkeys(changed))
 
@@ -99,6 +108,24 @@ class Loads:
         if record.has_changed_values and not changed:
             return None
         return changed
+
+    def _count_writes(self, loop: OptimizerLoop, _: bool) -> None:
+        self._writes[loop] = {name: count_writes(each) for name, each in loop.trained.items()}
+
+    def warn_of_other_writes(self, loop: OptimizerLoop) -> None:
+        """Warn once if the script has written to a parameter since the last step, other than by a load."""
+        if self._has_warned or loop in self._records:
+            return
+        for name, count in self._writes.get(loop, {}).items():
+            if count_writes(loop.trained[name]) != count:
+                self._has_warned = True
+                warnings.warn(
+                    f"`{name}` was changed outside the optimizer after step {loop.steps}, which the outer optimizer"
+                    " takes for progress and extrapolates; to continue from other weights, use `load_state_dict`",
+                    QuorateWarning,
+                    stacklevel=2,
+                )
+                return
 
     def _count_steps(self) -> int:
         return sum(loop.steps for loop in self._loops)

@@ -12,6 +12,7 @@ from quorate.core._flat_views import FlatView, make_template
 from quorate.core._torch_internals import copy_each
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import mark
+from quorate.engines.own_loop._pieces import find_views
 from quorate.engines.own_loop.sharding import get_local
 
 
@@ -104,25 +105,11 @@ class TensorsView(FlatView):
 
 def _match_entries(tensor: Tensor, start: int, flat: Tensor) -> list[tuple[Tensor, Tensor]]:
     """Return pairs of views with equal shapes: of a tensor's entries from `start` on, and of all entries of `flat`."""
-    count = flat.numel()
-    if count == tensor.numel():
-        return [(tensor, flat.view(tensor.shape))]
-    if tensor.is_contiguous():
-        return [(tensor.view(-1)[start : start + count], flat)]
-    width = tensor.numel() // len(tensor)
-    pairs = []
-    while flat.numel():  # the end of a row, whole rows, and the beginning of a row
-        row, column = divmod(start, width)
-        rows = flat.numel() // width
-        if column or not rows:
-            count = min(width - column, flat.numel())
-            pairs += _match_entries(tensor[row], column, flat[:count])
-        else:
-            count = rows * width
-            pairs += _match_entries(tensor[row : row + rows], 0, flat[:count])
-        start += count
-        flat = flat[count:]
-    return pairs
+    views = list(find_views(tensor, start, start + flat.numel()))
+    if len(views) == 1:
+        return [(views[0], flat.view(views[0].shape))]
+    parts = flat.split([view.numel() for view in views])
+    return [(view, part.view(view.shape)) for view, part in zip(views, parts, strict=True)]
 
 
 class ParametersView(TensorsView):

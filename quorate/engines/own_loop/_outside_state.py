@@ -310,12 +310,18 @@ class BufferSync:
         buffers = {name: slot for name, slot in slots if slot.is_buffer and slot.key != "num_batches_tracked"}
         return {name: slot for name, slot in buffers.items() if _is_whole_buffer(slot)}
 
-    def after_step(self, has_synchronised: bool) -> None:
+    def after_step(self, loop: OptimizerLoop, has_synchronised: bool) -> None:
         """Broadcast the buffers if the program has synchronised."""
-        if has_synchronised and self._has_buffers and not self.is_paused:
-            self.catch_up()
-            self.synchronize()
-            self.expect_forward()
+        if not has_synchronised or not self._has_buffers or self.is_paused:
+            return
+        # A comparison would wait behind the fragments in transit, so buffers that seem constant get audits only.
+        seem_constant = self._steps >= _FIRST_AUDITS and not self._may_change
+        if loop.node.is_exchanging and seem_constant and (self._steps + 1) % _AUDIT_PERIOD:
+            self._steps += 1
+            return
+        self.catch_up()
+        self.synchronize()
+        self.expect_forward()
 
     def expect_forward(self) -> None:
         """Plan one broadcast before the next forward pass in training; all workers must call this."""

@@ -17,7 +17,7 @@ def cut_into_pieces(tensors: Iterable[Tensor], length: int) -> Iterator[list[Ten
         start = 0
         while start < tensor.numel():
             stop = min(tensor.numel(), start + room)
-            piece.extend(_find_views(tensor, start, stop))
+            piece.extend(find_views(tensor, start, stop))
             room -= stop - start
             start = stop
             if not room:
@@ -28,7 +28,7 @@ def cut_into_pieces(tensors: Iterable[Tensor], length: int) -> Iterator[list[Ten
         yield piece
 
 
-def _find_views(tensor: Tensor, start: int, stop: int) -> Iterator[Tensor]:
+def find_views(tensor: Tensor, start: int, stop: int) -> Iterator[Tensor]:
     """Yield views that cover `tensor.flatten()[start:stop]`, in order."""
     if stop - start == tensor.numel():
         yield tensor
@@ -45,7 +45,7 @@ def _find_views(tensor: Tensor, start: int, stop: int) -> Iterator[Tensor]:
             start += whole_rows * width
         else:
             end = min(width, offset + stop - start)
-            yield from _find_views(tensor[row], offset, end)
+            yield from find_views(tensor[row], offset, end)
             start += end - offset
 
 

@@ -14,6 +14,7 @@ import warnings
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial, reduce
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -120,7 +121,11 @@ class OptimizerLoop:
 
     def find_statistics(self) -> dict[str, Tensor]:
         """Return the running statistics by name; moving or converting a model replaces these tensors."""
-        return {name: self.model.get_buffer(name) for name in self.statistics}
+        return {name: self._get_buffer(name) for name in self.statistics}
+
+    def _get_buffer(self, name: str) -> Tensor:
+        buffer: Tensor = attrgetter(name)(self.model)  # TorchScript has no `get_buffer`
+        return buffer
 
     def has_new_parameters(self) -> bool:
         """Return whether the optimizer has trainable parameters that the program does not know."""
@@ -141,9 +146,9 @@ class OptimizerLoop:
         self._parameters = list(self.trained.values())
         self._positions = {id(each): position for position, each in enumerate(self._parameters)}
         self.layout = self._make_layout()
-        self._view = ParametersView(self.layout, self._parameters, self.model.get_buffer)
+        self._view = ParametersView(self.layout, self._parameters, self._get_buffer)
         self._gradients = GradientsView(
-            self.layout, self._parameters, self.model.get_buffer, self._placeholders, self._exchange_in_place
+            self.layout, self._parameters, self._get_buffer, self._placeholders, self._exchange_in_place
         )
         self._sender = GradientExchange(self._gradients, self._process, self._replicas)
         self.flat: Tensor = self._view

@@ -47,10 +47,11 @@ def assign_statistics(model: nn.Module, optimizers: Sequence[Optimizer]) -> list
     """
     owners = {id(each): number for number, optimizer in enumerate(optimizers) for each in _list_parameters(optimizer)}
     assigned: list[list[str]] = [[] for _ in optimizers]
+    modules = dict(model.named_modules())  # TorchScript has no `get_submodule`
     for name, buffer in model.named_buffers():
         path = name.split(".")
         if is_statistic(name, buffer):
-            around = (model.get_submodule(".".join(path[:length])) for length in reversed(range(len(path))))
+            around = (modules[".".join(path[:length])] for length in reversed(range(len(path))))
             found = (owners[id(each)] for module in around for each in module.parameters() if id(each) in owners)
             assigned[next(found, 0)].append(name)
     return assigned

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from types import TracebackType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -120,7 +121,7 @@ class DistributedLoop:
             OPEN_LOOPS.append(loop)
             stack.callback(OPEN_LOOPS.remove, loop)
             if loop.traits.resumable_in_loop:  # in other programs, some workers may synchronise without the rest
-                loop.after_step.append(self._buffers.after_step)
+                loop.after_step.append(partial(self._buffers.after_step, loop))
         self._uneven = UnevenInputs(self._model, self._loops, self._buffers)
         stack.callback(self._uneven.close)
         for wrapper in find_ddp_wrappers(model):
@@ -304,6 +305,7 @@ class DistributedLoop:
         self._checkpoints.drop_pending()
         if self._first_batch is not None:
             self._prepare_first_exchange(loop, self._first_batch)
+        self._loads.warn_of_other_writes(loop)
         if _remembers_parameters(loop) and self._have_all_loaded(loop):
             self._adopt_loads(loop)
         self._loads.reset(loop)

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from quorate.core._flat_views import FlatView
+from quorate.core._precision import widen
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, flatten, leaf, leaves, nest
 from quorate.programs._auto.drift import DriftMonitor
@@ -275,7 +276,7 @@ class HandoverNode:
 
         This is done on resuming from a checkpoint at which only some workers trained.
         """
-        self.own["parameters"] = await self.worker.all_reduce(self.parameters.clone(), 1 / self.worker.size)
+        self.own["parameters"] = await self._average_parameters(1 / self.worker.size)
         await self._average_optimizer(self.worker, 1 / self.worker.size)
         for state in (self.shared, self.own):
             state.pop(LOAD, None)
@@ -285,8 +286,13 @@ class HandoverNode:
         """Give all workers the mean parameters and optimizer state of those who have trained."""
         way = self._way
         weight = self.weight if way.period > 1 else float(self.worker.rank == way.members(self.worker.size)[0])
-        self.own["parameters"] = await self.worker.all_reduce(self.parameters.clone(), weight)
+        self.own["parameters"] = await self._average_parameters(weight)
         await self._average_optimizer(self.worker, weight)
+
+    async def _average_parameters(self, weight: float) -> Tensor:
+        """Return the weighted mean (d,) of all workers' parameters."""
+        mean = await self.worker.all_reduce(widen(self.parameters, copy=True), weight)
+        return mean.to(self.parameters)
 
     async def _average_optimizer(self, node: Node, weight: float, *, rounds_moments: bool = False) -> None:
         """Replace the optimizer state by its weighted mean over a node's workers, including those that have none yet.

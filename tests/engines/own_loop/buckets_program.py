@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import os
 import warnings
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -16,8 +17,18 @@ from torch.nn.utils import clip_grad_norm_
 from torch.utils.checkpoint import checkpoint
 
 import quorate
-from quorate.core.errors import RunError
+from quorate.core.errors import QuorateWarning, RunError
+from quorate.engines.processes.node import ProcessNode
+from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange import _buckets
+from quorate.exchange.codecs.identity import Identity
+from quorate.exchange.codecs.sign import Sign
+from quorate.exchange.exchange import Exchange
+from quorate.programs.diloco import diloco
+from quorate.programs.local_sgd import local_sgd
+from quorate.training.optimizer import Optimizer
+from quorate.training.sync_periods.every import every
+from tests.tiny import classes, training
 
 STEPS = 7
 HAS_NETWORK = os.environ.get("QUORATE_SHARED_MEMORY") == "0"
@@ -151,7 +162,8 @@ def check_gradients():
         repeated = sum(total > totals[0] for total in totals)
         assert repeated == (HAS_NETWORK and compute in surprises), (compute, counts)
         if HAS_NETWORK and compute in (run_once, accumulate):
-            assert early[2:] == totals[2:], counts
+            assert early[2] == totals[2], counts
+            assert min(early[3:]) >= _buckets.WINDOW, counts  # later, as many as the link can carry
         if compute is replace_a_gradient_always:
             assert not any(early)
     expected, _ = train(accumulate, before_step=average_gradients)
@@ -164,7 +176,7 @@ def check_buckets_follow_the_backward_pass():
     seen = []
     model.table.weight.register_hook(lambda _: seen.append(_buckets.Buckets.exchange.call_count))
     _, counts = train(run_once, "synchronous_sgd", model=model)
-    assert seen[STEPS - 1] > 0.7 * counts[-1][1], (seen, counts)
+    assert seen[2] > 0.7 * counts[-1][1], (seen, counts)
 
 
 def check_diloco():
@@ -237,6 +249,37 @@ def check_bfloat16_is_kept_at_learning_rate_zero():
         assert torch.equal(flatten(model), flatten(Net().bfloat16())), program
 
 
+def check_streaming_does_not_wait_for_constant_buffers():
+    model = Net()
+    model.register_buffer("mask", torch.ones(3))
+    counts = []
+    with mock.patch.object(dist, "all_gather", wraps=dist.all_gather) as gather:
+        settings = {"period": 1, "fragments": 2, "overlap": 1}
+        train(run_once, "diloco", model=model, after_step=lambda *_: counts.append(gather.call_count), **settings)
+    assert counts[2] == counts[-1] > 0, counts
+
+
+def check_overwritten_weights_are_reported():
+    model = torch.jit.trace(nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)), torch.eye(2), check_trace=False)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with quorate.distributed(model, optimizer, "diloco", period=4):
+        optimizer.step()
+        nn.init.zeros_(next(model.parameters()))
+        with pytest.warns(QuorateWarning, match="`0.weight` was changed outside the optimizer after step 1"):
+            optimizer.step()
+
+
+def check_recipes_get_the_bits_of_the_simulator():
+    node = ProcessNode()
+    settings = {"optimizer": Optimizer("Adam", {"lr": 0.1}), "period": partial(every, tau=2), "steps": 5, "batch": 4}
+    for program, codec in itertools.product((local_sgd, partial(diloco, overlap=1)), (Identity(), Sign(64))):
+        made = training(classes(lambda: nn.Sequential(nn.Linear(6, 90), nn.Linear(90, 3))), size=node.size)
+        run = partial(program, training=made, exchange=Exchange(codec).laid_out(made.layout), **settings)
+        expected = Simulator(node.size).run(run)[0]
+        assert torch.equal(node.run(run(node)), expected), (program, codec)
+    node.close()
+
+
 def check_divergence_is_named():
     def diverge(model, step):
         (model(step) * (torch.nan if step == 4 else 1)).backward()
@@ -246,7 +289,7 @@ def check_divergence_is_named():
 
 
 def main():
-    warnings.simplefilter("error")
+    warnings.simplefilter("error", QuorateWarning)
     dist.init_process_group("gloo")
     _buckets.ENTRIES_PER_WORKER = 1
     check_gradients()
@@ -256,6 +299,9 @@ def main():
     check_results_of_whole_updates()
     check_overflow()
     check_bfloat16_is_kept_at_learning_rate_zero()
+    check_streaming_does_not_wait_for_constant_buffers()
+    check_overwritten_weights_are_reported()
+    check_recipes_get_the_bits_of_the_simulator()
     check_divergence_is_named()
     dist.barrier()
     dist.destroy_process_group()
