@@ -77,7 +77,10 @@ def _mark_results(results: list[Tensor], inputs: list[Tensor], device: torch.dev
         storage = find_storage(result)
         if storage is None:
             continue
-        if id(storage) in known or hasattr(storage, "allocation"):
+        if result.is_sparse:  # operators in place give it new storages, too
+            place(storage, device)
+            place(result._indices().untyped_storage(), device)
+        elif id(storage) in known or hasattr(storage, "allocation"):
             place(storage, locate(storage))
         else:
             place(storage, device)

@@ -253,6 +253,23 @@ def case_split_batches_in_a_ddp_wrapper_equal_one_process(folder):
     assert_close(flatten(model), train_plainly("synchronous_sgd", get_size()), "split_batches")
 
 
+def case_sparse_unused_and_cpu_parameters_get_the_mean_gradient(folder):
+    rank = join_nccl()
+    size = get_size()
+    sparse = nn.Embedding.from_pretrained(torch.zeros(size, 2), freeze=False, sparse=True).cuda()
+    on_cpu = nn.Parameter(torch.zeros(size))
+    of_rank_0 = nn.Parameter(torch.zeros(1).cuda())
+    model = nn.ModuleList([sparse, nn.ParameterList([on_cpu, of_rank_0])])
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    with distributed(model, optimizer):
+        loss = sparse(torch.tensor([rank]).cuda()).sum() + on_cpu[rank].cuda()
+        if rank == 0:
+            loss = loss + of_rank_0.sum()
+        loss.backward()
+        optimizer.step()
+    assert_close(flatten(model), torch.full((3 * size + 1,), -1 / size), "one step")
+
+
 def case_the_example_learns_and_resumes(folder):
     join_nccl()
     folder.mkdir(exist_ok=True)
