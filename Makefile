@@ -13,7 +13,7 @@ FLOWER_TESTS = tests/engines/flower/test_server.py tests/runs/flower/test_strate
 TESTING = QUORATE_DATA="$${QUORATE_DATA:-$$(test -d ../shared/data && cd ../shared/data && pwd)}" \
 	PYTHONDONTWRITEBYTECODE= OPENBLAS_NUM_THREADS=1 OMP_WAIT_POLICY=passive
 
-.PHONY: venv demo openfhe flower test test-all test-integration test-gpu test-flower test-lowest check docs bench bench-peers clean
+.PHONY: venv demo openfhe flower test test-all test-integration test-gpu test-flower test-bounds test-lowest test-newest check docs bench bench-peers clean
 
 venv: $(READY)
 
@@ -59,7 +59,7 @@ demo: $(DEMO)
 test: $(READY)
 	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 2 --dist worksteal --tier quick $(FLOWER_TESTS:%=--ignore %)
 
-test-all: test test-integration test-flower test-lowest
+test-all: test test-integration test-flower test-bounds
 
 # These tests wait for the processes that they start, so three share two cores.
 test-integration: $(READY) $(VENV)/.openfhe
@@ -83,8 +83,15 @@ $(FLOWER)/.ready: $(READY)
 	$(FLOWER)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[flower]'
 	touch $@
 
+test-bounds:
+	$(PYTHON) tests/packaging/lowest.py .venvs/bounds --versions pinned-torch
+
+# Before a release. Each installs another torch, which takes 6 GB with the CUDA libraries of PyPI's build.
 test-lowest:
 	$(PYTHON) tests/packaging/lowest.py .venvs/lowest
+
+test-newest:
+	$(PYTHON) tests/packaging/lowest.py .venvs/newest --versions newest
 
 check: $(READY)
 	$(BIN)/ruff format --check .

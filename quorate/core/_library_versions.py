@@ -20,11 +20,11 @@ OLDEST = {
     "polars": "1.32.3",
     "torch": "2.8",
     "torchft": "0.2",
-    "transformers": "5.6",
+    "transformers": "5.7",
 }
 """The lower bounds of pyproject.toml that are also checked at use: pip ignores those of extras that nobody names."""
 
-OLDEST_FOR_TRAINER = {"transformers": "4.46.1", "accelerate": "1.0"}
+OLDEST_FOR_TRAINER = {"transformers": "4.47", "accelerate": "1.0"}
 """The integration with `Trainer` loads no models, so it works with older versions than the extra `pretrained`."""
 
 

@@ -37,8 +37,8 @@ def test_a_feature_may_accept_an_older_version_than_its_extra(monkeypatch):
     require("trainers", "transformers", version="4.50")
     with pytest.raises(RecipeError) as error:
         require("models", "transformers")
-    assert error.value.problem == "models need transformers 5.6 or later, but 4.57.1 is installed"
-    assert error.value.hint == "pip install 'transformers>=5.6'"
+    assert error.value.problem == "models need transformers 5.7 or later, but 4.57.1 is installed"
+    assert error.value.hint == "pip install 'transformers>=5.7'"
 
 
 @pytest.mark.integration

@@ -4,7 +4,11 @@ This builds a wheel of the checkout, and installs it below FOLDER with the lowes
 dependency. It then runs the commands of docs/quickstart.md and the scripts in `jobs/`, each in an empty folder. Every
 extra needs a script with its name, and every lower bound must be a version that was released.
 
-Flower needs higher versions of some packages. It gets a second environment, which takes all others from the first.
+Flower needs higher versions of some packages, and the integration with `Trainer` accepts lower ones. Each gets an
+environment of its own, which takes all other packages from the first.
+
+`--versions pinned-torch` takes torch and triton from constraints.txt instead, which saves a download of 4 GB.
+`--versions newest` takes the newest allowed version of everything.
 """
 
 import argparse
@@ -27,6 +31,7 @@ JOBS = Path(__file__).resolve().with_name("jobs")
 SOURCES = ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE")
 SOURCE_FOLDERS = ("quorate", "recipes", "clusters", "examples")
 TOOLS = ("dev", "docs")
+OWN_ENVIRONMENTS = ("flower", "trainer")
 TIMEOUT = 900  # seconds for one job, on a busy machine
 
 
@@ -41,6 +46,16 @@ def lowest_versions(requirements):
         if versions.setdefault(name, version) != version:
             raise SystemExit(f"error: {name} has two lower bounds, {versions[name]} and {version}")
     return versions
+
+
+def choose_versions(lowest, choice):
+    """Return the versions to install for a value of `--versions`; pip takes the newest of all other packages."""
+    if choice == "newest":
+        return {}
+    if choice == "lowest":
+        return lowest
+    pinned = re.findall(r"^(torch|triton)==(\S+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
+    return lowest | {name: version for name, version in pinned if name in lowest}
 
 
 def find_mismatches(wanted, installed):
@@ -88,18 +103,34 @@ def pip(environment, *arguments):
 def install(environment, wheel, extras, versions):
     """Install the wheel with exactly these versions, and check that they are the installed ones."""
     pins = [f"{name}=={version}" for name, version in versions.items()]
-    pip(environment, "install", "--no-compile", *pins, f"{wheel}[{','.join(extras)}]")
+    target = f"{wheel}[{','.join(extras)}]".removesuffix("[]")
+    pip(environment, "install", "--no-compile", *pins, target)
     installed = {each["name"]: each["version"] for each in json.loads(pip(environment, "list", "--format=json"))}
     if mismatches := find_mismatches(versions, installed):
         raise SystemExit("\n".join(f"error: {each}" for each in mismatches))
-    print(f"installed in {environment.name}: {' '.join(pins)}", flush=True)
+    print(
+        f"installed in {environment.name}: {' '.join(pins) or 'the newest versions'}; torch is {installed['torch']}",
+        flush=True,
+    )
 
 
-def create_environments(folder, project):
-    """Create `main`, with all extras that can share an environment, and `flower` on top of it."""
-    main, flower, extras = folder / "main", folder / "flower", project["optional-dependencies"]
-    for each in (folder / "source", folder / "wheel", main, flower):
-        shutil.rmtree(each, ignore_errors=True)
+def derive_environment(main, name):
+    """Create an environment beside `main` that takes from it the packages that it lacks, and return its folder."""
+    environment = main.with_name(name)
+    venv.create(environment, symlinks=True)
+    (packages,) = main.glob("lib/python*/site-packages")
+    (environment / packages.relative_to(main) / "main.pth").write_text(f"{packages}\n")
+    return environment
+
+
+def create_environments(folder, project, choice):
+    """Create `main`, with all extras that can share an environment, and `flower` and `trainer` on top of it."""
+    from quorate.core._library_versions import OLDEST_FOR_TRAINER
+
+    main = folder / "main"
+    extras = project["optional-dependencies"]
+    for name in ("source", "wheel", "main", *OWN_ENVIRONMENTS):
+        shutil.rmtree(folder / name, ignore_errors=True)
     venv.create(main, with_pip=True, symlinks=True)
     copy_sources(folder / "source")
     pip(main, "wheel", "--no-deps", "--wheel-dir", folder / "wheel", folder / "source")
@@ -107,18 +138,17 @@ def create_environments(folder, project):
 
     shared = [name for name in extras if name not in (*TOOLS, "flower")]
     requirements = [*project["dependencies"], *(each for name in shared for each in extras[name])]
-    install(main, wheel, shared, lowest_versions(requirements))
+    install(main, wheel, shared, choose_versions(lowest_versions(requirements), choice))
 
-    venv.create(flower, symlinks=True)
-    (packages,) = main.glob("lib/python*/site-packages")
-    (flower / packages.relative_to(main) / "main.pth").write_text(f"{packages}\n")
-    install(flower, wheel, ["flower"], lowest_versions(extras["flower"]))
+    install(derive_environment(main, "trainer"), wheel, [], choose_versions(OLDEST_FOR_TRAINER, choice))
+
+    flower = derive_environment(main, "flower")
+    install(flower, wheel, ["flower"], choose_versions(lowest_versions(extras["flower"]), choice))
     pip(flower, "install", "--no-compile", "--no-deps", "--ignore-installed", wheel)  # for its own `quorate` command
 
 
 def quickstart_script():
     """Return the files and commands of the quickstart as a shell script, with its first run in place of `make demo`."""
-    sys.path.insert(0, str(ROOT))
     from tests.docs.pages import File, session
 
     lines = []
@@ -137,7 +167,7 @@ def run_job(folder, name, script):
     work, log, started = folder / "jobs" / name, folder / "jobs" / f"{name}.log", time.monotonic()
     shutil.rmtree(work, ignore_errors=True)
     work.mkdir(parents=True)
-    env = variables(folder / ("flower" if name == "flower" else "main")) | {"TESTS": str(ROOT / "tests")}
+    env = variables(folder / (name if name in OWN_ENVIRONMENTS else "main")) | {"TESTS": str(ROOT / "tests")}
     with log.open("w") as output:
         streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
         shell = subprocess.Popen(["bash", "-euxc", script], cwd=work, env=env, start_new_session=True, **streams)
@@ -154,9 +184,11 @@ def run_job(folder, name, script):
 
 
 def main():
+    sys.path.insert(0, str(ROOT))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, help="where environments and runs are written")
     parser.add_argument("jobs", nargs="*", help="run only these, in the environments of an earlier call")
+    parser.add_argument("--versions", choices=("lowest", "pinned-torch", "newest"), default="lowest")
     arguments = parser.parse_args()
     folder, project = arguments.folder.resolve(), tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     scripts = {"quickstart": quickstart_script()} | {path.stem: path.read_text() for path in sorted(JOBS.glob("*.sh"))}
@@ -165,7 +197,7 @@ def main():
     if unknown := set(arguments.jobs) - set(scripts):
         parser.error(f"unknown jobs: {', '.join(sorted(unknown))}; there are {', '.join(scripts)}")
     if not arguments.jobs:
-        create_environments(folder, project)
+        create_environments(folder, project, arguments.versions)
     with ThreadPoolExecutor(2) as pool:
         passed = list(pool.map(lambda name: run_job(folder, name, scripts[name]), arguments.jobs or scripts))
     return 0 if all(passed) else 1

@@ -2,7 +2,7 @@ import tomllib
 
 import pytest
 
-from tests.packaging.lowest import JOBS, ROOT, TOOLS, find_mismatches, lowest_versions, run_job
+from tests.packaging.lowest import JOBS, ROOT, TOOLS, choose_versions, find_mismatches, lowest_versions, run_job
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = {name: each for name, each in PROJECT["optional-dependencies"].items() if name not in TOOLS}
@@ -17,6 +17,15 @@ def test_the_lowest_version_is_the_lower_bound():
 def test_a_missing_or_ambiguous_bound_is_refused(requirements):
     with pytest.raises(SystemExit, match="lower bound"):
         lowest_versions(requirements)
+
+
+def test_only_torch_is_taken_from_the_constraints_and_only_on_request():
+    lowest = {"torch": "1.0", "numpy": "1.0"}
+    assert choose_versions(lowest, "lowest") == lowest
+    assert choose_versions(lowest, "newest") == {}
+    pinned = choose_versions(lowest, "pinned-torch")
+    assert f"torch=={pinned.pop('torch')}" in (ROOT / "constraints.txt").read_text().splitlines()
+    assert pinned == {"numpy": "1.0"}
 
 
 def test_other_installed_versions_are_named():
