@@ -33,7 +33,7 @@ class FlatView(Tensor):
     def __len__(self) -> int:
         return len(self.template)
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:
+    def __repr__(self) -> str:  # type: ignore[override]
         return f"{type(self).__name__}({len(self)})"
 
     @classmethod

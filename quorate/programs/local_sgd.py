@@ -35,14 +35,17 @@ from quorate.training.sync_periods import Period, Statistics, stateful
 from quorate.training.training import Training
 
 
-def _plan(size: int, *, period: Period, overlap: int = 0, **_: object) -> Plan:
+def _plan(size: int, *, period: Period, overlap: int = 0, exchange: Exchange | None = None, **_: object) -> Plan:
     """Validate `overlap` against the period, and return a `Plan` in which all ranks train."""
     require_valid_overlap(overlap)
     if overlap and stateful(period).needs:
         raise RecipeError(
             "`overlap` needs a fixed period, not an adaptive one", 'overlap = 0, or [period] name = "every"'
         )
-    return Plan(size, sends_gradients=False, messages=Messages("parameters", local=True))
+    idle: dict[str, str] = {}
+    if not overlap and exchange is not None and is_lossless(exchange.codec):
+        idle["program.offload"] = "there is neither a lossy codec nor `overlap`"
+    return Plan(size, sends_gradients=False, messages=Messages("parameters", local=True), idle_settings=idle)
 
 
 async def _average(

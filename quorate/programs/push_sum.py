@@ -52,11 +52,10 @@ async def _debiased_mean(
     node: Node, training: Training, exchange: Exchange, step: int, shared: Tree, own: Tree
 ) -> Tensor:
     """Return the model (d,): the sum of all workers' biased parameters divided by the sum of their push-sum weights."""
-    total, weight = (
-        await node.all_reduce(leaf(own, "biased").clone()),
-        await node.all_reduce(leaf(own, "weight").clone()),
-    )
-    return training.with_frozen(total / float(weight), step - 1)
+    biased = leaf(own, "biased")
+    total = await node.all_reduce(widen(biased, copy=True))
+    weight = await node.all_reduce(leaf(own, "weight").clone())
+    return training.with_frozen((total / float(weight)).to(biased), step - 1)
 
 
 @with_plan(_plan)

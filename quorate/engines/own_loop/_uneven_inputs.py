@@ -64,7 +64,7 @@ class UnevenInputs:
 
     def _replace_join(self) -> None:
         """Replace the methods of `Join`, whose hooks can't tell a worker that the others have reached its end."""
-        plain_enter = Join.__enter__
+        plain_enter: Any = Join.__enter__
         plain_exit = Join.__exit__
         plain_notify = Join.notify_join_context
 

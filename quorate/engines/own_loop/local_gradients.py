@@ -72,7 +72,7 @@ class LocalGradients:
         """Store the callback that runs when a gradient marked as not yet exchanged is first read."""
         self.on_read = on_read
         self.on_zeroing = on_zeroing
-        self._classes: dict[type, type] = {}
+        self._classes: dict[type, type[Tensor]] = {}
         self._aliases: list[Tensor] = []
 
     def mark(self, gradient: Tensor | None, alias: bool = False) -> None:

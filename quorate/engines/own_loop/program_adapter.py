@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from quorate.core._flat_views import FlatView
+from quorate.core._precision import widen
 from quorate.core.device_time import finish
 from quorate.core.layout import Layout
 from quorate.core.node import Node
@@ -209,7 +210,8 @@ class LoopTraining:
                 for name in sorted(state):
                     if isinstance(state[name], Tensor) and state[name].is_floating_point():
                         value = get_local(state[name])
-                        mean = await node.all_reduce(value.to(parameter.device, copy=True).reshape(-1), 1 / node.size)
+                        own = widen(value.to(parameter.device), copy=True)
+                        mean = await node.all_reduce(own.reshape(-1), 1 / node.size)
                         value.copy_(mean.reshape(value.shape))
 
     def report(self, text: str) -> None:

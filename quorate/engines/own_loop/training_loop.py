@@ -254,7 +254,7 @@ class DistributedLoop:
     def _share(self) -> float:
         """This worker's weight in averages, also if the weights are equal."""
         if self._weight is None:
-            return 1 / self._model.replicas.node.size
+            return 1 / int(self._model.replicas.node.size)
         return self._weight
 
     def _disable_ddp_sync(self, wrapper: DistributedDataParallel) -> None:

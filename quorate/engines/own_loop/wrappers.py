@@ -111,8 +111,8 @@ def silence_ddp(
         QuorateError: If it has a static graph, with which it always averages.
     """
     _require_dynamic_graph(wrapper)
-    plain_before = wrapper._pre_forward
-    plain_after = wrapper._post_forward
+    plain_before: Callable[..., Any] = wrapper._pre_forward
+    plain_after: Callable[..., Any] = wrapper._post_forward
     silent = {"require_backward_grad_sync": False, "require_forward_param_sync": False}
     synchronised = getattr(wrapper, "require_backward_grad_sync", True)
 
