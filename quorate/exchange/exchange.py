@@ -30,6 +30,7 @@ from quorate.core.node import Node, once_in_simulation
 from quorate.core.prng import StepContext
 from quorate.core.state_names import clear_residuals
 from quorate.core.trees import branch, leaf
+from quorate.exchange._value_checks import checks_values
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregation import combine
 from quorate.exchange.aggregators import Aggregator, aggregator_name, required_visibility, runtime_arguments
@@ -350,7 +351,9 @@ class Exchange:
         head, side, state = self.codec.encode(update, state, at)
         total = await self.collective(node, head)
         decoded = self.codec.decode(total, side, update, at)
-        return without_marks(self.layout, decoded), state
+        if checks_values():
+            decoded = without_marks(self.layout, decoded)
+        return decoded, state
 
     async def _run_codec_collective(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
@@ -561,7 +564,7 @@ class Exchange:
         Raises:
             RunError: naming step, rank and parameter.
         """
-        if not isinstance(self.codec, Identity):
+        if not isinstance(self.codec, Identity) and checks_values():
             require_finite(update, at, f"{self.codec} can't encode", self.layout)
 
     def emits(self, like: Tensor) -> Message:

@@ -18,9 +18,10 @@ def case_steps_need_little_memory_and_no_host_reads(folder):
         patch.setattr(_buckets, "ENTRIES_PER_WORKER", _buckets.ENTRIES_PER_WORKER // 64)
         alone = costs.measure(width)
         synchronous = costs.measure(width, "synchronous_sgd", scales=True)
+        encoded = costs.measure(width, "synchronous_sgd", scales=True, codec="int8")
         local = costs.measure(width, "local_sgd", period=costs.PERIOD, scales=True)
         offloaded = costs.measure(width, "diloco", period=costs.PERIOD, codec="int8", offload=True)
-    for reads in synchronous.reads[1:] + local.reads[1:]:  # the first step compares the ranks' batches
+    for reads in synchronous.reads[1:] + encoded.reads[1:] + local.reads[1:]:  # the first step compares batches
         assert len(reads) <= 1, reads
     assert not any(offloaded.reads[costs.PERIOD : -1]), offloaded.reads
     assert min(synchronous.early_collectives[3:]) > 20

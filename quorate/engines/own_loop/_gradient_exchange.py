@@ -27,11 +27,12 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import map_tree
 from quorate.engines.own_loop._backward_forecast import BackwardForecast
 from quorate.engines.own_loop._bucket_queue import BucketQueue
-from quorate.engines.own_loop._gradients_view import GradientsView
+from quorate.engines.own_loop._gradients_view import GradientsView, Marks
 from quorate.engines.processes import one_machine
 from quorate.engines.processes.groups import ProcessGroupNode
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange._buckets import WINDOW, Buckets
+from quorate.exchange._value_checks import skip_value_checks
 from quorate.exchange.codecs import State
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange, Weights
@@ -133,7 +134,7 @@ class GradientExchange:
             self._first_sent = time.perf_counter()
         if self._forecast.is_reliable and not attempt.is_outdated:
             most = WINDOW + self._early_share * len(self._buckets)
-            with torch.no_grad():
+            with torch.no_grad(), skip_value_checks(True):
                 queue.send_while(lambda number: queue.sent < most and self._is_complete(number))
 
     def _is_complete(self, number: int) -> bool:
@@ -150,28 +151,41 @@ class GradientExchange:
         self._use(exchange)
         began = time.perf_counter()
         has_sent_early = self._trial is not None and self._trial[1].sent > 0
-        attempt = _Attempt(state, at, weights)
-        queue = self._make_queue(attempt)
-        # No bucket may change the codec's state if another one has overflowed.
-        may_overflow = self._buckets.is_split and self._is_encoded and bool(exchange.is_scaled and exchange.is_scaled())
-        has_overflow = may_overflow and self._gradients.has_overflowed()
-        if self._trial is not None:
-            accepted, has_overflow = self._end_trial(attempt, has_overflow)
-            queue = accepted or queue
-        elif may_overflow:
-            has_overflow = self._vote(False, has_overflow, 0).has_overflow
-        if has_overflow:
-            self._write_overflow()
-        else:
-            for number, result in queue.finish(WINDOW):
-                self._write(number, result.aggregate, self._is_summed(weights))
-                state = self._buckets.store_state(state, number, result.state)
-                self._buckets.release(result.memory)
+        flags = None
+        if self._is_encoded:  # a codec carries no marks of missing gradients, so flags travel beside its messages
+            own = (self._gradients.list_computed(),)
+            flags = self._node.all_gather(own, own)
+        state = self._exchange_buckets(exchange, state, at, weights)
+        if flags is not None:
+            self._gradients.drop_unused([each for (each,) in flags.wait()])
         self._gradients.finish_writing()
         if has_sent_early and self._gradients.template.is_cpu:  # the host's clock does not show a GPU's progress
             # Copies that a slow link can't carry during the backward pass would only take memory.
             self._early_share = 2 * (began - self._first_sent) / (time.perf_counter() - self._first_sent)
         return self._gradients, move_state(state, self._buckets.like.device)
+
+    def _exchange_buckets(self, exchange: Exchange, state: State, at: StepContext, weights: Weights) -> State:
+        """Write the aggregate of each bucket into the gradients, and return the codec's new state."""
+        attempt = _Attempt(state, at, weights)
+        queue = self._make_queue(attempt)
+        # One check serves all buckets: none may change the codec's state if another one has overflowed.
+        is_checked = self._buckets.is_split and self._is_encoded
+        is_scaled = exchange.is_scaled is not None and exchange.is_scaled()
+        has_overflow = is_checked and self._gradients.has_overflowed()
+        if self._trial is not None:
+            accepted, has_overflow = self._end_trial(attempt, has_overflow)
+            queue = accepted or queue
+        elif is_checked and is_scaled:
+            has_overflow = self._vote(False, has_overflow, 0).has_overflow
+        if has_overflow and is_scaled:
+            self._write_overflow()
+        else:
+            with skip_value_checks(is_checked and not has_overflow):  # otherwise they name the parameter
+                for number, result in queue.finish(WINDOW):
+                    self._write(number, result.aggregate, self._find_marks(weights))
+                    state = self._buckets.store_state(state, number, result.state)
+                    self._buckets.release(result.memory)
+        return state
 
     def _end_trial(self, actual: _Attempt, has_overflow: bool) -> tuple[BucketQueue[_Result] | None, bool]:
         """Vote on the buckets on trial; return their queue if it is accepted, and whether a rank has an overflow."""
@@ -184,7 +198,8 @@ class GradientExchange:
             attempt.state is actual.state and attempt.at == actual.at and attempt.weights == actual.weights
         )
         are_same = all(self._gradients.get_gradient(position) is each for position, each in attempt.copied.items())
-        queue.send_while(lambda _: queue.sent < WINDOW)  # so that the link works during the vote
+        with skip_value_checks(True):
+            queue.send_while(lambda _: queue.sent < WINDOW)  # so that the link works during the vote
         vote = self._vote(attempt.is_outdated or not is_as_announced or not are_same, has_overflow, queue.sent)
         self._forecast.end_step(was_wrong=vote.has_objection and not vote.has_overflow)
         if vote.has_objection or vote.has_overflow:
@@ -215,40 +230,42 @@ class GradientExchange:
         """Read, encode and exchange a bucket."""
         buckets = self._buckets
         update = buckets.allocate(number)
-        is_summed = self._is_summed(attempt.weights)
-        self._gradients.read_update(buckets.places[number], self._get_layout(number), update, is_summed)
+        marks = self._find_marks(attempt.weights)
+        self._gradients.read_update(buckets.places[number], self._get_layout(number), update, marks)
         state = buckets.load_state(attempt.state, number)
         if attempt.is_trial:
             state = map_tree(Tensor.clone, state)
             for position in self._members[number]:
                 if position < len(self._gradients.parameters):
                     attempt.copied.setdefault(position, self._gradients.get_gradient(position))
-            if self._is_encoded and not update.sum().isfinite():  # the second attempt reports it
-                attempt.is_outdated = True
-                update.zero_()
+            if self._is_encoded:  # the vote rejects a trial whose gradients are not finite
+                buckets.exchanges[number].encoded_entries(update).nan_to_num_(0.0, 0.0, 0.0)
         aggregate, state = await buckets.exchange(number, update, state, attempt.at, attempt.weights)
         return _Result(aggregate, state, update)
 
-    def _is_summed(self, weights: Weights) -> bool:
-        """Return whether the aggregate is a plain sum in which this worker has a positive weight."""
+    def _find_marks(self, weights: Weights) -> Marks:
+        """Return where the aggregate may have marks of missing gradients."""
         assert self._exchange is not None
-        if self._is_encoded or not self._exchange.uses_all_reduce or self._exchange.adversary is not None:
-            return False
-        return weights is None or weights[self._node.rank] > 0
+        if self._is_encoded:
+            return Marks.NOWHERE
+        is_plain_sum = self._exchange.uses_all_reduce and self._exchange.adversary is None
+        if is_plain_sum and (weights is None or weights[self._node.rank] > 0):
+            return Marks.WHERE_MISSING
+        return Marks.ANYWHERE
 
-    def _write(self, number: int, aggregate: Tensor, is_summed: bool) -> None:
-        self._gradients.write_aggregate(self._buckets.places[number], self._get_layout(number), aggregate, is_summed)
+    def _write(self, number: int, aggregate: Tensor, marks: Marks) -> None:
+        self._gradients.write_aggregate(self._buckets.places[number], self._get_layout(number), aggregate, marks)
 
     def _write_overflow(self) -> None:
         """Make all gradients infinite, so that each rank's `GradScaler` skips the step."""
         for number, exchange in enumerate(self._buckets.exchanges):
             aggregate = self._buckets.allocate(number).zero_()
             exchange.encoded_entries(aggregate).fill_(torch.inf)
-            self._write(number, aggregate, is_summed=True)
+            self._write(number, aggregate, Marks.NOWHERE)
             self._buckets.release(aggregate)
 
     def _discard(self, queue: BucketQueue[_Result], count: int) -> None:
-        with torch.no_grad():
+        with torch.no_grad(), skip_value_checks(True):
             queue.discard(count)
         self._gradients.drop_dense_copies()
 

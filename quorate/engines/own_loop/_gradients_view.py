@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
+from enum import Enum, auto
 from typing import Any
 
 import torch
@@ -14,6 +15,15 @@ from quorate.core.trees import Tree
 from quorate.engines.own_loop._model_views import TensorsView
 from quorate.engines.own_loop.local_gradients import _peek
 from quorate.engines.own_loop.sharding import get_local
+
+
+class Marks(Enum):
+    """Where an aggregate may have marks of missing gradients. Looking for them makes the host wait for a GPU."""
+
+    ANYWHERE = auto()
+    WHERE_MISSING = auto()
+    """Only where this worker has no gradient, as in a plain sum in which it has a positive weight."""
+    NOWHERE = auto()
 
 
 class Placeholders:
@@ -126,28 +136,28 @@ class GradientsView(TensorsView):
         named = zip(layout.entries, self.find_pieces(place), strict=False)
         return [name for name, piece in named if self.get_gradient(piece.position) is None]
 
-    def read_update(self, place: slice, layout: Layout, out: Tensor, is_summed: bool) -> Tensor:
+    def read_update(self, place: slice, layout: Layout, out: Tensor, marks: Marks) -> Tensor:
         """Write a slice into `out` as it is sent: with the marks of `quorate.core.missing_gradients`.
 
         Args:
             layout: The layout of the slice, which has all running statistics or none.
-            is_summed: Whether the aggregate is a plain sum in which this worker has a positive weight. Then it has
-                every gradient that this worker has, so that the host need not read a mark.
         """
         self.read(place, out)
         if layout.buffers:
             statistics = out[-layout.buffers :]
             torch.sub(self._statistics, statistics, out=statistics)
+        if marks is Marks.NOWHERE:
+            return out
         missing = self._find_missing(place, layout)
-        if missing or not is_summed or not layout.entries:
+        if missing or marks is Marks.ANYWHERE or not layout.entries:
             return set_marks(layout, out, missing)
         first = layout.first_entries(out.device)
         return out.index_add_(0, first, out.new_zeros(len(first)))  # -0.0 + 0.0 is 0.0, which is no mark
 
-    def write_aggregate(self, place: slice, layout: Layout, aggregate: Tensor, is_summed: bool) -> None:
+    def write_aggregate(self, place: slice, layout: Layout, aggregate: Tensor, marks: Marks) -> None:
         """Replace a slice of the gradients, and apply the change of running statistics; see `read_update`."""
         marked = frozenset[str]()
-        if not is_summed or self._find_missing(place, layout):
+        if marks is Marks.ANYWHERE or (marks is Marks.WHERE_MISSING and self._find_missing(place, layout)):
             marked = find_marked(layout, aggregate)
         named = zip(layout.entries, self.find_pieces(place), strict=False)
         self._used.update(piece.position for name, piece in named if name not in marked)
@@ -155,6 +165,20 @@ class GradientsView(TensorsView):
         self.write(slice(place.start, end), aggregate[: end - place.start])
         if layout.buffers:
             self.write(slice(end, place.stop), self._statistics.sub_(aggregate[-layout.buffers :]))
+
+    def list_computed(self) -> Tensor:
+        """Return a flag (parameters,) in host memory for each parameter: whether this worker has its gradient."""
+        flags = [self.get_gradient(position) is not None for position in range(len(self.parameters))]
+        return torch.tensor(flags, dtype=torch.uint8, device="cpu")
+
+    def drop_unused(self, flags: Sequence[Tensor]) -> None:
+        """Drop what a codec has written for parameters without any gradient, given all workers' `list_computed`."""
+        for position, is_used in enumerate(torch.stack(list(flags)).any(0).tolist()):
+            if not is_used:
+                self._used.discard(position)
+                placeholder = self.parameters[position].grad
+                if placeholder is not None:
+                    placeholder.zero_()
 
     def finish_writing(self) -> None:
         """Give each parameter its gradient in the form that the optimizer needs, or None if no worker has one."""
@@ -201,5 +225,7 @@ class GradientsView(TensorsView):
             if parameter.grad is not None:
                 gradient = get_local(parameter.grad)
                 values.append(gradient.coalesce().values() if gradient.is_sparse else gradient)
-        largest = torch.nn.utils.get_total_norm([each for each in values if each.numel()], torch.inf)
-        return not largest.isfinite()
+        values = [each for each in values if each.numel()]
+        if self.template.is_cpu and not self.template.is_complex():  # where the maximum norm is not vectorised
+            values = [extreme for each in values for extreme in each.aminmax()]
+        return not torch.nn.utils.get_total_norm(values, torch.inf).isfinite()

@@ -29,7 +29,7 @@ from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.engines.own_loop._gradient_exchange import GradientExchange
-from quorate.engines.own_loop._gradients_view import GradientsView, Placeholders
+from quorate.engines.own_loop._gradients_view import GradientsView, Marks, Placeholders
 from quorate.engines.own_loop._model_views import ParametersView
 from quorate.engines.own_loop.local_gradients import LocalGradients
 from quorate.engines.own_loop.overlap import bucket_layout
@@ -307,7 +307,7 @@ class OptimizerLoop:
             return
         self.copy_from_model()
         own = torch.empty_like(self.flat)
-        self._gradients.read_update(slice(0, len(own)), self.layout, own, is_summed=False)
+        self._gradients.read_update(slice(0, len(own)), self.layout, own, Marks.ANYWHERE)
         writes = count_writes(own)
         self._request.result = (float("nan"), own)
         self._has_synchronised = self._advance()
@@ -344,7 +344,7 @@ class OptimizerLoop:
                     parameter.grad.zero_()
         elif self._request.args[1] is not unless:
             whole = slice(0, self.layout.numel)
-            self._gradients.write_aggregate(whole, self.layout, self._request.args[1], is_summed=False)
+            self._gradients.write_aggregate(whole, self.layout, self._request.args[1], Marks.ANYWHERE)
             self._gradients.finish_writing()
 
     def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> Any:

@@ -20,6 +20,7 @@ from torch import Tensor
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.messages import Message, MessageProperties, describe_message, require
 from quorate.core.prng import StepContext
+from quorate.exchange._value_checks import checks_values
 from quorate.exchange.codecs import Plain, Side, State
 from quorate.exchange.encoding import bit_packing, kernels
 
@@ -237,7 +238,7 @@ class Quantizer(Plain, ABC):
                 f"{self} expects {describe_message(expected)}, got {describe_message(message)}: the message is damaged"
             )
         (numbers,) = side
-        if not torch.isfinite(numbers).all():
+        if checks_values() and not torch.isfinite(numbers).all():
             raise QuorateError(f"the numbers of a message of {self} are not finite: it is damaged")
         return numbers
 

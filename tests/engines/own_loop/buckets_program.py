@@ -211,6 +211,14 @@ def check_results_of_whole_updates():
         assert torch.equal(found, whole), (program, settings)
 
 
+def check_unused_parameters_do_not_decay_with_a_codec():
+    for codec in ("fp16", "top_k"):
+        model = Net()
+        train(route_by_rank, "synchronous_sgd", model=model, codec=codec)
+        assert torch.equal(model.unused.weight, Net().unused.weight), codec
+        assert not torch.equal(model.expert.weight, Net().expert.weight), codec
+
+
 def check_overflow():
     """A step in which one rank overflows leaves no trace, in the residuals neither."""
 
@@ -297,6 +305,7 @@ def main():
         check_buckets_follow_the_backward_pass()
     check_diloco()
     check_results_of_whole_updates()
+    check_unused_parameters_do_not_decay_with_a_codec()
     check_overflow()
     check_bfloat16_is_kept_at_learning_rate_zero()
     check_streaming_does_not_wait_for_constant_buffers()
