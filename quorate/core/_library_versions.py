@@ -15,7 +15,7 @@ OLDEST = {
     "grpcio": "1.74",
     "lightning": "2.4",
     "onnx": "1.19",
-    "onnxscript": "0.6",
+    "onnxscript": "0.6.2",
     "peft": "0.19",
     "polars": "1.32.3",
     "torch": "2.8",
