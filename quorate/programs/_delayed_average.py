@@ -104,6 +104,10 @@ class DelayedAverage:
         self._sent = None
         return parameters
 
+    async def wait_for_average(self) -> None:
+        """Wait for a pending average to arrive, so that no collective is in progress afterwards."""
+        await self._transfer.wait()
+
     def _add_progress(self, average: Tensor, parameters: Tensor, place: slice) -> Tensor:
         """Return a slice of the average plus this worker's progress since the average was started."""
         assert self._sent is not None
@@ -119,7 +123,7 @@ class DelayedAverage:
     def shared_state(self) -> Mapping[str, Tensor | Tree]:
         """Return the state that is equal on all workers, to be committed.
 
-        For a checkpoint, `Transfer.wait` must come first.
+        For a checkpoint, `wait_for_average` must come first.
         """
         if not self._overlap:
             return {"average": self._average}

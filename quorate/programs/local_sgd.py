@@ -21,6 +21,7 @@ from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf, map_tree
+from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs import Messages, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._delayed_average import DelayedAverage, initial_average_state, require_valid_overlap
@@ -43,8 +44,8 @@ def _plan(size: int, *, period: Period, overlap: int = 0, exchange: Exchange | N
             "`overlap` needs a fixed period, not an adaptive one", 'overlap = 0, or [period] name = "every"'
         )
     idle: dict[str, str] = {}
-    if not overlap and exchange is not None and is_lossless(exchange.codec):
-        idle["program.offload"] = "there is neither a lossy codec nor `overlap`"
+    if not overlap and exchange is not None and isinstance(exchange.codec, Identity):
+        idle["program.offload"] = "there is neither a codec nor `overlap`"
     return Plan(size, sends_gradients=False, messages=Messages("parameters", local=True), idle_settings=idle)
 
 
@@ -189,7 +190,7 @@ async def local_sgd(
                 await balancer.balance(done)
 
         if average is not None and (node.should_checkpoint(done) or node.evaluates(done)):
-            await transfer.wait()  # an evaluation averages parameters, too
+            await average.wait_for_average()  # an evaluation averages parameters, too
         node.commit(
             done,
             loss,

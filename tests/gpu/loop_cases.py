@@ -273,7 +273,7 @@ def case_sparse_unused_and_cpu_parameters_get_the_mean_gradient(folder):
 def case_the_example_learns_and_resumes(folder):
     join_nccl()
     folder.mkdir(exist_ok=True)
-    train_example = runpy.run_path(str(ROOT / "examples" / "own_loop_gpu.py"))["train"]
+    train_example = runpy.run_path(str(ROOT / "examples" / "gpu/own_loop.py"))["train"]
     whole = train_example(folder / "whole.pt", epochs=2)
     train_example(folder / "parts.pt", epochs=1)
     assert_close(flatten(train_example(folder / "parts.pt", epochs=2)), flatten(whole), "resumed", 0)

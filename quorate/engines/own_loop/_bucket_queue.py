@@ -6,8 +6,8 @@ Source: Li et al., "PyTorch Distributed: experiences on accelerating data parall
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator
-from typing import Any, Generic, TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from typing import Generic, TypeVar
 
 from quorate.engines.processes.coroutines import StartedCoroutine
 
@@ -19,10 +19,10 @@ class BucketQueue(Generic[T]):
 
     Args:
         order: The numbers of the buckets, in the order in which all ranks send them.
-        exchange: Returns the coroutine that encodes and exchanges a bucket.
+        exchange: Encodes a bucket, and starts its exchange.
     """
 
-    def __init__(self, order: Iterable[int], exchange: Callable[[int], Coroutine[Any, Any, T]]) -> None:
+    def __init__(self, order: Iterable[int], exchange: Callable[[int], StartedCoroutine[T]]) -> None:
         self.sent = 0
         """The number of buckets whose exchange has begun."""
         self._unsent = deque(order)
@@ -34,7 +34,7 @@ class BucketQueue(Generic[T]):
         while self._unsent and is_ready(self._unsent[0]):
             number = self._unsent.popleft()
             self.sent += 1
-            self._in_transit.append((number, StartedCoroutine(self._exchange(number))))
+            self._in_transit.append((number, self._exchange(number)))
 
     def finish(self, window: int) -> Iterator[tuple[int, T]]:
         """Send the remaining buckets with at most `window` in transit, and yield each one's number and result.

@@ -13,7 +13,6 @@ import itertools
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -29,6 +28,7 @@ from quorate.engines.own_loop._backward_forecast import BackwardForecast
 from quorate.engines.own_loop._bucket_queue import BucketQueue
 from quorate.engines.own_loop._gradients_view import GradientsView, Marks
 from quorate.engines.processes import one_machine
+from quorate.engines.processes.coroutines import StartedCoroutine
 from quorate.engines.processes.groups import ProcessGroupNode
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange._buckets import WINDOW, Buckets
@@ -224,7 +224,7 @@ class GradientExchange:
         return self._forecast.find_completion(self._members[number])
 
     def _make_queue(self, attempt: _Attempt) -> BucketQueue[_Result]:
-        return BucketQueue(self._order, partial(self._exchange_bucket, attempt))
+        return BucketQueue(self._order, lambda number: StartedCoroutine(self._exchange_bucket(attempt, number)))
 
     async def _exchange_bucket(self, attempt: _Attempt, number: int) -> _Result:
         """Read, encode and exchange a bucket."""

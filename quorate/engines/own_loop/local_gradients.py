@@ -46,6 +46,13 @@ def _intercept(
     return result
 
 
+def _get_untraced_classes() -> set[type]:
+    """Return the tensor classes at which `torch.compile` breaks its graph; tracing a mark would start an exchange."""
+    from torch._dynamo import config
+
+    return config.nontraceable_tensor_subclasses
+
+
 def _peek(gradient: Tensor) -> Tensor:
     """Return this process's part of a gradient without its mark, so that reading it starts no exchange."""
     marked = type(gradient)
@@ -81,8 +88,13 @@ class LocalGradients:
             return
         plain = type(gradient)
         if plain not in self._classes:
-            members = {"__slots__": (), "__torch_function__": classmethod(_intercept), "owner": self}
+            members = {
+                "__slots__": (),
+                "__torch_function__": classmethod(torch.compiler.disable(_intercept)),
+                "owner": self,
+            }
             self._classes[plain] = type("LocalGradient", (plain,), members)
+            _get_untraced_classes().add(self._classes[plain])
             if plain in _foreach_supported_types:  # clipping tests the exact type before it reads a gradient
                 _foreach_supported_types.append(self._classes[plain])
         gradient.__class__ = self._classes[plain]
@@ -101,5 +113,6 @@ class LocalGradients:
         self.on_read = lambda _: None
         self.on_zeroing = lambda: None
         for marked in self._classes.values():
+            _get_untraced_classes().discard(marked)
             if marked in _foreach_supported_types:
                 _foreach_supported_types.remove(marked)

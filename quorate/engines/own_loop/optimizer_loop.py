@@ -108,7 +108,7 @@ class OptimizerLoop:
         self._backward_pass = -1  # the last one that has computed a gradient
         self._skipped = 0
         self._has_warned_of_skip = False
-        self._marks = LocalGradients(torch.compiler.disable(self.exchange), lambda: self._sender.note_zeroing())
+        self._marks = LocalGradients(self.exchange, lambda: self._sender.note_zeroing())
         self._gradient_hooks: list[RemovableHandle] = []
         self._step_hooks: list[RemovableHandle] = []
 
@@ -179,10 +179,11 @@ class OptimizerLoop:
         for handle in self._gradient_hooks:
             handle.remove()
         self._gradient_hooks.clear()
+        mark_gradient = torch.compiler.disable(self._mark_gradient)
         for parameter in parameters:
             if parameter.is_floating_point() or parameter.is_complex():
                 trains, parameter.requires_grad = parameter.requires_grad, True  # hooks need it
-                self._gradient_hooks.append(parameter.register_post_accumulate_grad_hook(self._mark_gradient))
+                self._gradient_hooks.append(parameter.register_post_accumulate_grad_hook(mark_gradient))
                 parameter.requires_grad = trains
         self._step_hooks = self._step_hooks or [
             self.optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)),
@@ -249,7 +250,7 @@ class OptimizerLoop:
         if backward_pass not in (self._backward_pass, -1):
             self._backward_pass = backward_pass
             if not self.traits.steps_locally and not is_sharded(parameter):
-                call_after_backward(self._add_placeholders)
+                call_after_backward(torch.compiler.disable(self._add_placeholders))
 
     def _add_placeholders(self) -> None:
         """Give all parameters a marked gradient, also those that this worker has not used."""

@@ -6,11 +6,10 @@ interleaved, at the end of the backward pass, so that the training loop around i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -25,7 +24,7 @@ from quorate.core.prng import Rand, StepContext
 from quorate.core.trees import leaves, map_tree
 from quorate.engines.own_loop._bucket_queue import BucketQueue
 from quorate.engines.own_loop.grad_scalers import has_grad_scaler
-from quorate.engines.processes.coroutines import Work
+from quorate.engines.processes.coroutines import StartedCoroutine, Work
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same_model
 from quorate.exchange.aggregators import aggregator_name
@@ -189,13 +188,15 @@ class Overlap:
 
         return on_gradient_ready
 
-    def _exchange_bucket(self, number: int) -> Coroutine[Any, Any, tuple[Tensor, State]]:
+    def _exchange_bucket(self, number: int) -> StartedCoroutine[tuple[Tensor, State]]:
         """Exchange a complete bucket in place; `paused` tells which backward pass is the last, so it needs no copy."""
         bucket = self.buckets[number]
         at = StepContext(self.step, self.node.rank, self.node.size, self.rand.fold("bucket", number))
         missing_gradients.set_marks(bucket.layout, bucket.flat, bucket.unused)
         weighted = bucket.exchange.uses_all_reduce
-        return bucket.exchange(self.node, bucket.flat, bucket.state, at, self.weights, weighted=weighted)
+        exchanging = bucket.exchange(self.node, bucket.flat, bucket.state, at, self.weights, weighted=weighted)
+        bucket.pending = StartedCoroutine(exchanging)
+        return bucket.pending
 
     def _finish(self) -> None:
         """Complete all exchanges; called at the end of the backward pass."""
@@ -217,6 +218,7 @@ class Overlap:
             if combined.data_ptr() != bucket.flat.data_ptr():
                 bucket.flat.copy_(combined)
             bucket.state = state
+            bucket.pending = None
             bucket.missing = set(range(len(bucket.parameters)))
             bucket.drop_missing_gradients()
         self._statistics.finish()
@@ -303,6 +305,7 @@ class Bucket:
         """Positions of the parameters whose gradients are not computed yet."""
         self.unused = list[str]()
         """Names of the parameters that the backward pass has given no gradient."""
+        self.pending: StartedCoroutine[tuple[Tensor, State]] | None = None
         self.ready: Mark = 0.0
 
     @property

@@ -314,6 +314,27 @@ def case_a_compiled_model_and_step_train_as_with_ddp():
         assert_same(model, expected, exact=False)
 
 
+def case_a_compiled_function_may_hold_backward_and_clipping():
+    def take_step(model, optimizer, x):
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+
+    torch.manual_seed(0)
+    expected = nn.Linear(2, 2)
+    model = copy.deepcopy(expected)
+    wrapped = DistributedDataParallel(expected)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    compiled = torch.compile(take_step, backend="eager")
+    with quorate.distributed(model, optimizer):
+        for step in range(3):
+            x = torch.tensor([step, dist.get_rank()], dtype=torch.float32)
+            take_step(wrapped, torch.optim.SGD(expected.parameters(), 0.1), x)
+            compiled(model, optimizer, x)
+    assert_same(model, expected, exact=False)
+
+
 def main():
     torch.set_num_threads(1)
     warnings.simplefilter("error", QuorateWarning)

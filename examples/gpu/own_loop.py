@@ -1,6 +1,6 @@
 """DiLoCo in your own training loop on GPUs, with mixed precision and a checkpoint after each epoch.
 
-    torchrun --nproc-per-node 2 examples/own_loop_gpu.py
+    torchrun --nproc-per-node 2 examples/gpu/own_loop.py
 
 Start one process for each GPU. If `checkpoint.pt` exists, training continues from it.
 This example has run on emulated GPUs only.
