@@ -55,7 +55,7 @@ TOPICS = (
         "Real processes",
         "processes.md",
         "Elastic runs continue within about a second of a failure. Resumed runs end with the same bits.",
-        ("server", "staleness", "churn", "random_machines", "kill_and_resume", "own_projects"),
+        ("server", "staleness", "churn", "random_machines", "kill_and_resume", "own_projects", "loop_cost"),
     ),
     Topic(
         "Large models",
@@ -124,6 +124,7 @@ _TIMED = (
     "slow_links.collectives",
     *("simulator.fidelity", "simulator.simulator", "simulator.growth", "simulator.advice_on_networks"),
     *("processes.server", "processes.staleness", "processes.churn", "processes.own_projects"),
+    "processes.loop_cost",
     *("large_models.plain_loop", "large_models.click_streams", "large_models.pipeline_speed"),
     *("large_models.language_machines --only speed", "large_models.language_machines --only network"),
     *("federations.federated_speed", "federations.backward_passes", "federations.federated_scale"),
