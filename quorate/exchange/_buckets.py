@@ -63,7 +63,16 @@ class Buckets:
             assert exchange.layout is not None
             layouts = [exchange.layout.between(place.start, place.stop) for place in self.places]
             self.exchanges = [replace(exchange, layout=layout, is_scaled=None) for layout in layouts]
+        self.channels = [node]
+        """The nodes over which the buckets are sent, in turn."""
+        self.window = WINDOW
         self._unused: list[Tensor] = []
+        self._scratch: Tensor | None = None
+        self.shares_memory = self.is_split and not exchange.uses_all_reduce
+        """Whether all buckets use one memory, which a quantiser needs only while it encodes and decodes. An aggregate
+        is then valid until another bucket is sent or awaited."""
+        if self.shares_memory:
+            self.window = 2 * WINDOW
 
     def __len__(self) -> int:
         return len(self.places)
@@ -72,6 +81,8 @@ class Buckets:
         """Return uninitialised memory for a bucket's part of the update."""
         place = self.places[number]
         length = place.stop - place.start
+        if self.shares_memory:
+            return self._find_scratch()[:length]
         if not self._is_reusable(length):
             return self.like.new_empty(length)
         if self._unused:
@@ -79,10 +90,20 @@ class Buckets:
         zeros: Tensor = self.node.zeros(length, self.like)  # type: ignore[attr-defined]
         return zeros
 
+    def _find_scratch(self) -> Tensor:
+        """Return the memory that the buckets in transit share."""
+        if self._scratch is None:
+            self._scratch = self.like.new_empty(max(place.stop - place.start for place in self.places))
+        return self._scratch
+
     def release(self, memory: Tensor) -> None:
         """Take back the result of `allocate`, when the bucket's aggregate has been used."""
-        if self._is_reusable(len(memory)) and len(self._unused) < WINDOW:
+        if not self.shares_memory and self._is_reusable(len(memory)) and len(self._unused) < self.window:
             self._unused.append(memory)
+
+    def end(self) -> None:
+        """Free the shared memory until the next exchange."""
+        self._scratch = None
 
     def _is_reusable(self, length: int) -> bool:
         """Return whether memory is kept for later buckets: a real node sums its own memory without a copy."""
@@ -105,7 +126,7 @@ class Buckets:
         self, number: int, update: Tensor, part: State, at: StepContext, weights: Weights
     ) -> Coroutine[Any, Any, tuple[Tensor, State]]:
         """Exchange a bucket, given its parts of the update and of the state; see `Exchange.__call__`."""
-        return self.exchanges[number](self.node, update, part, at, weights)
+        return self.exchanges[number](self.channels[number % len(self.channels)], update, part, at, weights)
 
 
 def keeps_bits(exchange: Exchange, size: int) -> bool:

@@ -12,7 +12,7 @@ from torch import Tensor
 from quorate.core._flat_views import FlatView, get_template, write_slice
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
-from quorate.exchange._buckets import WINDOW, Buckets, keeps_bits
+from quorate.exchange._buckets import Buckets, keeps_bits
 from quorate.exchange.codecs import State
 from quorate.exchange.exchange import Exchange, Weights
 
@@ -84,7 +84,7 @@ class Transfer:
         self._at = at
         self._weights = weights
         self._unsent.extend(range(len(self._buckets)))
-        self._send(len(self._buckets) if overlaps else WINDOW)
+        self._send(len(self._buckets) if overlaps else self._buckets.window)
 
     def restore(self, aggregate: Tensor) -> None:
         """Continue with a result of `join` from a checkpoint."""
@@ -99,7 +99,7 @@ class Transfer:
         """Wait for all buckets, so that no collective is in progress afterwards."""
         self._send(len(self._buckets))
         while self._sent:
-            await self._receive()
+            await self._receive(keeps=True)
 
     def join(self) -> Tensor:
         """Return the whole aggregate, which must have arrived, for a checkpoint."""
@@ -116,9 +116,10 @@ class Transfer:
         if self._lent is not None:
             self._buckets.release(self._lent)
             self._lent = None
-        self._send(WINDOW)
+        self._send(self._buckets.window)
         if not self._received:
             if not self._sent:
+                self._buckets.end()
                 raise StopAsyncIteration
             await self._receive()
         place, aggregate, self._lent = self._received.popleft()
@@ -138,10 +139,12 @@ class Transfer:
         if not self._unsent:
             self._read = None  # it refers to parameters that may be replaced
 
-    async def _receive(self) -> None:
-        """Wait for the oldest bucket in transit."""
+    async def _receive(self, *, keeps: bool = False) -> None:
+        """Wait for the oldest bucket in transit; with `keeps`, its aggregate stays valid while others arrive."""
         number, memory, result = self._sent.popleft()
         aggregate, part = await result
+        if keeps and self._buckets.shares_memory:
+            aggregate = aggregate.clone()
         self.state = self._buckets.store_state(self.state, number, part)
         reusable = memory if self._buckets.is_split else None
         self._received.append(_Received(self._buckets.places[number], aggregate, reusable))

@@ -4,7 +4,7 @@ Which backward pass ends a step is only predicted. So buckets are first sent on 
 gradients and the codec's state as they are. When the loop reads a gradient, the ranks vote whether all those copies are
 still valid. If so, the results replace the gradients. Otherwise, all ranks drop the results and exchange again.
 
-A rank may send on trial while the others do something else, so the buckets have a process group of their own.
+A rank may send on trial while the others do something else, so the buckets have process groups of their own.
 """
 
 from __future__ import annotations
@@ -27,16 +27,20 @@ from quorate.core.trees import map_tree
 from quorate.engines.own_loop._backward_forecast import BackwardForecast
 from quorate.engines.own_loop._bucket_queue import BucketQueue
 from quorate.engines.own_loop._gradients_view import GradientsView, Marks
+from quorate.engines.own_loop._pair_sums import PairSums
 from quorate.engines.processes import one_machine
 from quorate.engines.processes.coroutines import StartedCoroutine
 from quorate.engines.processes.groups import ProcessGroupNode
 from quorate.engines.processes.node import ProcessNode
+from quorate.engines.processes.shared_memory import SUMMED
 from quorate.exchange._buckets import WINDOW, Buckets
 from quorate.exchange._value_checks import skip_value_checks
 from quorate.exchange.codecs import State
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange, Weights
 
+_FIRST_SHARE = 0.5  # of the buckets, sent early before the link has been timed
+_RESERVE = 1.25  # buckets sent early, relative to those that the link carried during the last backward pass
 _CHANNELS: WeakKeyDictionary[ProcessNode, Iterator[int]] = WeakKeyDictionary()
 
 
@@ -84,9 +88,11 @@ class GradientExchange:
         self._node = node
         self._forecast = BackwardForecast(gradients.parameters)
         self._exchange: Exchange | None = None
-        self._channel: ProcessGroupNode | None = None
+        self._channels: list[ProcessGroupNode] = []
         self._trial: tuple[_Attempt, BucketQueue[_Result]] | None = None
         self._early_share = 1.0  # of the buckets, which may leave before the gradients are read
+        if gradients.template.is_cpu:
+            self._early_share = _FIRST_SHARE
         self._first_sent = 0.0  # the time at which this step's first bucket left
 
     def announce(self, exchange: Exchange, state: State, at: StepContext) -> None:
@@ -94,7 +100,7 @@ class GradientExchange:
         self.cancel()
         self._gradients.remember_statistics()
         self._use(exchange)
-        if self._buckets.node is self._channel:
+        if self._buckets.channels == self._channels:
             attempt = _Attempt(state, at, is_trial=True)
             self._trial = (attempt, self._make_queue(attempt))
 
@@ -109,12 +115,18 @@ class GradientExchange:
         self._buckets = Buckets(self._node, exchange, gradients.template, splits=True, widens=self._is_encoded)
         self._members = [[piece.position for piece in gradients.find_pieces(each)] for each in self._buckets.places]
         self._order = list(reversed(range(len(self._buckets))))
-        # Through shared memory, the cores of the backward pass would do the sending, too. FSDP2 completes its
-        # gradients on another stream.
-        shares_cores = gradients.template.is_cpu and one_machine.in_use() is not None
-        if self._buckets.is_split and self._node is self._process and not shares_cores:
-            self._channel = self._channel or _open_channel(self._process)
-            self._buckets.node = self._channel
+        self._pair: PairSums | None = None
+        if not self._buckets.is_split or self._node is not self._process:  # FSDP2 sums gradients on another stream
+            return
+        # Through shared memory, nothing is sent early: the cores of the backward pass would do the sending, too.
+        if not gradients.template.is_cpu or one_machine.in_use() is None:
+            # gloo asks for each part of a message, and a second connection fills the pauses.
+            while len(self._channels) < (2 if gradients.template.is_cpu else 1):
+                self._channels.append(_open_channel(self._process))
+            self._buckets.channels = list(self._channels)
+            self._buckets.window = max(self._buckets.window, WINDOW + len(self._channels))
+        elif self._process.size == 2 and not self._is_encoded and gradients.template.dtype in SUMMED:
+            self._pair = PairSums(gradients, self._buckets, self._process)
 
     def _get_layout(self, number: int) -> Layout:
         layout = self._buckets.exchanges[number].layout
@@ -155,13 +167,16 @@ class GradientExchange:
         if self._is_encoded:  # a codec carries no marks of missing gradients, so flags travel beside its messages
             own = (self._gradients.list_computed(),)
             flags = self._node.all_gather(own, own)
-        state = self._exchange_buckets(exchange, state, at, weights)
+        if self._pair is not None:
+            self._pair.run((weights or (0.5, 0.5))[self._node.rank], self._find_marks(weights))
+        else:
+            state = self._exchange_buckets(exchange, state, at, weights)
         if flags is not None:
             self._gradients.drop_unused([each for (each,) in flags.wait()])
         self._gradients.finish_writing()
         if has_sent_early and self._gradients.template.is_cpu:  # the host's clock does not show a GPU's progress
             # Copies that a slow link can't carry during the backward pass would only take memory.
-            self._early_share = 2 * (began - self._first_sent) / (time.perf_counter() - self._first_sent)
+            self._early_share = _RESERVE * (began - self._first_sent) / (time.perf_counter() - self._first_sent)
         return self._gradients, move_state(state, self._buckets.like.device)
 
     def _exchange_buckets(self, exchange: Exchange, state: State, at: StepContext, weights: Weights) -> State:
@@ -181,7 +196,7 @@ class GradientExchange:
             self._write_overflow()
         else:
             with skip_value_checks(is_checked and not has_overflow):  # otherwise they name the parameter
-                for number, result in queue.finish(WINDOW):
+                for number, result in queue.finish(self._buckets.window):
                     self._write(number, result.aggregate, self._find_marks(weights))
                     state = self._buckets.store_state(state, number, result.state)
                     self._buckets.release(result.memory)
@@ -199,7 +214,7 @@ class GradientExchange:
         )
         are_same = all(self._gradients.get_gradient(position) is each for position, each in attempt.copied.items())
         with skip_value_checks(True):
-            queue.send_while(lambda _: queue.sent < WINDOW)  # so that the link works during the vote
+            queue.send_while(lambda _: queue.sent < self._buckets.window)  # so that the link works during the vote
         vote = self._vote(attempt.is_outdated or not is_as_announced or not are_same, has_overflow, queue.sent)
         self._forecast.end_step(was_wrong=vote.has_objection and not vote.has_overflow)
         if vote.has_objection or vote.has_overflow:
@@ -277,10 +292,10 @@ class GradientExchange:
             self._discard(queue, self._vote(True, False, queue.sent).sent)
 
     def close(self) -> None:
-        """Close the process group of the buckets, without any communication."""
+        """Close the process groups of the buckets, without any communication."""
         self._trial = None
-        if self._channel is not None:
-            self._channel.close()
+        for channel in self._channels:
+            channel.close()
 
 
 def _open_channel(process: ProcessNode) -> ProcessGroupNode:

@@ -166,6 +166,39 @@ class GradientsView(TensorsView):
         if layout.buffers:
             self.write(slice(end, place.stop), self._statistics.sub_(aggregate[-layout.buffers :]))
 
+    def _find_plain_parts(self, place: slice, layout: Layout, marks: Marks) -> list[Tensor] | None:
+        """Return the gradients of a slice as flat views; None if one needs a mark, a conversion or other care."""
+        if layout.buffers or marks is Marks.ANYWHERE:
+            return None
+        parts = []
+        for position, start, stop in self.find_pieces(place):
+            gradient = self.get_gradient(position)
+            if gradient is None or gradient.is_sparse or gradient.dtype != layout.dtype or not gradient.is_contiguous():
+                return None
+            parts.append(gradient.data.view(-1)[start:stop])
+        return parts
+
+    def read_weighted(self, place: slice, layout: Layout, out: Tensor, weight: float, marks: Marks) -> None:
+        """Write the result of `read_update` times a weight into `out`, in one pass if possible."""
+        parts = self._find_plain_parts(place, layout, marks)
+        if parts is None:
+            self.read_update(place, layout, out, marks).mul_(weight)
+            return
+        zero = out.new_zeros(())  # -0.0 + 0.0 is 0.0, which is no mark
+        for part, target in zip(parts, out.split_with_sizes([each.numel() for each in parts]), strict=True):
+            torch.add(zero, part, alpha=weight, out=target)
+
+    def write_sum(self, place: slice, layout: Layout, first: Tensor, second: Tensor, marks: Marks) -> None:
+        """Do what `write_aggregate` does with `first + second`, in one pass if possible."""
+        parts = self._find_plain_parts(place, layout, marks)
+        if parts is None:
+            self.write_aggregate(place, layout, first + second, marks)
+            return
+        sizes = [each.numel() for each in parts]
+        for part, one, other in zip(parts, first.split_with_sizes(sizes), second.split_with_sizes(sizes), strict=True):
+            torch.add(one, other, out=part)
+        self._used.update(piece.position for piece in self.find_pieces(place))
+
     def list_computed(self) -> Tensor:
         """Return a flag (parameters,) in host memory for each parameter: whether this worker has its gradient."""
         flags = [self.get_gradient(position) is not None for position in range(len(self.parameters))]

@@ -350,6 +350,20 @@ class Communication:
         work = dist.all_reduce(tensor, group=self._process_group(tensor.device), async_op=True)
         return self._awaitable(work, tensor.device)
 
+    def _show_terms(self, tensor: Tensor, count: int) -> Work[list[Tensor]]:
+        """Return each worker's tensor from `zeros` without a copy, for a sum of the first `count` entries.
+
+        It needs shared memory. The caller must know by a later call when the others have read its tensor.
+        """
+        assert self._memory is not None
+        return self._worker.start_call(
+            "all_reduce",
+            partial(self._memory.show, tensor),
+            lambda shown: [each[:count] for each in shown.get_terms()],
+            lambda _: self._trace_collective((self.size - 1) * count * tensor.element_size(), self.size - 1),
+            self._members,
+        )
+
     def zeros(self, numel: int, like: Tensor) -> Tensor:
         """Return a zero tensor (numel,) that is fastest to all-reduce: in shared memory, if that is in use.
 

@@ -56,6 +56,8 @@ _CLOSED = "its connection was closed"
 _CLOSE_TIMEOUT = 10.0  # seconds for all peers together to close their connections
 _AT_ONCE = datetime.timedelta(milliseconds=1)
 _RECENT = 3  # messages of a tag and type signature, in whose sizes receives are posted
+_AHEAD = 8  # receives that are posted for the buckets of an all-gather
+_BUCKETS = range(1 << 16, 1 << 22)  # bytes of such a message
 _SHORT = 1 << 18  # bytes up to which a second receive is posted, for the message that arrives while one is read
 
 
@@ -281,6 +283,18 @@ class _Receiver:
                     for key in keys:
                         self._post(key, 2 if key.size <= _SHORT else 1)
 
+    def _post_for_buckets(self, tag: int, signature: int) -> None:
+        """Post further receives if gathered messages repeat their size, so that no bucket waits for a round trip."""
+        with self._posting:
+            recent = self._recent[tag, signature]
+            is_repeated = len(recent) > 1 and recent[-1] == recent[-2]
+            if tag % TAG_STEP != GATHER_TAG or not is_repeated or sum(key.size for key in recent[-1]) not in _BUCKETS:
+                return
+            for key in recent[-1]:
+                self._post(key, _AHEAD)
+        while len(self._headers) < _AHEAD:
+            self._post_header(framing.Header())
+
     def run(self) -> None:
         """Receive until the peer closes the connection.
 
@@ -310,6 +324,7 @@ class _Receiver:
             message = self._receive_message(header, tag, signature, rows, like)
             self._post_header(header)
             self._post_expected()
+            self._post_for_buckets(tag, signature)
             self._mailbox.put(self._peer, tag, message)
 
     def _receive_message(
@@ -397,7 +412,7 @@ class BufferPool:
     A tensor holds the view of the buffer that it was made from, so a buffer is free when its last view is gone.
     """
 
-    _PER_SIZE = 3  # one that is posted, one that the program reads, and one in between
+    _PER_SIZE = _AHEAD + 2  # those that are posted, one that the program reads, and one in between
     _RECENT = 64  # requests
 
     def __init__(self) -> None:

@@ -103,10 +103,19 @@ class SharedMemory:
         tensor = tensor.detach()  # gloo writes to parameters, too
         lies_there = tensor.is_contiguous() and self._own.get(tensor.data_ptr(), (0, -1))[1] == tensor.nbytes
         buffer = tensor.view(-1).view(torch.uint8) if lies_there else self._acquire_buffer(tensor.nbytes)
+        return self._start(tensor, buffer, copies=not lies_there, adds=True)
+
+    def show(self, tensor: Tensor) -> SharedSum:
+        """Let the others read a tensor from `zeros`, and sum nothing; after `wait`, `get_terms` returns all ranks'."""
+        return self._start(tensor, tensor.view(torch.uint8), copies=False, adds=False)
+
+    def _start(self, tensor: Tensor, buffer: Tensor, *, copies: bool, adds: bool) -> SharedSum:
+        """Tell the other ranks that this one's tensor for the next call is in a buffer."""
         self._started += 1
         with self._lock:
             current = self._get_or_create_sum(self._started)
-        current.begin(tensor, buffer, copies=not lies_there)
+        current.adds = adds
+        current.begin(tensor, buffer, copies=copies)
         self._notify_peers(_READY, current.number, self._own[buffer.data_ptr()][0], tensor.nbytes)
         if self._record_progress(self.rank, _READY, current, buffer, tensor.nbytes):
             self._add_chunk(current)
@@ -251,6 +260,8 @@ class SharedSum:
         self._tensor: Tensor
         self._buffer: Tensor
         self._copies = False
+        self.adds = True
+        """Whether each rank sums a chunk; otherwise the call is complete when all tensors are ready."""
         self._ready: dict[int, Tensor] = {}
         self._sizes: dict[int, int] = {}
         self._added = set[int]()
@@ -279,7 +290,10 @@ class SharedSum:
         if is_last and len(set(self._sizes.values())) > 1:
             sizes = ", ".join(f"{self._sizes[each]:,} bytes on rank {each}" for each in sorted(self._sizes))
             self._fail(f"the tensors differ between ranks: {sizes}")
-        return is_last and not self._problem
+        if is_last and not self.adds:
+            self._added.update(self._ready)
+            self._complete.set()
+        return is_last and self.adds and not self._problem
 
     def fail_if_departed(self, left: Mapping[int, str]) -> None:
         """Fail this all-reduce if a rank in `left` has departed before summing its chunk."""
@@ -291,10 +305,14 @@ class SharedSum:
         self._problem = self._problem or problem
         self._complete.set()
 
+    def get_terms(self) -> list[Tensor]:
+        """Return the tensors (d,) of all ranks, in their shared memory."""
+        size = self._tensor.nbytes
+        return [self._ready[rank][:size].view(self._tensor.dtype) for rank in range(self._memory.size)]
+
     def add_chunk(self) -> None:
         """Add up this rank's chunk of all tensors."""
-        size, dtype = self._tensor.nbytes, self._tensor.dtype
-        add_chunk([self._ready[rank][:size].view(dtype) for rank in range(self._memory.size)], self._memory.rank)
+        add_chunk(self.get_terms(), self._memory.rank)
 
     def wait(self) -> None:
         """Wait until the tensor holds the sum.

@@ -18,6 +18,7 @@ from torch.utils.checkpoint import checkpoint
 
 import quorate
 from quorate.core.errors import QuorateWarning, RunError
+from quorate.engines.own_loop import _gradient_exchange
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange import _buckets
@@ -158,12 +159,11 @@ def check_gradients():
         found, counts = train(compute, "synchronous_sgd")
         torch.testing.assert_close(found, expected, rtol=0, atol=1e-13, msg=compute.__name__)
         early, totals = zip(*counts, strict=True)
-        assert totals[0] > 4 * _buckets.WINDOW
+        assert totals[0] > 4 * _buckets.WINDOW or not HAS_NETWORK  # a pair on one machine sums its own way
         repeated = sum(total > totals[0] for total in totals)
         assert repeated == (HAS_NETWORK and compute in surprises), (compute, counts)
         if HAS_NETWORK and compute in (run_once, accumulate):
-            assert early[2] == totals[2], counts
-            assert min(early[3:]) >= _buckets.WINDOW, counts  # later, as many as the link can carry
+            assert early[2:] == totals[2:], counts
         if compute is replace_a_gradient_always:
             assert not any(early)
     expected, _ = train(accumulate, before_step=average_gradients)
@@ -300,6 +300,8 @@ def main():
     warnings.simplefilter("error", QuorateWarning)
     dist.init_process_group("gloo")
     _buckets.ENTRIES_PER_WORKER = 1
+    _gradient_exchange._FIRST_SHARE = 1.0
+    _gradient_exchange._RESERVE = 1e9  # so that no count depends on a time
     check_gradients()
     if HAS_NETWORK:
         check_buckets_follow_the_backward_pass()
