@@ -174,6 +174,8 @@ class GradientExchange:
         if flags is not None:
             self._gradients.drop_unused([each for (each,) in flags.wait()])
         self._gradients.finish_writing()
+        if self._buckets.is_split and self._gradients.template.is_cpu:
+            self._gradients.hold_top_of_heap()
         if has_sent_early and self._gradients.template.is_cpu:  # the host's clock does not show a GPU's progress
             # Copies that a slow link can't carry during the backward pass would only take memory.
             self._early_share = _RESERVE * (began - self._first_sent) / (time.perf_counter() - self._first_sent)

@@ -16,6 +16,8 @@ from quorate.engines.own_loop._model_views import TensorsView
 from quorate.engines.own_loop.local_gradients import _peek
 from quorate.engines.own_loop.sharding import get_local
 
+_ON_HEAP = 1 << 24  # bytes up to which glibc takes a repeated allocation from its heap, at least
+
 
 class Marks(Enum):
     """Where an aggregate may have marks of missing gradients. Looking for them makes the host wait for a GPU."""
@@ -95,6 +97,7 @@ class GradientsView(TensorsView):
         self._dense: dict[int, Tensor] = {}  # stand-ins for sparse and missing gradients, by position
         self._used = set[int]()  # positions for which the aggregate has a gradient
         self._sparse: list[Tensor] = []  # parameters whose exchanged gradients are sparse until the step
+        self._top_of_heap: Tensor | None = None
         self.remember_statistics()
 
     def exchange(self, *arguments: Any) -> Coroutine[Any, Any, tuple[Tensor, Tree]]:
@@ -227,6 +230,16 @@ class GradientsView(TensorsView):
                 self._assign(parameter, self._dense[position])
         self._used.clear()
         self.drop_dense_copies()
+
+    def hold_top_of_heap(self) -> None:
+        """Keep the gradient with the highest address until the next step, so that glibc can't shrink its heap.
+
+        Otherwise `zero_grad` returns the gradients' memory to the system, and the next backward pass maps it again
+        page by page. The memory below stays free for activations.
+        """
+        present = [get_local(each.grad) for each in self.parameters if each.grad is not None]
+        small = [each for each in present if each.is_cpu and not each.is_sparse and each.nbytes <= _ON_HEAP]
+        self._top_of_heap = max(small, key=Tensor.data_ptr, default=None)
 
     def _assign(self, parameter: Tensor, dense: Tensor) -> None:
         """Set the gradient of a parameter that had a sparse one, or none."""
