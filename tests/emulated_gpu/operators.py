@@ -118,11 +118,16 @@ def _use_generator(device: torch.device, given: torch.Generator | None) -> Itera
             torch.set_rng_state(before)
 
 
+def _is_composite(func: Any) -> bool:
+    """Return whether an operator, like `to` or `reshape`, may copy. It arrives in inference mode or from a subclass."""
+    return func.has_kernel_for_dispatch_key(torch._C.DispatchKey.CompositeImplicitAutograd)
+
+
 def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     name = func.overloadpacket.__name__
     if name in _UNCHECKED or func.namespace in ("c10d", "profiler"):
         return func(*args, **kwargs)
-    if func.is_view and not torch.is_inference_mode_enabled():  # there, `to` and `reshape` arrive, which may copy
+    if func.is_view and not _is_composite(func):
         return func(*args, **kwargs)
     if name.startswith("_foreach_"):
         return _run_foreach(func, name, args, kwargs)
