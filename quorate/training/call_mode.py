@@ -3,13 +3,44 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from typing import Any, Self
 
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
+
+
+class _EagerStance:
+    """Keeps compiled models eager while any thread needs it.
+
+    The compiler's stance is global. If each thread restored what it had found, the last one could leave it eager.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._users = 0
+        self._stance = ExitStack()
+
+    @contextmanager
+    def hold(self) -> Iterator[None]:
+        """Run compiled models eagerly within this context."""
+        with self._lock:
+            if not self._users:
+                self._stance.enter_context(torch.compiler.set_stance("force_eager"))
+            self._users += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._users -= 1
+                if not self._users:
+                    self._stance.close()
+
+
+_EAGER = _EagerStance()
 
 
 class CallMode(TorchFunctionMode):
@@ -19,7 +50,7 @@ class CallMode(TorchFunctionMode):
         """Begin to receive calls."""
         self._stack = ExitStack()
         if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled, and importing it takes seconds
-            self._stack.enter_context(torch.compiler.set_stance("force_eager"))
+            self._stack.enter_context(_EAGER.hold())
         super().__enter__()  # type: ignore[no-untyped-call]
         return self
 

@@ -153,6 +153,7 @@ def test_batches_reach_the_gpu_from_pinned_memory(gpu, monkeypatch):
 
 
 def test_model_is_compiled_once_and_only_for_training_steps(monkeypatch):
+    torch.compiler.reset()  # it remembers, for the whole process, the functions that it has skipped
     graphs = []
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=lambda graph, _: graphs.append(1) or graph))
     made, model = prepare("cpu", compile=True)
