@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
 
+from quorate.core.errors import RecipeError
 from quorate.tasks.data import Data
 
 _T = TypeVar("_T")
@@ -60,3 +62,19 @@ def copy_data_to_host(data: Data) -> Data:
     copied = copy.copy(data)
     vars(copied).update(moved)
     return copied
+
+
+def move_loss(loss: Callable[..., Tensor], device: torch.device | str) -> Callable[..., Tensor]:
+    """Return a copy of a loss with its tensors, such as class weights, on a device; the original is unchanged.
+
+    Raises:
+        RecipeError: if the loss has trainable parameters, and the device is a GPU.
+    """
+    if torch.device(device).type == "cpu":
+        return loss
+    if isinstance(loss, nn.Module) and any(each.requires_grad for each in loss.parameters()):
+        raise RecipeError(
+            "the loss has parameters to train, but evaluations compute it on the CPU, and training on a GPU",
+            "move these parameters into the model, or train with --device cpu",
+        )
+    return copy_to_device(loss, device)

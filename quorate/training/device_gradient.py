@@ -6,14 +6,11 @@ gradient back. `quorate.federated.local.train` avoids these copies: it moves the
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from quorate.core.devices import find_device
-from quorate.core.errors import RecipeError
-from quorate.tasks._placement import copy_to_device
+from quorate.tasks._placement import move_loss as move_loss
 from quorate.training.gradient import Batch, Gradient
 
 
@@ -53,19 +50,3 @@ class DeviceGradient(Gradient):
     def sequential(self) -> str:
         """Why gradients of several workers can't be computed in one pass."""
         return "the model is on a GPU"
-
-
-def move_loss(loss: Callable[..., Tensor], device: torch.device | str) -> Callable[..., Tensor]:
-    """Return a copy of a loss with its tensors, such as class weights, on a device; the original is unchanged.
-
-    Raises:
-        RecipeError: if the loss has trainable parameters, and the device is a GPU.
-    """
-    if torch.device(device).type == "cpu":
-        return loss
-    if isinstance(loss, nn.Module) and any(each.requires_grad for each in loss.parameters()):
-        raise RecipeError(
-            "the loss has parameters to train, but evaluations compute it on the CPU, and training on a GPU",
-            "move these parameters into the model, or train with --device cpu",
-        )
-    return copy_to_device(loss, device)

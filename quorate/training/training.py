@@ -19,9 +19,9 @@ from quorate.core.global_generators import seed_temporarily
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, logits
+from quorate.tasks._placement import move_loss
 from quorate.tasks.partitions import Partition, keep_groups, without_seed
 from quorate.training.data_shards import DataShards
-from quorate.training.device_gradient import DeviceGradient, move_loss
 from quorate.training.gradient import (
     Batch,
     Gradient,
@@ -145,6 +145,8 @@ class Training:
         Raises:
             RecipeError: if the device lacks the model's dtype, or the memory for it.
         """
+        from quorate.training.device_gradient import DeviceGradient  # which a run on CPUs does not load
+
         before, device = self._of_task, torch.device(device)
         objective = before.objective
         objective.loss = move_loss(objective.loss, device)
