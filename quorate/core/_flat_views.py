@@ -56,6 +56,14 @@ class FlatView(Tensor):
         """Overwrite a slice."""
         raise NotImplementedError
 
+    def find_contiguous(self, place: slice) -> list[tuple[int, Tensor]]:
+        """Return writable flat views of the long contiguous parts of a slice, each after its offset in (d,)."""
+        return []
+
+    def sample(self, stride: int, stop: int) -> Tensor:
+        """Return a copy of the entries `[:stop:stride]`."""
+        raise NotImplementedError
+
     def exchange(self, *arguments: Any) -> Coroutine[Any, Any, tuple[Tensor, Tree]]:
         """Replace gradients by their aggregate, given an exchange, its state, the step's context and the weights."""
         raise QuorateError(
@@ -101,6 +109,13 @@ def write_slice(vector: Tensor, place: slice, values: Tensor) -> Tensor:
     if target.device != values.device or target.data_ptr() != values.data_ptr():
         target.copy_(values)
     return vector
+
+
+def find_contiguous(vector: Tensor, place: slice) -> list[tuple[int, Tensor]]:
+    """Return views of the parts of a slice that are worth working on in place; see `FlatView.find_contiguous`."""
+    if isinstance(vector, FlatView):
+        return vector.find_contiguous(place)
+    return [(place.start, vector[place])]
 
 
 def move_state(state: Tree, device: torch.device) -> Tree:

@@ -24,6 +24,7 @@ class Traits:
         has_outer_state: The program keeps a state for each parameter, such as outer momentum.
         chooses_strategy: The program measures the machines from its first step on, and chooses by these times how
             to synchronise and how to divide the samples.
+        saves_messages: The committed state holds the messages in transit, so a checkpoint loses no exchange.
     """
 
     accepts_own_training: bool = False
@@ -36,6 +37,7 @@ class Traits:
     equal_replicas: bool = False
     has_outer_state: bool = False
     chooses_strategy: bool = False
+    saves_messages: bool = False
 
 
 def get_traits(program: Any) -> Traits:

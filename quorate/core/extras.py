@@ -25,6 +25,7 @@ EXTRAS = {
     "lightning": "lightning",
     "matplotlib": "figures",
     "mlflow": "mlflow",
+    "numba": "kernels",
     "onnx": "onnx",
     "onnxscript": "onnx",
     "prometheus_client": "federation",

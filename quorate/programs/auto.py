@@ -1,19 +1,20 @@
 """Chooses how to train: which workers take part, how often they synchronise, and how updates are encoded and summed.
 
 At the start, the workers measure their speeds and links. They pick the strategy that is forecast to need the least time
-for the same progress: `synchronous_sgd` or `local_sgd` with load balancing, on all workers or some, or the fastest
-worker alone. Workers are left out only if the others can read their data. They measure again when steps take more or
-less time than forecast, and change strategy together, at a synchronisation.
+for the same progress: `synchronous_sgd`, `streaming_sgd` or `local_sgd` with load balancing, on all workers or some, or
+the fastest worker alone. Workers are left out only if the others can read their data. They measure again when steps
+take more or less time than forecast, and change strategy together, at a synchronisation.
 
 The choice is limited so that the result stays that of `synchronous_sgd`. The run begins with nearly lossless messages
 in every step, or in every fourth if all workers draw from the same data. Regular checks measure how far the workers
 drift apart and how much compression holds back. They allow a longer period and stronger compression one level at a
-time, and revert when a metric gets too large.
+time, and revert when a metric gets too large. A user's own loop on a link that can't carry its gradients begins with
+`streaming_sgd`, and is first checked after about 32 steps.
 
 The learning rate suits the samples of all workers together. Adaptive optimizers divide by the size of a gradient, which
 is mostly noise, and a single worker's gradient is noisier. While local steps stay stable, their learning rate therefore
 rises, by a factor of up to the square root of the number of workers (Malladi, Lyu, Panigrahi and Arora, "On the SDEs
-and scaling rules for adaptive gradient algorithms", NeurIPS 2022).
+and scaling rules for adaptive gradient algorithms", NeurIPS 2022). In a user's own loop, the factor is at most 1.42.
 
 `quorate advise` tries more programs, in simulations with real training runs; `auto` only estimates how many steps each
 needs.
@@ -33,11 +34,14 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, Traits, find_ending, with_ending, with_plan, with_traits
 from quorate.programs._auto.choice import Choice, Chooser
 from quorate.programs._auto.handover import GroupTraining, HandoverNode, OwnDataTraining
+from quorate.programs._auto.loop_report import LoopReport
 from quorate.programs._auto.timings import Timings
 from quorate.programs._auto.ways import CHOICE as CHOICE
 from quorate.programs._auto.ways import Way
 from quorate.programs._load_balancing import LOAD, initial_load_state
 from quorate.programs.local_sgd import local_sgd
+from quorate.programs.streaming_sgd import _train as train_streaming
+from quorate.programs.streaming_sgd import streaming_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -67,6 +71,8 @@ async def _model(
         mean = await node.all_reduce(widen(parameters, copy=True), weight)
         return mean.to(parameters)
     average = find_ending(partial(local_sgd, batch=batch))
+    if way.streams:
+        average = find_ending(partial(streaming_sgd, batch=batch, fragments=way.period))
     assert average is not None
     averaged: Tensor = await average(node, training, way.exchange(exchange, training.layout), step, shared, own)
     return averaged
@@ -77,7 +83,7 @@ def _plan(size: int, **_: Any) -> Plan:
     return Plan(size, workload="chosen", sends_gradients=True, recombines_gradients=True)
 
 
-@with_traits(Traits(resumable_in_loop=True, works_in_place=True, chooses_strategy=True))
+@with_traits(Traits(resumable_in_loop=True, works_in_place=True, chooses_strategy=True, saves_messages=True))
 @with_plan(_plan)
 @with_ending(_model)
 async def auto(
@@ -106,25 +112,28 @@ async def auto(
     if not (training.any_data or training.in_loop or batch == "full"):
         training = cast("Training", OwnDataTraining(training, batch))
     handover = HandoverNode(node, training, optimizer, total, done, shared, own)
-    boosts = not training.in_loop and optimizer.adaptive
     # Momentum already delays the effect of a gradient. If averages arrive late, too, the training tends to oscillate.
     overlaps = not training.in_loop and not optimizer.has_momentum(training.layout)
-    chooser = Chooser(handover, training, exchange, total, steps, boosts, overlaps)
+    chooser = Chooser(handover, training, exchange, total, steps, optimizer.adaptive, overlaps, optimizer)
     choice = Choice.from_state(branch(shared, CHOICE), done, node.size, training.any_data)
     if done and choice.timings is None and Way.from_state(branch(shared, CHOICE)).left_out:  # the workers have changed
         await handover.average_all()
     del shared, own  # their tensors are replaced
     handover.begin(choice.way, choice.state())
-    while handover.done < steps:
-        if handover.done >= choice.way.until:
-            before, choice = choice, await chooser.check(choice)
-            is_news = before.timings is None or choice.way.should_report_after(before.way)
-            if training.in_loop and node.rank == 0 and choice.timings is not None and is_news:
-                slower = "; one process that reads all data would be faster" if choice.way.gain < 1 else ""
-                training.report(f"step {handover.done + 1}: {choice.way}{slower}")  # type: ignore[attr-defined]
-            handover.begin(choice.way, choice.state())
-        until = min(choice.way.until, steps)
-        await handover.run(partial(_train, chooser, choice, optimizer, batch, learning_rate, until), until)
+    report = LoopReport(node, training, done) if training.in_loop else None
+    try:
+        while handover.done < steps:
+            if handover.done >= choice.way.until:
+                choice = await chooser.check(choice)
+                handover.begin(choice.way, choice.state())
+            if report is not None:
+                report.add_choice(choice, handover.done, chooser.find_boost(choice))
+            until = min(choice.way.until, steps)
+            await handover.run(partial(_train, chooser, choice, optimizer, batch, learning_rate, until), until)
+    except GeneratorExit:  # which is how a loop ends its program
+        if report is not None and choice.timings is not None:
+            report.add_speed(handover.done, choice.timings.alone)
+        raise
     if choice.way.uses_all:
         return handover.parameters
     return await node.all_reduce(handover.parameters.clone(), float(node.rank == choice.way.members(node.size)[0]))
@@ -152,12 +161,19 @@ async def _train(
             [choice.timings.rates[rank] for rank in members], node.done, chooser.total
         )
         node.own.pop(LOAD, None)
-    boost = choice.boost() if chooser.boosts and way.period > 1 else 1.0
+    boost = chooser.find_boost(choice)
+    if training.in_loop:
+        training.boost = boost
     settings: dict[str, Any] = {"optimizer": optimizer, "steps": until, "batch": batch, "load_balancing": True}
     settings["learning_rate"] = lambda step, _: boost * learning_rate(step, size)
     exchange = way.exchange(chooser.exchange, training.layout)
     if way.period == 1:
         await synchronous_sgd(node, training, exchange, **settings)
+    elif way.streams:
+        is_last = until == chooser.steps
+        await train_streaming(
+            node, training, exchange, fragments=way.period, overlap=way.overlap, averages_at_end=is_last, **settings
+        )
     else:
         period = partial(every, tau=way.period)
         await local_sgd(node, training, exchange, period=period, overlap=way.overlap, **settings)

@@ -15,6 +15,7 @@ from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import branch, leaf
+from quorate.exchange.codecs._properties import load_cpu_kernels
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Messages, PlainStepSetup, Plan, Traits, with_plan, with_traits
 from quorate.programs._load_balancing import LoadBalancer
@@ -73,6 +74,7 @@ async def synchronous_sgd(
     """
     update = optimizer.update(training.layout)
     initial = training.initial()
+    load_cpu_kernels(exchange.codec, initial)
     start, shared, own = node.restore({"parameters": initial, "optimizer": {}}, {"exchange": exchange.init(initial)})
     parameters = leaf(shared, "parameters")
     optimizer_state = branch(shared, "optimizer")

@@ -155,6 +155,14 @@ def case_several_buckets_give_what_plain_pytorch_gives(folder):
         assert_same_on_all(flatten(model))
 
 
+def case_streaming_gives_what_it_gives_on_cpus(folder):
+    join_nccl()
+    for settings in ({}, {"codec": "int4", "overlap": 2}, {"codec": "int8", "offload": True}):
+        found = run_loop("cuda", "streaming_sgd", **settings)
+        assert_close(found, run_loop("cpu", "streaming_sgd", **settings), settings, CODEC_TOLERANCE)
+        assert_same_on_all(found)
+
+
 def case_bfloat16_parameters_follow_those_in_float32(folder):
     join_nccl()
     for program, codec in (("synchronous_sgd", None), ("local_sgd", None), ("diloco", "int8")):

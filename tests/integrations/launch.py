@@ -42,7 +42,7 @@ _SHORTER = {
 
 def list_cases(module: str, package: str) -> list[str]:
     """Return the names of a module's cases, without importing it."""
-    tree = ast.parse((ROOT / "tests" / package / f"{module}.py").read_text())
+    tree = ast.parse((ROOT / "tests" / package.replace(".", "/") / f"{module}.py").read_text())
     names = [each.name for each in tree.body if isinstance(each, ast.FunctionDef)]
     return [name.removeprefix("case_") for name in names if name.startswith("case_")]
 
@@ -59,7 +59,7 @@ def require_cases_pass(
 
     Args:
         prefix: The words before the command.
-        package: The folder of the module in `tests/`.
+        package: The package of the module in `tests`.
         ranks: The number of processes.
         variables: Additional environment variables.
     """

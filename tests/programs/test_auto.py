@@ -80,10 +80,10 @@ def test_strategy_state_round_trips_and_older_states_load():
 
 
 def test_on_a_slow_network_less_is_sent():
-    _, _, ways = run(cluster(4e5, 10e-3))
+    seconds, _, ways = run(cluster(4e5, 10e-3), 200)
     assert ways[-1].alone < 0
     assert ways[-1].period > 1 or ways[-1].codec != "dense"
-    assert ways[-1].gain > 1.2
+    assert 200 * 32e-3 / seconds > 1.2  # one machine's time for the same samples
 
 
 @pytest.mark.integration
@@ -108,8 +108,33 @@ def test_averages_are_not_delayed_if_the_optimizer_has_momentum(momentum, is_own
     if is_own:
         sgd = OwnOptimizer("make", make=lambda params: torch.optim.SGD(params, 0.01, momentum))
     with_buffers = classes(lambda: torch.nn.Sequential(torch.nn.BatchNorm1d(6), model()), n=400)
-    _, _, ways = run(cluster(1e7, 20e-3), 8, made=training(with_buffers, 2), optimizer=sgd)
+    _, _, ways = run(cluster(1e7, 15e-3), 8, made=training(with_buffers, 2), optimizer=sgd)
     assert {(each.period, each.overlap > 0) for each in ways} == {(4, not momentum)}
+
+
+SLOW_LINK = cluster(3e5, 1e-3)  # on which a step of 16 ms carries 4 bits of half of the model
+
+
+@pytest.mark.integration
+def test_fragments_stream_if_the_link_carries_no_more_and_no_step_waits():
+    seconds, _, ways = run(SLOW_LINK, 200)
+    assert all(each.streams and not each.gain for each in ways)
+    assert seconds == pytest.approx(200 * 16e-3, rel=0.15)  # with measurements and checks
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("step", [5, 32, 33])
+def test_a_streaming_run_resumes_exactly(step):
+    whole = Memory()
+    _, end, ways = run(SLOW_LINK, 40, whole)
+    assert ways[step].streams
+    assert torch.equal(run(SLOW_LINK, 40, Memory(whole, step))[1], end)
+
+
+def test_only_a_strategy_with_exact_steps_has_a_speed_up_and_none_prints_it():
+    _, _, ways = run(cluster(1.25e9, 1e-4), 8)
+    assert ways[-1].gain == pytest.approx(2, rel=0.05)
+    assert "as fast" not in str(ways[-1])
 
 
 @pytest.mark.parametrize(("rate", "trials"), [(1e4, 1), (1e5, 2)])

@@ -12,6 +12,11 @@ from tests.released import inventory
 
 ADDED = {
     "quorate.core.errors.Diverged",
+    "quorate.exchange.codecs.int4",
+    "quorate.exchange.codecs.int4.EXAMPLES",
+    "quorate.exchange.codecs.int4.Int4",
+    "quorate.programs.streaming_sgd",
+    "quorate.programs.streaming_sgd.streaming_sgd",
     "quorate.programs.ExchangeUse",
     "quorate.programs.Messages",
     "quorate.programs.Traits",

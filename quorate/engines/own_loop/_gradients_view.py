@@ -93,7 +93,7 @@ class GradientsView(TensorsView):
         super().__init__(layout, parameters, get_buffer)
         self._placeholders = placeholders
         self._exchange = exchange
-        self._statistics = self.template.new_empty(layout.buffers)  # their old values
+        self.old_statistics = self.template.new_empty(layout.buffers)
         self._dense: dict[int, Tensor] = {}  # stand-ins for sparse and missing gradients, by position
         self._used = set[int]()  # positions for which the aggregate has a gradient
         self._sparse: list[Tensor] = []  # parameters whose exchanged gradients are sparse until the step
@@ -107,7 +107,7 @@ class GradientsView(TensorsView):
     def remember_statistics(self) -> None:
         """Take the present running statistics as the old ones."""
         if self._layout.buffers:
-            super().read(slice(len(self) - self._layout.buffers, len(self)), self._statistics)
+            super().read(slice(len(self) - self._layout.buffers, len(self)), self.old_statistics)
 
     def get_gradient(self, position: int) -> Tensor | None:
         """Return the gradient that this worker has computed for a parameter, if any."""
@@ -148,7 +148,7 @@ class GradientsView(TensorsView):
         self.read(place, out)
         if layout.buffers:
             statistics = out[-layout.buffers :]
-            torch.sub(self._statistics, statistics, out=statistics)
+            torch.sub(self.old_statistics, statistics, out=statistics)
         if marks is Marks.NOWHERE:
             return out
         missing = self._find_missing(place, layout)
@@ -167,7 +167,7 @@ class GradientsView(TensorsView):
         end = place.stop - layout.buffers
         self.write(slice(place.start, end), aggregate[: end - place.start])
         if layout.buffers:
-            self.write(slice(end, place.stop), self._statistics.sub_(aggregate[-layout.buffers :]))
+            self.write(slice(end, place.stop), self.old_statistics.sub_(aggregate[-layout.buffers :]))
 
     def _find_plain_parts(self, place: slice, layout: Layout, marks: Marks) -> list[Tensor] | None:
         """Return the gradients of a slice as flat views; None if one needs a mark, a conversion or other care."""

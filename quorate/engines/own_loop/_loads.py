@@ -15,7 +15,7 @@ from quorate.core._torch_internals import count_writes, get_storage_id
 from quorate.core.errors import QuorateWarning
 from quorate.engines.own_loop._checksums import compute_checksums
 from quorate.engines.own_loop._hooks import LoadHook
-from quorate.engines.own_loop._outside_state import BufferSync, Slot
+from quorate.engines.own_loop._outside_state import BufferSync, Slot, is_statistic
 from quorate.engines.own_loop.optimizer_loop import OptimizerLoop
 from quorate.engines.own_loop.replicas import compute_checksum
 from quorate.engines.own_loop.replicated_model import ReplicatedModel
@@ -176,3 +176,11 @@ class Loads:
                 self._buffers.forget(slot)
                 if self._is_before_training and not slot.is_buffer:
                     self.untrained.add(slot)
+                if self._is_before_training and is_statistic(slot.key, slot.tensor):
+                    self._remember_statistics()
+
+    def _remember_statistics(self) -> None:
+        """Measure the first step's change of the running statistics from the loaded ones, as the saved run did."""
+        for loop in self._loops:
+            if loop.traits.equal_replicas:
+                loop.copy_from_model(statistics=True)

@@ -15,6 +15,8 @@ from quorate.core.missing_gradients import mark
 from quorate.engines.own_loop._pieces import find_views
 from quorate.engines.own_loop.sharding import get_local
 
+_LONG = 1 << 14  # entries from which a piece is worth a call of its own
+
 
 class Piece(NamedTuple):
     """The entries from `start` to `stop` of the tensor that has a `position` in the layout."""
@@ -91,6 +93,22 @@ class TensorsView(FlatView):
             copy_each(targets, sources)
         return out
 
+    def sample(self, stride: int, stop: int) -> Tensor:
+        """Return a copy of the entries `[:stop:stride]`, which must be those of parameters; missing ones are 0."""
+        out = self.template.new_zeros(-(-stop // stride))
+        targets = []
+        sources = []
+        for piece in self.find_pieces(slice(0, stop)):
+            tensor = self._get_source(piece.position)
+            if tensor is not None:
+                offset = self._layout.places[piece.position][2]
+                sources.append(tensor.reshape(-1)[-offset % stride : piece.stop : stride])
+                first = -(-offset // stride)
+                targets.append(out[first : first + len(sources[-1])])
+        if targets:
+            copy_each(targets, sources)
+        return out
+
     def write(self, place: slice, values: Tensor) -> None:
         """Overwrite a slice."""
         targets = []
@@ -142,3 +160,14 @@ class ParametersView(TensorsView):
         """Overwrite a slice."""
         self.was_written = True
         super().write(place, values)
+
+    def find_contiguous(self, place: slice) -> list[tuple[int, Tensor]]:
+        """Return writable flat views of the long contiguous parts of a slice, each after its offset in (d,)."""
+        self.was_written = True
+        found = []
+        for position, start, stop in self.find_pieces(place):
+            if position < len(self.parameters) and stop - start >= _LONG:
+                tensor = self._get_target(position)
+                if tensor is not None and tensor.is_contiguous():
+                    found.append((self._layout.places[position][2] + start, tensor.view(-1)[start:stop]))
+        return found

@@ -38,7 +38,7 @@ from quorate.engines.own_loop.sharding import get_local, is_sharded
 State = dict[str, Any]
 
 FORMAT = 1
-RESUMABLE = ("synchronous_sgd", "local_sgd", "diloco", "auto")
+RESUMABLE = ("synchronous_sgd", "local_sgd", "streaming_sgd", "diloco", "auto")
 """The built-in programs that declare `Traits.resumable_in_loop`; only hints use this list."""
 _FREE = ("tau", "batch", "steps", "offload")
 """Settings that may change when a loop is resumed."""
@@ -114,7 +114,7 @@ def capture(
         "step": state.step,
         "steps": loop.steps,
         "checksum": compute_checksum(get_local(each) for each in loop.trained.values()),
-        "is_exchanging": loop.node.is_exchanging,
+        "is_exchanging": loop.node.is_exchanging and not loop.traits.saves_messages,
         "ranks": {str(rank): {"tensors": list(tensors), "optimizer": optimizer, "loaded": loaded}},
     }
     copies = {

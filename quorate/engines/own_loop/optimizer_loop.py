@@ -28,6 +28,7 @@ from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
+from quorate.engines.own_loop._boost import Boost
 from quorate.engines.own_loop._gradient_exchange import GradientExchange
 from quorate.engines.own_loop._gradients_view import GradientsView, Marks, Placeholders
 from quorate.engines.own_loop._model_views import ParametersView
@@ -35,6 +36,7 @@ from quorate.engines.own_loop.local_gradients import LocalGradients
 from quorate.engines.own_loop.overlap import bucket_layout
 from quorate.engines.own_loop.program_adapter import UNLIMITED, LoopNode, LoopRequest, LoopTraining, ProgramState
 from quorate.engines.own_loop.sharding import get_local, is_sharded
+from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
 from quorate.training.sync_periods import stateful
@@ -106,6 +108,7 @@ class OptimizerLoop:
         self._has_synchronised = False  # in the present step
         self._placeholders = Placeholders(are_sparse=isinstance(optimizer, torch.optim.SparseAdam))
         self._backward_pass = -1  # the last one that has computed a gradient
+        self._boost = Boost(optimizer)
         self._skipped = 0
         self._has_warned_of_skip = False
         self._marks = LocalGradients(self.exchange, lambda: self._sender.note_zeroing())
@@ -122,6 +125,11 @@ class OptimizerLoop:
     def find_statistics(self) -> dict[str, Tensor]:
         """Return the running statistics by name; moving or converting a model replaces these tensors."""
         return {name: self._get_buffer(name) for name in self.statistics}
+
+    @property
+    def old_statistics(self) -> Tensor:
+        """The running statistics (buffers,) whose change is sent with the next gradients."""
+        return self._gradients.old_statistics
 
     def _get_buffer(self, name: str) -> Tensor:
         buffer: Tensor = attrgetter(name)(self.model)  # TorchScript has no `get_buffer`
@@ -203,6 +211,7 @@ class OptimizerLoop:
         """Remove all hooks and marks, without any communication."""
         for handle in (*self._gradient_hooks, *self._step_hooks):
             handle.remove()
+        self._boost.undo()
         self._unmark()
         self._placeholders.remove()
         self._marks.close()
@@ -233,11 +242,20 @@ class OptimizerLoop:
         """Run the program until it next requests a gradient or an update; return whether it has communicated."""
         assert self._coroutine is not None
         calls = self._process.progress[1]
-        while not isinstance(awaited := self._coroutine.send(None), LoopRequest):
-            awaited.wait()
+        self.training.average = None
+        with self.training.time_program():
+            while not isinstance(awaited := self._coroutine.send(None), LoopRequest):
+                awaited.wait()
         self._request = awaited
         self.flat = awaited.args[0]
         return self._process.progress[1] != calls
+
+    @torch.no_grad()
+    def average_by_program(self) -> None:
+        """Let the program average the workers with its codec, if it offers that; all must call this after a step."""
+        if self.training.average is not None:
+            with self.training.time_program():
+                drive(self.training.average())
 
     def _mark_gradient(self, parameter: Tensor) -> None:
         """Mark a newly accumulated gradient as not yet exchanged; runs as a post-accumulate-grad hook."""
@@ -332,7 +350,8 @@ class OptimizerLoop:
                 "the loop often reads gradients and computes new ones without `optimizer.step()` in between, which"
                 f" `{self.name or 'this program'}` counts as a step, so it may synchronise there;"
                 " unless it skips steps on purpose,"
-                " read gradients only after the last `backward()` of a step, or use `synchronous_sgd`",
+                " read gradients only after the last `backward()` of a step, or use `synchronous_sgd`."
+                " An optimizer that is created within the `with` needs a `with` of its own",
                 QuorateWarning,
                 stacklevel=2,
             )
@@ -359,6 +378,7 @@ class OptimizerLoop:
         if not self._request.is_update:
             for parameter in self._parameters:
                 parameter.grad = None
+        self._boost.apply(self.training.boost)
         if closure is None:
             return None
         if "closure" in kwargs:
@@ -367,6 +387,7 @@ class OptimizerLoop:
 
     def _after_step(self, *_: Any) -> None:
         """Mark the gradients as not yet exchanged, and finish the step, after `optimizer.step()`."""
+        self._boost.undo()
         self._exchanged = False
         self.finish_step()
 

@@ -29,6 +29,7 @@ from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same_model
 from quorate.exchange.aggregators import aggregator_name
 from quorate.exchange.codecs import State
+from quorate.exchange.codecs._properties import load_cpu_kernels
 from quorate.exchange.collectives.auto import overlapping
 from quorate.exchange.exchange import Exchange
 
@@ -300,6 +301,7 @@ class Bucket:
         self.views = list(self.layout.views(self.flat).values())
         self._weight = weight
         self.exchange = exchange.laid_out(self.layout)
+        load_cpu_kernels(exchange.codec, self.flat)
         self.state: State = self.exchange.init(self.flat)
         self.missing = set(range(len(named)))
         """Positions of the parameters whose gradients are not computed yet."""
@@ -325,6 +327,7 @@ class Bucket:
         """Replace the exchange; state that the new codec has under the same name, such as the residual, is kept."""
         scale, kept = self.scale, split_state(self.state, self.layout)
         self.exchange = exchange.laid_out(self.layout)
+        load_cpu_kernels(exchange.codec, self.flat)
         state = join_state(self.exchange.init(self.flat), self.layout, kept)
         change = self.scale / scale
         self.state = map_tree(lambda each: each.mul_(change) if each.shape == self.flat.shape else each, state)

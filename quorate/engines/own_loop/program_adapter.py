@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+import time
+from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -23,6 +25,7 @@ from quorate.engines.processes.node import ProcessNode
 from quorate.training.gradient import Batch
 
 UNLIMITED = 1 << 62
+_ADAPTIVE = (torch.optim.Adam, torch.optim.AdamW, torch.optim.NAdam, torch.optim.RAdam, torch.optim.RMSprop)
 
 
 class LoopRequest:
@@ -172,6 +175,12 @@ class LoopTraining:
         self.update_of_loop = _UpdateOfLoop()
         self.announce_exchange: Callable[..., None] = lambda *_: None
         """Takes the exchange, its state and the step's context before the gradient that they will exchange."""
+        self.average: Callable[[], Coroutine[Any, Any, None]] | None = None
+        """The program's own way to give all workers the same parameters before its next gradient, if it has one."""
+        self.boost = 1.0
+        """The factor by which the program wants the optimizer's learning rates multiplied."""
+        self._seconds = 0.0
+        self._entered: float | None = None
         self.shares: Sequence[int] | None = None
         """How much of a batch each worker should get, relative to the others; None: all the same."""
         self.smallest_batch = UNLIMITED
@@ -180,6 +189,29 @@ class LoopTraining:
     def begin(self, layout: Layout, initial: Tensor) -> None:
         """Set the layout and the parameters (d,) with which a program starts."""
         self.layout, self._initial = layout, initial
+        self.average = None
+        self.boost = 1.0
+
+    @contextmanager
+    def time_program(self) -> Iterator[None]:
+        """Count the time of this context as the program's."""
+        self._entered = time.perf_counter()
+        try:
+            yield
+        finally:
+            self._seconds = self.program_seconds
+            self._entered = None
+
+    @property
+    def program_seconds(self) -> float:
+        """The time that the loop has spent in the program so far: encoding, communicating and waiting."""
+        if self._entered is None:
+            return self._seconds
+        return self._seconds + time.perf_counter() - self._entered
+
+    def offer_average(self, average: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Let the loop average the workers by this function, until it computes the next gradient."""
+        self.average = average
 
     def initial(self) -> Tensor:
         """Return the flat tensor of initial parameters."""
@@ -235,6 +267,15 @@ class LoopTraining:
     def lr(self) -> float:
         """The current learning rate, which adaptive synchronisation periods depend on."""
         return float(self._optimizer.param_groups[0]["lr"])
+
+    @property
+    def adaptive(self) -> bool:
+        """Whether the optimizer is one of PyTorch's that divide by the size of past gradients, as Adam does."""
+        return type(self._optimizer) in _ADAPTIVE
+
+    def has_momentum(self, _: Layout) -> bool:
+        """Return whether any group of parameters has a `momentum` above 0."""
+        return any(group.get("momentum") for group in self._optimizer.param_groups)
 
     def update(self, _: Layout) -> _UpdateOfLoop:
         """Return the placeholder that stands for a step of the user's optimizer."""

@@ -41,7 +41,7 @@ def _remembers_parameters(loop: OptimizerLoop) -> bool:
     """Return whether a program may compare the parameters with earlier ones, and so take a load for progress."""
     if loop.traits.equal_replicas:
         return False
-    overlaps = bool(getattr(loop.program, "keywords", {}).get("overlap"))
+    overlaps = bool(getattr(loop.program, "keywords", {}).get("overlap")) or loop.traits.saves_messages
     return overlaps or LoopCheckpoints.has_memory(loop) or not loop.traits.steps_locally
 
 
@@ -102,7 +102,7 @@ class DistributedLoop:
         if self._model.is_sharded and not self._loops[0].traits.accepts_sharded_model:
             raise QuorateError(
                 f"`{self._loops[0].name or 'this program'}` can't train a sharded model",
-                'use "diloco", "local_sgd" or "synchronous_sgd"',
+                'use "diloco", "local_sgd", "streaming_sgd" or "synchronous_sgd"',
             )
         self._number = next(_COMPARISONS.setdefault(node, itertools.count()))
         with ExitStack() as stack:
@@ -176,7 +176,7 @@ class DistributedLoop:
     def synchronize(self) -> None:
         """Give all workers the same model now, as the end of the context does. All processes must call this.
 
-        The average is not compressed. The program's own synchronisations stay at their steps.
+        Only `streaming_sgd` compresses this average. The program's own synchronisations stay at their steps.
         """
         if self._has_ended:
             return
@@ -291,6 +291,8 @@ class DistributedLoop:
         """Give all workers the same model."""
         for loop in self._loops:
             self._adopt_loads(loop, warns=False)
+            if not self._model.shows_average:
+                loop.average_by_program()
         self._model.average(self._weight)
         self._model.outside.unify()
 
@@ -326,6 +328,8 @@ class DistributedLoop:
             )
         self._loads.begin_training()
         for each in self._loops:
+            if each.traits.equal_replicas and each.layout.buffers:  # the workers may have loaded different ones
+                self._model.replicas.broadcast([each.old_statistics])
             self._adopt_loads(each)
 
     def _have_all_loaded(self, loop: OptimizerLoop) -> bool:

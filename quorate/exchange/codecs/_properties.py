@@ -84,3 +84,19 @@ def get_independent_block(codec: Codec) -> int | None:
         if vars(kind).keys() & {"init", "laid_out", "emits", "encode", "take", "decode", "add"}:
             return None
     return None
+
+
+def has_cpu_kernels(codec: Codec) -> bool:
+    """Return whether `quorate.exchange.encoding._cpu_kernels` implement a codec; a subclass must declare that again."""
+    return "_has_cpu_kernels" in vars(type(codec)) and bool(codec._has_cpu_kernels)  # type: ignore[attr-defined]
+
+
+def load_cpu_kernels(codec: Codec, like: Tensor) -> None:
+    """Load the compiled kernels, if they pay for a codec that encodes an update like `like` (d,) in every step."""
+    if keeps_residual(codec):
+        codec = codec.codec
+    if has_cpu_kernels(codec) and like.device.type == "cpu":
+        from quorate.exchange.encoding import _cpu_kernels
+
+        if len(like) >= _cpu_kernels.LARGE:
+            _cpu_kernels.load()

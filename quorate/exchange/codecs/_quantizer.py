@@ -22,7 +22,8 @@ from quorate.core.messages import Message, MessageProperties, describe_message, 
 from quorate.core.prng import StepContext
 from quorate.exchange._value_checks import checks_values
 from quorate.exchange.codecs import Plain, Side, State
-from quorate.exchange.encoding import bit_packing, kernels
+from quorate.exchange.codecs._properties import has_cpu_kernels
+from quorate.exchange.encoding import _cpu_kernels, bit_packing, kernels
 
 Block = Annotated[int, Field(ge=8, multiple_of=8)]
 
@@ -172,6 +173,9 @@ class Quantizer(Plain, ABC):
 
         The result is bit-identical to calling `add` for each message in turn on a total of zeros.
         """
+        if has_cpu_kernels(self) and _cpu_kernels.usable(total):
+            self._weigh_messages(messages, shares, total).sum_into(total)
+            return
         spare = total.new_empty(self._longest_chunk(total))
         head, *side = messages[0]
         weighted = self._fold_weight_into_scales(self._validate_block_parameters(head, tuple(side), total), shares[0])
@@ -187,6 +191,14 @@ class Quantizer(Plain, ABC):
             for (_, codes, numbers), share in list(zip(parts, shares, strict=True))[weighted is not None :]:
                 self.dequantize(codes, numbers, decoded.view_as(codes))
                 piece.add_(decoded, alpha=share)
+
+    def _weigh_messages(
+        self, messages: Sequence[Message], shares: Sequence[float], like: Tensor
+    ) -> _cpu_kernels.WeightedMessages:
+        """Validate the messages of updates like `like` (d,), and return them for the CPU's kernels."""
+        for head, *side in messages:
+            self._validate_block_parameters(head, tuple(side), like)
+        return _cpu_kernels.WeightedMessages(messages, shares, self.block, self.bits)
 
     def _fold_weight_into_scales(self, numbers: Tensor, share: float) -> Tensor | None:
         """Return block parameters that make a message decode to exactly `share` times its values.

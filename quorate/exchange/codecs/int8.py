@@ -16,6 +16,7 @@ from torch import Tensor
 from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Side
 from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest, pieces
+from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding.kernels import Fused
 
 
@@ -47,6 +48,10 @@ class Int8(UniformQuantizer):
         """Whether the codec is unbiased, which it is with stochastic rounding."""
         return self.stochastic
 
+    @property
+    def _has_cpu_kernels(self) -> bool:
+        return not self.stochastic
+
     def bound(self, d: int) -> float:
         """Return the error bound: half a step squared, for all entries of a block except the largest.
 
@@ -76,6 +81,10 @@ class Int8(UniformQuantizer):
         if self.stochastic:
             return None
         head, steps = self.emits(residual)
+        if _cpu_kernels.usable(residual, update):
+            if not _cpu_kernels.take_sum(residual, update, (head, steps), self.block):
+                require_finite(update)
+            return head, (steps,), False
         spare = residual.new_empty(self._longest_chunk(residual))
         for place, blocks, width in pieces(len(residual), self.block, residual.device):
             rows = residual[place].add_(update[place]).view(-1, width)

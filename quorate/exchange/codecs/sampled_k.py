@@ -21,7 +21,7 @@ from torch import Tensor
 from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Side
 from quorate.exchange.codecs._sparsifier import Ratio, Sparsifier, count, four_thirds
-from quorate.exchange.encoding import top_k
+from quorate.exchange.encoding import _cpu_kernels, top_k
 
 _AIM = 1.15  # of k: a sample of 65,536 errs by 12 %, and only too few entries lose energy
 _FEWEST = 0.97  # of k: one in 12 samples gives fewer entries
@@ -41,6 +41,7 @@ class SampledK(Sparsifier):
     sample: Annotated[int, Field(ge=1)] = 65_536
     exact: ClassVar[bool] = False
     encoding_time: ClassVar[tuple[float, float]] = (250e-6, 1.3e-9)  # seconds per call and per entry
+    _has_cpu_kernels: ClassVar[bool] = True
 
     def at_most(self, d: int) -> int:
         """Return 4 k / 3; if more exceed the threshold, the largest ones are sent."""
@@ -70,11 +71,19 @@ class SampledK(Sparsifier):
         threshold = top_k.kth_largest_magnitude(sample + self._sample(update, at), rank)
         if not math.isfinite(threshold):
             return None
-        candidates = top_k.move_and_find_above(residual, update, threshold)
+        candidates = self._move_and_find_above(residual, update, threshold)
         if not candidates.magnitudes.isfinite().all():
             require_finite(residual)
         chosen = self._choose(residual, candidates)
         return top_k.take(residual, chosen), (self.encode_indices(chosen, len(residual)),), True
+
+    def _move_and_find_above(self, residual: Tensor, update: Tensor, threshold: float) -> top_k.Chosen:
+        """Compute `top_k.move_and_find_above`, by a compiled kernel if that is loaded."""
+        if _cpu_kernels.usable(residual, update):
+            indices = _cpu_kernels.move_and_find_above(residual, update, threshold, 4 * self.at_most(len(residual)))
+            if indices is not None:
+                return top_k.Chosen(indices, top_k.entries(residual, indices).abs_())
+        return top_k.move_and_find_above(residual, update, threshold)  # after the kernel, the update is zero
 
     def _sample(self, x: Tensor, at: StepContext) -> Tensor:
         """Return evenly spaced entries of x, from a random start that depends on step and worker."""

@@ -14,6 +14,7 @@ import torch
 
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.drift import Drift, Limits, longest_period, needed_boost
 from quorate.programs._auto.handover import HandoverNode
@@ -22,12 +23,14 @@ from quorate.programs._auto.timings import (
     Timings,
     find_slow_links,
     find_slow_machines,
+    forecast_stream,
     gather_scalar,
     measure_links,
     measure_speeds,
 )
-from quorate.programs._auto.ways import CAUTION, COMPRESSION_ERROR, LOW_RANK, PERIODS, Way
+from quorate.programs._auto.ways import CAUTION, COMPRESSION_ERROR, LOW_RANK, PERIODS, STREAMED, Way
 from quorate.programs._load_balancing import LOAD, split_by_speed
+from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
 _FEWEST, _SECONDS = 32, 10.0  # the steps, and the approximate time, after which steps are compared with the forecast
@@ -39,6 +42,8 @@ _TIMED = 3  # steps of a user's own loop that are timed at first, fewer than loa
 _WATCHED = 4  # periods between two checks of the drift, at least
 _LAST_SHARE = 0.15  # of the steps, at the end, in which limits are not relaxed: no time would be left to recover
 _LOOP_STEPS = 1000  # steps that a user's own loop is assumed to have left, when trials are weighed against savings
+_AFFORDABLE = 0.25  # seconds of an uncompressed exchange with which any loop may begin
+_FIRST_FRAGMENTS = 16  # with which a loop begins on a slower link
 
 
 @dataclass(frozen=True)
@@ -102,7 +107,7 @@ class Chooser:
         total: samples of a step, of all workers together.
         steps: number of steps of the run.
         boosts: whether local steps get a larger learning rate.
-        overlaps: whether local steps may continue while an average is being exchanged.
+        overlaps: whether `local_sgd` may continue while an average is being exchanged.
     """
 
     node: HandoverNode
@@ -112,24 +117,34 @@ class Chooser:
     steps: int
     boosts: bool
     overlaps: bool
+    optimizer: Optimizer
+
+    def find_boost(self, choice: Choice) -> float:
+        """Return the factor of the learning rate under a choice."""
+        if self.boosts and choice.way.period > 1:
+            return choice.boost()
+        return 1.0
 
     async def check(self, before: Choice) -> Choice:
         """Take the drift and speed measurements that are due after a synchronisation, and choose the next strategy."""
         node, done, timings, way = self.node, self.node.done, before.timings, before.way
         if self.training.in_loop and not done:
-            return replace(before, way=Way(until=_TIMED))  # whose steps tell how long the loop computes
+            return await self._begin_loop(before)
         drift, taken, limits = Drift(), way.seconds, before.limits
-        if timings is not None:
+        is_first_of_loop = self.training.in_loop and timings is not None and not timings.alone
+        if timings is not None and not is_first_of_loop:
             if way.alone < 0:
                 drift, taken = await node.monitor.measure(node.worker, node.weight, node.step_seconds())
             limits = limits.adapt_to_drift(drift, way, done, self.training.any_data)
+            if self.training.in_loop:  # where the growth of gradients, which would show too high a rate, is unknown
+                limits = replace(limits, boost=before.limits.boost)
             if self.steps - done < _LAST_SHARE * self.steps:
                 limits = limits.at_most(before.limits)
         is_due = timings is None or done >= before.speeds_due
         as_forecast = way.uses_all and way.seconds / _DIFFERS <= taken <= _DIFFERS * way.seconds
-        began, measures = node.worker.now(), timings is None or (is_due and not as_forecast)
+        began, measures = node.worker.now(), timings is None or is_first_of_loop or (is_due and not as_forecast)
         if timings is None or measures:
-            timings = await self._measure(timings, limits)
+            timings = await self._measure(timings, limits, replace(way, seconds=taken))
         way, timings = await self._pick_strategy(timings, limits)
         if limits.compression < before.limits.compression and before.way.codec in LOW_RANK:
             way = replace(way, reason=COMPRESSION_ERROR, evidence=limits.lag)
@@ -146,21 +161,42 @@ class Chooser:
                 0.0 if way.uses_all else (await gather_scalar(node.worker, self.training, node.worker.now() - began))[0]
             )
             seconds = min(max(_SECONDS, spent / _SHARE), _LONGEST)
-            speeds_due = done + max(_FEWEST, ceil(seconds / way.seconds)) if way.seconds else self.steps
+            fewest = max(_FEWEST, done // 4) if way.streams else _FEWEST  # at a check, the link is idle
+            speeds_due = done + max(fewest, ceil(seconds / way.seconds)) if way.seconds else self.steps
             node.reset_timer()
         choice = Choice(way, limits, timings, speeds_due)
         is_new = changes or (self.boosts and way.period > 1 and choice.boost() > before.boost())
         until = min(speeds_due, done + self._steps_to_drift_check(choice, drift, is_new))
-        return replace(choice, way=replace(way, until=-(-until // way.period) * way.period))
+        return replace(choice, way=replace(way, until=-(-until // way.drift_period) * way.drift_period))
+
+    async def _begin_loop(self, first: Choice) -> Choice:
+        """Choose the strategy of a loop's first steps, which tell how long it computes.
+
+        If the link can't carry the gradients, even a cautious start would take long. The loop then begins with local
+        steps, which the first check of the drift may end.
+        """
+        node, training = self.node.worker, self.training
+        timings = await measure_links(node, training, Timings((0.0,) * node.size, 0.0))
+        choice = replace(first, way=Way(until=_TIMED), timings=timings)
+        exchanging = self.exchange.message_bytes(training.initial()) / timings.rate
+        if exchanging <= _AFFORDABLE or forecast_stream(training, self.exchange, timings) is None:
+            return choice
+        computing = min(await gather_scalar(node, training, await self.node.time_next_gradient()))
+        if exchanging <= computing / 2:
+            return choice
+        way = Way(period=_FIRST_FRAGMENTS, codec=STREAMED, overlap=_TIMED, until=_TIMED)
+        return replace(choice, way=way, limits=Limits(period=_FIRST_FRAGMENTS))
 
     def _steps_to_drift_check(self, choice: Choice, drift: Drift, is_new: bool) -> int:
         """Return after how many steps the drift is checked: soon after a change, and then less and less often."""
         way, done = choice.way, self.node.done
         is_low_rank = way.codec in LOW_RANK
-        is_exact = way.period == 1 and not is_low_rank
+        is_exact = way.is_exact
         if way.alone >= 0 or (is_exact and not way.reason):
             return self.steps
         fewest = _WATCHED * max(way.period, 2 if is_exact else 4)
+        if way.streams:  # whose first verdict can end it
+            fewest = max(fewest, _FEWEST)
         if is_new or drift.is_unstable:
             return fewest
         if self.training.any_data and drift.is_calm and not is_low_rank and way.reason != CAUTION:
@@ -175,26 +211,26 @@ class Chooser:
     def _longest_period(self, timings: Timings) -> int:
         """Return the longest synchronisation period that suits the run's length.
 
-        A user's own loop may end at any time.
+        The length of a user's own loop is unknown.
         """
         done = self.node.done
-        steps = max(2 * done, _FEWEST) if self.training.in_loop else self.steps
+        steps = max(2 * done, _LOOP_STEPS) if self.training.in_loop else self.steps
         return min(longest_period(steps, len(timings.members)), max(1, self.steps - done))
 
     def _forecaster(self, timings: Timings) -> Forecaster:
         """Build a `Forecaster` of each training strategy's step time from measured timings."""
-        return Forecaster(self.training, self.exchange, self.total, timings, self.overlaps)
+        return Forecaster(self.training, self.exchange, self.total, timings, self.overlaps, self.optimizer)
 
     def _best_future_cost(self, timings: Timings, limits: Limits) -> float:
         """Return the forecast cost of the best strategy that later checks may allow once limits are relaxed."""
         forecaster = self._forecaster(timings)
         return forecaster.options.cost(forecaster.best(*limits.optimistic_bounds(self._longest_period(timings))))
 
-    async def _measure(self, known: Timings | None, limits: Limits) -> Timings:
+    async def _measure(self, known: Timings | None, limits: Limits, way: Way) -> Timings:
         """Measure machines and links, and leave out the workers without whom the others are clearly faster."""
         node, training, total = self.node.worker, self.training, self.total
         if training.in_loop:
-            return await measure_links(node, training, await self._measure_loop_speeds())
+            return await self._measure_loop(known, way)
         rates = () if known is None else known.rates
         timings = await measure_speeds(node, training, self.node.parameters, self.node.done, total, rates)
         if not self._may_leave_out:
@@ -215,6 +251,24 @@ class Chooser:
             return timings
         fewer = await measure_links(node, training, replace(timings, left_out=tuple(sorted(slow))))
         return fewer if _MARGIN * self._best_future_cost(fewer, limits) < cost else timings
+
+    async def _measure_loop(self, known: Timings | None, way: Way) -> Timings:
+        """Measure the machines and links of a user's own loop, whose last steps had the strategy and time of `way`."""
+        node, training = self.node.worker, self.training
+        timings = await self._measure_loop_speeds()
+        computing = timings.step_seconds(self.total, training.smallest_batch)
+        keeps_up = way.streams and way.seconds < _DIFFERS * computing
+        if known is not None and (keeps_up or not known.alone):  # the latter were measured before the first steps
+            timings = replace(timings, latency=known.latency, rate=known.rate)
+        else:
+            timings = await measure_links(node, training, timings)
+        exchange = way.exchange(self.exchange, training.layout)
+        if way.period > 1 or not isinstance(exchange.codec, Identity):
+            return timings
+        # Real exchanges can beat the measured rate: they begin in the backward pass, or use shared memory in place.
+        seconds = min(await gather_scalar(node, training, self.node.exchange_seconds))
+        rate = exchange.message_bytes(training.initial()) / seconds
+        return replace(timings, rate=max(timings.rate, rate))
 
     async def _measure_loop_speeds(self) -> Timings:
         """Gather the workers' speeds, in samples per second, from the latest steps of a user's own loop."""

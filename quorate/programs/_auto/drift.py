@@ -1,7 +1,7 @@
 """Measures and limits how far the workers of `auto` drift apart, and how much gradient compression withholds.
 
-Each worker keeps short random projections (sketches) of its gradients, which preserve norms and inner products in
-expectation. One small all-reduce of them gives three numbers:
+Each worker keeps short random projections (sketches) of evenly spaced entries of its gradients, which preserve ratios
+of norms and inner products in expectation. One small all-reduce of them gives three numbers:
 
 - The systematic share of the drift. A worker's drift in a period is the sum of its gradients less the mean of all
   workers. Sampling noise is independent from period to period, whereas different data push a worker the same way each
@@ -27,6 +27,7 @@ from quorate.core._flat_views import FlatView
 from quorate.core.node import Node
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, leaf
+from quorate.exchange.encoding.top_k import _prime_up_to
 from quorate.programs._auto.ways import (
     CAUTION,
     COMPRESSION_ERROR,
@@ -38,8 +39,7 @@ from quorate.programs._auto.ways import (
 )
 
 _WIDTH = 127  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
-_ROWS = 1 << 12  # of the pieces in which the gradients of a loop are sketched, at least
-_PIECES = 32  # at most
+_SAMPLED = 1 << 16  # entries of a large gradient that are sketched, at least; reading all would slow the steps
 _KEPT = 8  # periods whose sketches are kept
 _MAX_SYSTEMATIC = 0.5  # systematic drift over drift by sampling noise, at most
 _MAX_GROWTH, _LOW_GROWTH = 2.5, 1.6  # of gradients: above the first, the period shrinks; below the second, it may grow
@@ -86,7 +86,8 @@ class DriftMonitor:
     def __init__(self, like: Tensor, buffers: int, state: Tree) -> None:
         """Draw the fixed random signs for gradient sketches, and restore the sketches from `state` if given."""
         self._entries = len(like) - buffers
-        rows = self._entries * (2 if like.is_complex() else 1) // _WIDTH
+        self._stride = _prime_up_to(self._entries // _SAMPLED)
+        rows = -(-self._entries // self._stride) * (2 if like.is_complex() else 1) // _WIDTH
         bits = torch.empty(rows, dtype=torch.float32).bernoulli_(generator=Rand(0).fold("drift").generator())
         self._signs = (2 * bits - 1).to(like.device)
         zeros = torch.zeros(_KEPT + 1, _WIDTH, dtype=torch.float32, device=like.device)
@@ -106,38 +107,30 @@ class DriftMonitor:
     def _sketch(self, gradient: Tensor) -> Tensor:
         """Return the sketch of a gradient (d,); zeros if it has overflowed, as its step is then skipped."""
         if isinstance(gradient, FlatView):
-            sketch = self._sketch_in_pieces(gradient)
+            sketch = self._project(gradient.sample(self._stride, self._entries))
         else:
-            sketch = self._project(gradient[: self._entries], 0)
+            sketch = self._project(gradient[: self._entries : self._stride].contiguous())
         return torch.where(sketch.isfinite().all(), sketch, 0.0)
 
-    def _sketch_in_pieces(self, gradient: FlatView) -> Tensor:
-        """Return the sketch of a loop's gradients, without a flat copy of them."""
-        length = _WIDTH * max(_ROWS, len(self._signs) // _PIECES)
-        scratch = gradient.template.new_empty(min(length, self._entries))
-        sketch = self._signs.new_zeros(_WIDTH)
-        for start in range(0, self._entries, length):
-            stop = min(start + length, self._entries)
-            sketch += self._project(gradient.read(slice(start, stop), scratch[: stop - start]), start // _WIDTH)
-        return sketch
-
-    def _project(self, x: Tensor, first_row: int) -> Tensor:
-        """Return the sketch of a gradient's entries that begin with a row of `_WIDTH` entries."""
+    def _project(self, x: Tensor) -> Tensor:
+        """Return the sketch of a gradient's sampled entries."""
         if x.is_complex():
             x = torch.view_as_real(x).flatten()
-            first_row *= 2
         x = x.float()
-        rows = len(x) // _WIDTH
-        whole = rows * _WIDTH
-        sketch = (self._signs[first_row : first_row + rows] @ x[:whole].view(-1, _WIDTH)).float()
+        whole = len(self._signs) * _WIDTH
+        sketch = (self._signs @ x[:whole].view(-1, _WIDTH)).float()
         sketch[: len(x) - whole] += x[whole:]
         return sketch
 
-    def add_gradient(self, gradient: Tensor, step: int, period: int) -> None:
-        """Record this worker's gradient (d,) of a step, counted from 0."""
+    def add_gradient(self, gradient: Tensor, step: int, period: int, *, averages: bool = True) -> None:
+        """Record this worker's gradient (d,) of a step, counted from 0.
+
+        Args:
+            averages: whether the workers have equal parameters after each period.
+        """
         sketch = self._sketch(gradient)
         norm, (last, before, after) = sketch.square().sum(), self._norms
-        follows_average = period > 1 and self._steps > 0 and step % period == 0
+        follows_average = averages and period > 1 and self._steps > 0 and step % period == 0
         self._norms = torch.stack([norm, before + last, after + norm] if follows_average else [norm, before, after])
         self._steps += 1
         rows = [self._sums[:-1], (self._sums[-1] + sketch)[None]]
@@ -274,7 +267,7 @@ class Limits:
         if share is None:
             return self
         # Systematic drift over drift by noise is share / (1 - share), and grows in proportion to the period.
-        by_data = _round_down_to_period(way.period * _MAX_SYSTEMATIC * (1 - share) / max(share, 1e-9))
+        by_data = _round_down_to_period(way.drift_period * _MAX_SYSTEMATIC * (1 - share) / max(share, 1e-9))
         may_grow = drift.is_calm and done >= self.period_hold
         longest = max(self.period, _round_down_to_period(max(PERIODS[1], 2 * way.period))) if may_grow else self.period
         limits = replace(self, period=min(by_data, longest))

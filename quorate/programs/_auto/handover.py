@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from math import nan
+from math import inf, nan
 from typing import Any
 
 import torch
@@ -13,9 +13,11 @@ from quorate.core._flat_views import FlatView
 from quorate.core._precision import widen
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, flatten, leaf, leaves, nest
+from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.drift import DriftMonitor
-from quorate.programs._auto.ways import CHOICE, LOW_RANK, Way
+from quorate.programs._auto.ways import CHOICE, LOW_RANK, STREAMED, Way
 from quorate.programs._load_balancing import LOAD, weights_at
+from quorate.programs._stream import Stream
 from quorate.training.gradient import Batch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.optimizer import Optimizer
@@ -23,7 +25,7 @@ from quorate.training.training import Training
 
 _GROUP = "group"  # in a worker's own state: what only the workers that train have in common
 _TICK = 1 << 19  # tag of the messages that tell a waiting rank 0 how far the training is
-_ROUNDING = ("bf16", "int8")  # codecs that `auto` chooses where the links are too slow for float32
+_ROUNDING = ("bf16", "int8", STREAMED)  # codecs that `auto` chooses where the links are too slow for float32
 # Running means in the state of torch's optimizers. Other entries may be copies of parameters, which must be exact.
 _MOMENTS = frozenset({"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer"})
 
@@ -97,6 +99,10 @@ class HandoverNode:
         self._last_batch: Batch | None = None
         self._ticks = list[Awaitable[None]]()
         self._loss = nan
+        self.exchange_seconds = inf
+        """The shortest time from a gradient to its update in a loop, since the strategy began."""
+        self._gradient_time = 0.0
+        self._next_gradient: tuple[float, Tensor] | None = None
 
     def __getattr__(self, name: str) -> Any:
         """Forward other attributes to the node of the group that currently trains."""
@@ -126,6 +132,7 @@ class HandoverNode:
         """
         members = way.members(self.worker.size)
         self._way, self._choice = way, choice
+        self.exchange_seconds = inf
         self._group = self.worker.among(members) if way.left_out and self.worker.rank in members else self.worker
 
     def step_seconds(self) -> float:
@@ -136,19 +143,30 @@ class HandoverNode:
         """Restart the measurement of the mean step time."""
         self._steps, self._before, self._began = 0.0, 0.0, self.worker.now()
 
+    async def time_next_gradient(self) -> float:
+        """Return the seconds of a loop's next gradient, which the program that runs next gets."""
+        began = self.worker.now()
+        batch = self._training.batch(self.worker.rank, self.done, 0)
+        self._next_gradient = await self.worker.compute(self._training.gradient, self.parameters, batch)
+        return self.worker.now() - began
+
     def compute(self, function: Callable[..., Any], *args: Any, samples: float = 0, donate: bool = False) -> Any:
         """Run a function on the worker's node, recording gradients and their compressed mean in the drift monitor."""
         if function == self._training.gradient:
             return self._record_gradient(self.worker.compute(function, *args, samples=samples), args[1])
+        if donate and self._training.in_loop and self._way.period == 1:
+            self.exchange_seconds = min(self.exchange_seconds, self.worker.now() - self._gradient_time)
         if donate and self._way.codec in LOW_RANK:  # the optimizer's step, the only such call of `synchronous_sgd`
             self.monitor.add_aggregate(args[1], self.weight)
         return self.worker.compute(function, *args, samples=samples, donate=donate)
 
     async def _record_gradient(self, computed: Awaitable[tuple[float, Tensor]], batch: Batch) -> tuple[float, Tensor]:
         """Await a loss and gradient, record the gradient in the drift monitor, and return both."""
-        loss, gradient = await computed
-        self.monitor.add_gradient(gradient, self.done, self._way.period)
+        loss, gradient = self._next_gradient or await computed
+        self._next_gradient = None
+        self.monitor.add_gradient(gradient, self.done, self._way.drift_period, averages=not self._way.streams)
         self._last_batch = batch
+        self._gradient_time = self.worker.now()
         return loss, gradient
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
@@ -165,7 +183,8 @@ class HandoverNode:
     ) -> None:
         """Commit a step, storing parameters and optimizer state as the worker's own under every strategy."""
         moved = {name: shared[name] for name in ("parameters", "optimizer") if name in shared}
-        self.done, self._steps, self._loss = step, self._steps + 1, loss
+        self._steps += step - self.done  # a loop's average commits a step again
+        self.done, self._loss = step, loss
         self.shared = {name: each for name, each in shared.items() if name not in moved}
         self.own = {**own, **moved}
         if self._tick_sender() == self.worker.rank:
@@ -176,6 +195,8 @@ class HandoverNode:
 
     def _needs_comparison(self) -> bool:
         """Return whether the monitor needs a gradient at the average, for the check after this step."""
+        if self._training.in_loop:  # which computes no further gradient
+            return False
         return bool(self._way.overlap) and self.done == self._way.until and self._last_batch is not None
 
     def _needs_sharing(self) -> bool:
@@ -222,7 +243,8 @@ class HandoverNode:
         """
         if self._needs_comparison() and self._last_batch is not None:
             batch = self._last_batch._replace(is_trial=True)
-            _, gradient = await self.worker.compute(self._training.gradient, self.parameters, batch, samples=batch.size)
+            average = leaf(self.shared, "average").to(self.parameters) if self._way.streams else self.parameters
+            _, gradient = await self.worker.compute(self._training.gradient, average, batch, samples=batch.size)
             self.monitor.compare_with_average(gradient)
         if self._needs_sharing():
             began, before = self.worker.now(), dict(self.own)
@@ -265,11 +287,24 @@ class HandoverNode:
     async def change_to(self, way: Way) -> None:
         """Prepare the workers' parameters, optimizer and codec state for a new strategy, after a synchronisation."""
         before, size = self._way, self.worker.size
+        if before.streams and way.streams:
+            return
+        if before.streams:
+            await self._end_stream()
         if self.done and not before.uses_all and not set(way.members(size)) <= set(before.members(size)):
             await self._share_state()
         elif before.period > 1 and way.period == 1 and way.alone < 0 and self.worker.rank in before.members(size):
             await self._average_optimizer(self._group, self.weight, rounds_moments=before.codec in _ROUNDING)
         self._reset_exchange()
+
+    async def _end_stream(self) -> None:
+        """Average the parameters, which `streaming_sgd` leaves different at a check."""
+        training, way = self._training, self._way
+        exchange = way.exchange(Exchange(), training.layout)
+        stream = Stream(self.worker, training, exchange, way.period, self.parameters, leaf(self.shared, "average"))
+        group: Any = GroupTraining(training, way.members(self.worker.size), self._total)
+        await stream.average_all(self.done, weights_at(group, self.shared, "full", self.worker.size))
+        self.own["parameters"] = stream.local
 
     async def average_all(self) -> None:
         """Average the parameters and optimizer state over all workers.

@@ -20,12 +20,16 @@ from quorate.core._flat_views import read_slice
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaf
+from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
-from quorate.programs._auto.ways import Options, Way, candidate_exchanges
+from quorate.programs._auto.ways import STREAMED, Options, StreamSeconds, Way, candidate_exchanges
 from quorate.programs._load_balancing import split_by_speed
+from quorate.programs._stream import can_stream
 from quorate.programs._transfer import Transfer, make_buckets
+from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
 _SLOW = 2.0  # seconds from which on an exchange is not timed
@@ -36,6 +40,9 @@ _NOTICEABLE = 0.01  # seconds that a message must add to the latency, so that th
 # A transfer of at least so many seconds and latencies is timed once, since opening connections adds little to it.
 _LONG, _LONG_IN_LATENCIES = 0.5, 50
 _TRIAL_SHARE = 0.25  # of the time that an exchange may save, which its trial may take
+_ONE_PASS = 1e-9  # seconds per entry that a codec needs at least
+_STREAM_CALLS = 5e-4  # seconds per step
+_STEADY = 4  # latencies that a transfer must take in a loop, so that TCP's slow start does not decide its time
 _SLOWER_LINK = 2.0  # ratio of transfer times from which on a link counts as slow
 _PROBE = (1 << 19) + 1  # tag of the messages that time single links
 
@@ -98,10 +105,19 @@ class Forecaster:
     Args:
         exchange: the recipe's exchange.
         total: samples of a step, of all workers together.
-        overlaps: whether local steps may continue while an average is being exchanged.
+        overlaps: whether `local_sgd` may continue while an average is being exchanged.
+        optimizer: the workers' optimizer; None rules out `streaming_sgd`.
     """
 
-    def __init__(self, training: Training, exchange: Exchange, total: int, timings: Timings, overlaps: bool) -> None:
+    def __init__(
+        self,
+        training: Training,
+        exchange: Exchange,
+        total: int,
+        timings: Timings,
+        overlaps: bool,
+        optimizer: Optimizer | None = None,
+    ) -> None:
         """Estimate the communication and coding time of each candidate exchange from measured timings."""
         size, like = len(timings.members), training.initial()
         ways = [replace(way, left_out=timings.left_out) for way in candidate_exchanges(exchange, training.layout, size)]
@@ -120,8 +136,17 @@ class Forecaster:
             # The backend's all-reduce has been measured; other collectives may need fewer hops.
             is_measured = each.uses_all_reduce and each.collective is backend
             self._hopes.append(travelling[-1] if is_measured else rounds * timings.latency / size + transfer)
+            if training.in_loop and like.device.type == "cpu" and not isinstance(each.codec, Identity):
+                self._hopes[-1] += _ONE_PASS * len(like)
         computing = timings.step_seconds(total, training.smallest_batch)
         self.options = Options(ways, computing, timings.alone, travelling if overlaps else (), training.any_data)
+        if optimizer is not None:
+            self.options = replace(
+                self.options,
+                stream=forecast_stream(training, exchange, timings),
+                is_adaptive=optimizer.adaptive,
+                has_momentum=optimizer.has_momentum(training.layout),
+            )
 
     def _exchange_seconds(self, untimed: Sequence[float]) -> list[float]:
         """Return each exchange's measured time, or the given estimate if it has not been timed."""
@@ -142,7 +167,11 @@ class Forecaster:
         options, hopes, members = self.options, list(self._hopes), self.timings.members
         while True:
             way = options.best(self._exchange_seconds(hopes), longest, compression)
+            if way.streams:  # its exchanges hide behind steps, which a trial does not have
+                return
             number = next(number for number, other in enumerate(options.ways) if other.has_same_exchange(way))
+            if self._training.in_loop and not number and isinstance(self._exchanges[0].codec, Identity):
+                return  # the rate is that of this exchange
             if self.timings.timed[number] >= 0 or hopes[number] == inf:
                 return
             # Without a trial, only the first exchange is known, since it resembles the all-reduce that was measured.
@@ -182,6 +211,21 @@ class Forecaster:
                 pass
             taken.append(node.now() - began)
         return max(await gather_scalar(node, training, min(taken[1:] or taken)))
+
+
+def forecast_stream(training: Training, exchange: Exchange, timings: Timings) -> StreamSeconds | None:
+    """Return the times of `streaming_sgd`; None if the recipe's own exchange, the model or idle workers rule it out."""
+    like = training.initial()
+    is_default = isinstance(exchange.codec, Identity) and is_mean(exchange.aggregator)
+    if not is_default or exchange.collective is not backend or exchange.adversary is not None:
+        return None
+    if timings.left_out or like.is_complex() or not can_stream(like):
+        return None
+    size = len(timings.rates)
+    # A worker receives n - 1 messages, where the all-reduce that was measured moves 2 (n - 1) / n times its size.
+    transfer = Way(codec=STREAMED).exchange(exchange, training.layout).message_bytes(like) / timings.rate * size / 2
+    coding = _ONE_PASS * len(like) * (1 + size / 4) if like.device.type == "cpu" else 0.0
+    return StreamSeconds(timings.latency, transfer, coding, _STREAM_CALLS)
 
 
 async def gather_scalar(node: Node, training: Training, number: float) -> list[float]:
@@ -260,9 +304,18 @@ async def _time_all_reduces(node: Node, training: Training) -> list[float]:
 
     await time_all_reduce(1)  # after which all workers begin at the same time
     most = len(like)
-    if training.in_loop:
-        most = min(most, _MOST_IN_LOOP)
     count = min(most, _ENTRIES)
+    if training.in_loop:  # which is long enough for measurements that no single delay can spoil
+        most = min(most, _MOST_IN_LOOP)
+        (latency,) = await slowest(min([await time_all_reduce(1) for _ in range(_ATTEMPTS)]))
+        enough = max(_STEADY * latency, _QUICK)
+        while True:
+            (taken,) = await slowest(await time_all_reduce(count))
+            if taken >= enough or count == most:
+                (taken,) = await slowest(min(taken, await time_all_reduce(count)))
+            if taken >= enough or count == most:
+                return [latency, max(0.0, taken - latency) / (4 * count)]
+            count = min(4 * count, most)
     latency, taken = await slowest(await time_all_reduce(1), await time_all_reduce(count))
     while taken < latency + max(_NOTICEABLE, latency / 4) and count < most:
         count = min(8 * count, most)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import ceil, inf
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 import torch
 from torch import Tensor
@@ -27,9 +27,16 @@ GIVEN = ""
 PERIODS = (1, 4, 8, 16, 32)
 LOW_RANK = ("power_sgd 16", "power_sgd 4", "power_sgd")
 """The codecs with a considerable compression error, from the smallest error to the largest."""
-_MORE_STEPS = {GIVEN: 1.0, DENSE: 1.0, "bf16": 1.0, "int8": 1.0} | dict(zip(LOW_RANK, (1.1, 1.15, 1.3), strict=True))
+STREAMED = "int4"
+"""The codec of `streaming_sgd`, which no other strategy has."""
+_FRAGMENTS = (2, 3, 4, 6, 8, 12, 16, 24, 32)
+_MORE_STEPS = dict.fromkeys((GIVEN, DENSE, "bf16", "int8", STREAMED), 1.0)
+_MORE_STEPS |= dict(zip(LOW_RANK, (1.1, 1.15, 1.3), strict=True))
+_LOCAL = 1.05  # more steps that local steps need with the shortest period
+_LOW_RANK_ADAPTIVE = 1.4  # more steps that Adam needs with low-rank gradients, compared with SGD
+_RESERVE = 1.15  # of a fragment's transfer time, since steps and transfers vary
 # Checkpoints hold positions in these two tuples, so new names are appended.
-_CODECS = (GIVEN, DENSE, "bf16", "int8", "power_sgd", "power_sgd 4", "power_sgd 16")
+_CODECS = (GIVEN, DENSE, "bf16", "int8", "power_sgd", "power_sgd 4", "power_sgd 16", STREAMED)
 _COLLECTIVES = (GIVEN, "backend", "direct", "halving_doubling")
 _SUMMED = (DENSE, "bf16", *LOW_RANK)  # codecs whose messages a collective sums
 _CLEARLY = 0.95  # a way that loses more information must cost less than this times the best one so far
@@ -46,12 +53,12 @@ NO_REASON, CAUTION, DIFFERENT_DATA, UNSTABLE_STEPS, COMPRESSION_ERROR = range(le
 def step_overhead(codec: str = DENSE, period: int = 1, mixed: bool = False) -> float:
     """Return the expected factor of extra steps with this codec and period, compared with exact synchronous SGD.
 
-    This is a guess, which `quorate advise` replaces by training runs.
+    This is a guess from short runs of small models, which `quorate advise` replaces by training runs.
 
     Args:
-        mixed: whether all workers draw from the same data, so that their models hardly drift apart.
+        mixed: whether all workers draw from the same data, so that their models drift apart by noise alone.
     """
-    return _MORE_STEPS[codec] * (1.0 if period == 1 else 1 + (0.005 if mixed else 0.02) * period)
+    return _MORE_STEPS[codec] * (1.0 if period == 1 else 1 + (0.015 if mixed else 0.02) * period)
 
 
 @dataclass(frozen=True)
@@ -60,12 +67,13 @@ class Way:
 
     Args:
         alone: the rank that trains alone; -1 if several workers train.
-        period: steps between two synchronisations: with 1, workers average gradients, otherwise parameters.
+        period: steps between two synchronisations: with 1, workers average gradients, otherwise parameters. With the
+            codec `STREAMED`, it is the number of fragments.
         codec: the name of the codec.
         collective: the name of the collective that sums its messages.
         until: the step after which the strategy is reconsidered.
         seconds: the forecast time of a step.
-        gain: the forecast speed-up over the fastest machine alone; 0 if it is not known.
+        gain: the forecast speed-up over the fastest machine alone; 0 if it is not known, as when steps lose progress.
         overlap: number of local steps taken while a parameter average is being exchanged.
         left_out: the ranks that wait while several others train.
         reason: why a faster strategy is not used, such as `DIFFERENT_DATA`.
@@ -92,6 +100,21 @@ class Way:
     def uses_all(self) -> bool:
         """Whether no worker waits."""
         return self.alone < 0 and not self.left_out
+
+    @property
+    def streams(self) -> bool:
+        """Whether the program is `streaming_sgd`."""
+        return self.codec == STREAMED
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether a step makes the progress of `synchronous_sgd` without compression."""
+        return self.period == 1 and self.codec not in LOW_RANK
+
+    @property
+    def drift_period(self) -> int:
+        """The steps over which drift is summed; fewer than 4 would give a noisy verdict on local steps."""
+        return max(self.period, PERIODS[1]) if self.streams else self.period
 
     def exchange(self, given: Exchange, layout: Layout) -> Exchange:
         """Return a copy of the given exchange with this strategy's codec and collective."""
@@ -132,20 +155,22 @@ class Way:
         return cls(alone, period, *names, until, seconds, gain, overlap, tuple(rest[1:]), int(reason), evidence)
 
     def __str__(self) -> str:
-        """Describe the training strategy in words, with its speed-up and the reason for choosing it."""
+        """Describe the training strategy in words, with the reason for choosing it."""
         reason = f"; {_REASONS[self.reason].format(self.evidence)}" if self.reason else ""
         if self.alone >= 0:
             return f"rank {self.alone} trains alone, which is faster than together{reason}"
         program = "synchronous_sgd" if self.period == 1 else f"local_sgd, every {self.period} steps"
+        overlap = "with overlap" if self.overlap else ""
+        if self.streams:
+            program = f"streaming_sgd, {self.period} fragments"
+            overlap = f"overlap {self.overlap}"
         codec = "" if self.codec == DENSE else self.codec.replace(" ", " of rank ")
         collective = "" if self.collective == "backend" else self.collective
-        gain = f": {self.gain:.2f} times as fast as the fastest machine alone" if self.gain else ""
-        if self.seconds and not gain and not reason:
-            gain = ": the fastest way on these machines, by forecast"
-        overlap = "with overlap" if self.overlap else ""
+        if self.seconds and not reason:
+            reason = ": the fastest way on these machines, by forecast"
         ranks = "ranks" if len(self.left_out) > 1 else "rank"
         without = f"without {ranks} {format_ranks(self.left_out)} (the others read all data)" if self.left_out else ""
-        return ", ".join(each for each in (program, overlap, codec, collective, without) if each) + gain + reason
+        return ", ".join(each for each in (program, overlap, codec, collective, without) if each) + reason
 
 
 def candidate_exchanges(given: Exchange, layout: Layout, size: int) -> list[Way]:
@@ -167,6 +192,22 @@ def candidate_exchanges(given: Exchange, layout: Layout, size: int) -> list[Way]
     return found
 
 
+class StreamSeconds(NamedTuple):
+    """The forecast times of `streaming_sgd`.
+
+    Args:
+        latency: of a message.
+        transfer: of all fragments, without the latency.
+        coding: of all fragments.
+        per_step: of the calls in each step.
+    """
+
+    latency: float
+    transfer: float
+    coding: float
+    per_step: float
+
+
 @dataclass(frozen=True)
 class Options:
     """The candidate strategies and compute times from which `auto` picks the cheapest strategy.
@@ -177,6 +218,9 @@ class Options:
         alone: seconds of a step that the fastest worker computes alone; 0 if they are not known.
         travelling: the seconds of each strategy's exchange that can overlap with computation; () without overlap.
         mixed: whether all workers draw from the same data.
+        stream: the times of `streaming_sgd`; None if it can't be used.
+        is_adaptive: whether the optimizer is like Adam.
+        has_momentum: whether the optimizer has a `momentum`, with which late averages cause oscillation.
     """
 
     ways: Sequence[Way]
@@ -184,10 +228,18 @@ class Options:
     alone: float
     travelling: Sequence[float] = ()
     mixed: bool = False
+    stream: StreamSeconds | None = None
+    is_adaptive: bool = False
+    has_momentum: bool = False
 
     def cost(self, way: Way) -> float:
         """Return the forecast seconds that a strategy needs to make the progress of one synchronous step."""
-        return way.seconds * step_overhead(way.codec, way.period + way.overlap, self.mixed)
+        steps = step_overhead(way.codec, way.period + way.overlap, self.mixed)
+        if way.period > 1:
+            steps *= _LOCAL
+        if way.codec in LOW_RANK and self.is_adaptive:
+            steps *= _LOW_RANK_ADAPTIVE
+        return way.seconds * steps
 
     def best(self, exchanging: Sequence[float], longest: int, compression: int) -> Way:
         """Return the multi-worker strategy that needs the least time for the same progress.
@@ -199,9 +251,31 @@ class Options:
         """
         chosen, least = replace(self.ways[0], seconds=inf), inf
         for way in self._allowed_strategies(exchanging, longest, compression):
-            if (cost := self.cost(way)) < _CLEARLY * least:
-                chosen, least = replace(way, gain=self.alone / cost if cost else 0.0), cost
+            cost = self.cost(way)
+            if cost < _CLEARLY * least:
+                chosen = way
+                least = cost
+        streamed = self._best_stream(longest)
+        if streamed is not None and self.cost(streamed) < (_CLEARLY * least if chosen.is_exact else least):
+            return streamed
+        if chosen.is_exact and 0 < least < inf:
+            return replace(chosen, gain=self.alone / least)
         return chosen
+
+    def _best_stream(self, longest: int) -> Way | None:
+        """Return the cheapest way to stream with at most `longest` fragments, if there is one."""
+        if self.stream is None or not self.computing:
+            return None
+        latency, transfer, coding, per_step = self.stream
+        ways = []
+        for fragments in (each for each in _FRAGMENTS if each <= longest):
+            travelling = _RESERVE * transfer / fragments
+            busy = max(self.computing + per_step + coding / fragments, travelling)
+            latest = max(1, fragments // (4 if self.has_momentum else 2))
+            overlap = min(latest, ceil(_RESERVE * (latency + travelling) / busy))
+            seconds = max(busy, (latency + travelling) / overlap)
+            ways.append(Way(period=fragments, codec=STREAMED, seconds=seconds, overlap=overlap))
+        return min(ways, key=self.cost, default=None)
 
     def _allowed_strategies(self, exchanging: Sequence[float], longest: int, compression: int) -> Iterator[Way]:
         """Yield each allowed combination of exchange, period and overlap, with its forecast step time."""

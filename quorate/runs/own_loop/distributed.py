@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
+import warnings
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
 
 import torch
 from torch import nn
 
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.engines.own_loop.joining import is_distributed, join_processes
 from quorate.engines.own_loop.split_batches import ACTIVE
 from quorate.engines.own_loop.split_batches import split_batches as split_batches
@@ -19,7 +23,32 @@ from quorate.engines.processes.same_on_all import require_same
 from quorate.exchange.codecs import Codec
 from quorate.runs.own_loop.settings import LoopSettings
 
+_P = ParamSpec("_P")
+_C = TypeVar("_C")
 
+
+def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
+    """Make a function of `contextmanager` warn if its result is dropped without a `with`."""
+
+    def check(generator: Any) -> None:
+        if inspect.getgeneratorstate(generator) == inspect.GEN_CREATED:
+            warnings.warn(
+                "`quorate.distributed(...)` has no effect without `with`, so each process trains alone;"
+                " write `with quorate.distributed(...):` around the loop",
+                QuorateWarning,
+                stacklevel=3,
+            )
+
+    @wraps(function)
+    def create(*args: _P.args, **kwargs: _P.kwargs) -> _C:
+        context = function(*args, **kwargs)
+        weakref.finalize(context, check, context.gen).atexit = False  # type: ignore[attr-defined]
+        return context
+
+    return create
+
+
+@_warn_unless_entered
 @contextmanager
 def distributed(
     model: nn.Module,

@@ -25,7 +25,7 @@ from quorate.programs import make_plan
 from quorate.runs.recipe import builders, schema
 
 IN_LOOPS = (
-    *("synchronous_sgd", "local_sgd", "diloco", "auto"),
+    *("synchronous_sgd", "local_sgd", "streaming_sgd", "diloco", "auto"),
     *("hierarchical_local_sgd", "gossip", "push_sum", "easgd", "parameter_server"),
 )
 """The built-in programs with `Traits.runs_in_loop`; only hints use this list."""
@@ -175,8 +175,8 @@ def _add_largest_f(table: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def _build_part(kind: str, value: Any) -> Any:
     """Build a component that a program takes as an argument, from its name, its table, or the component itself."""
-    if kind in _PERIODS and isinstance(value, int | float):
-        if isinstance(value, bool | float) or value < 1:
+    if kind in _PERIODS and (isinstance(value, int | float) or (isinstance(value, str) and value.isdigit())):
+        if isinstance(value, bool | float | str) or value < 1:
             raise RecipeError(f"`{kind}` is a whole number of steps, at least 1; got {value!r}", f"{kind}=8")
         value = {"name": "every", "tau": value}
     if kind == "sites" and isinstance(value, Mapping):
@@ -195,7 +195,11 @@ def _build_program(name: str, settings: Mapping[str, Any]) -> Any:
     kinds, accepted = schema.component_arguments(function), registry.settings(function)
     if unknown := [key for key in settings if key not in accepted or key == "optimizer"]:
         known = [each for each in (*accepted, *_OF_EXCHANGE, "codec", "seed") if each not in ("optimizer", *_OF_LOOP)]
-        raise RecipeError(f"`{name}` has no setting `{unknown[0]}`", suggestion(unknown[0], known))
+        hint = suggestion(unknown[0], known)
+        others = [each for each in IN_LOOPS if unknown[0] in registry.settings(registry.find("program", each))]
+        if others and unknown[0] != "optimizer":
+            hint = f'name a program that has it, as in `quorate.distributed(model, optimizer, "{others[0]}", ...)`'
+        raise RecipeError(f"`{name}` has no setting `{unknown[0]}`", hint)
     given: dict[str, Any] = {"optimizer": _OPTIMIZER, "steps": 1 << 62}
     for key, kind in kinds.items():
         if key in settings:

@@ -110,7 +110,9 @@ def _equivalent_fixed_recipe(recipe: Recipe, size: int, training: PreparedTask) 
     if way.collective:
         chosen["collective"] = {"name": way.collective}
     program["load_balancing"] = True
-    if way.period > 1:
+    if way.streams:
+        program |= {"name": "streaming_sgd", "fragments": way.period, "overlap": way.overlap}
+    elif way.period > 1:
         program |= {"name": "local_sgd", "overlap": way.overlap}
         chosen["period"] = {"name": "every", "tau": way.period}
     return resolve(with_program(tables, program, **chosen), recipe.name, recipe.folder), size, training

@@ -40,3 +40,11 @@ def test_parameters_with_one_memory_are_detected():
 def test_operators_on_a_view_are_refused_with_the_remedy(use):
     with pytest.raises(QuorateError, match="works_in_place"):
         use(make_view(torch.zeros(3)))
+
+
+@pytest.mark.parametrize("stride", [1, 2, 7, 100])
+@torch.no_grad()
+def test_a_sample_has_evenly_spaced_entries_of_the_concatenated_tensors(stride):
+    tensors = [torch.rand(3, 5).t(), torch.rand(()), torch.rand(0), torch.rand(20).bfloat16(), torch.rand(4)]
+    expected = torch.cat([each.flatten() for each in tensors])[:36:stride]
+    assert torch.equal(make_view(*tensors).sample(stride, 36), expected)

@@ -16,6 +16,7 @@ from torch.distributed.fsdp import fully_shard
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
+from tests.programs.plain_streaming import train_plainly
 from tests.runs.own_loop.guest_program import OUTER, warns
 
 STEPS = 8
@@ -67,6 +68,16 @@ def train_unsharded(program, steps=STEPS):
     return [(first + second) / 2 for first, second in pairs]
 
 
+def stream_unsharded():
+    """Return the parameters (d,) of two such workers, with one fragment."""
+    sites = [create(), create()]
+
+    def take_step(site, step):
+        train(*sites[site], [step], [2 * site, 2 * site + 1])
+
+    return train_plainly([model for model, _ in sites], take_step, STEPS, fragments=1, overlap=1)
+
+
 def assemble(model):
     model.reshard()
     return [each.full_tensor() for each in model.parameters()]
@@ -90,6 +101,11 @@ def main():
                 torch.testing.assert_close(compute_loss(model, 99, [0]), compute_loss(expected, 99, [0]))
             train(model, optimizer, range(4, STEPS))
         torch.testing.assert_close(assemble(model), train_unsharded(program))
+
+    model, optimizer = create(mesh)
+    with quorate.distributed(model, optimizer, "streaming_sgd", fragments=1):
+        train(model, optimizer, range(STEPS))
+    torch.testing.assert_close(nn.utils.parameters_to_vector(assemble(model)), stream_unsharded())
 
     for codec in ("int8", "power_sgd"):
         model, optimizer = create(mesh)

@@ -204,6 +204,20 @@ def case_weights_that_are_loaded_later_are_not_taken_for_progress():
         assert_same(model[3], loaded, exact=False)
 
 
+def case_running_statistics_resume_exactly_if_they_are_loaded_within_the_loop():
+    expected, optimizer = create(norm=True)
+    with quorate.distributed(expected, optimizer):
+        train(expected, optimizer, range(4))
+        saved = save(expected, optimizer)
+        train(expected, optimizer, range(4, 6))
+    model, optimizer = create(norm=True)
+    with quorate.distributed(model, optimizer):
+        model.load_state_dict(saved[0])
+        optimizer.load_state_dict(saved[1])
+        train(model, optimizer, range(4, 6))
+    assert_same(model, expected)
+
+
 def case_weights_that_one_process_swaps_in_and_out_change_nothing():
     def run(swaps):
         model, optimizer = create()

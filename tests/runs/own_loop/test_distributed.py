@@ -8,6 +8,7 @@ import torch
 
 from quorate.engines.own_loop.split_batches import split_batches
 from tests.forked import as_torchrun
+from tests.integrations.launch import require_cases_pass
 
 SCRIPT = """
 import json
@@ -154,3 +155,8 @@ def test_two_sites_with_fsdp2_train_as_two_unsharded_workers(tmp_path):
 @pytest.mark.processes
 def test_buffers_loaded_weights_and_join_behave_as_with_ddp(tmp_path):
     assert as_torchrun("tests.runs.own_loop.state_program", 3, tmp_path).count("passed") == 3
+
+
+@pytest.mark.processes
+def test_loops_stream_fragments_as_plain_pytorch_does(tmp_path):
+    require_cases_pass("streaming_cases", tmp_path, package="runs.own_loop", ranks=3)

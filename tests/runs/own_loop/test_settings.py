@@ -46,7 +46,9 @@ def test_a_program_and_its_parts_may_be_tables():
         ("local_sgd", {"period": 2, "overlapp": 1}, "no setting `overlapp`.*\n.*overlap"),
         ("diloco", {"period": 2, "fragments": "two"}, "`fragments`"),
         ("diloco", {"period": 2, "keep": 2.0}, "`keep` is a fraction"),
-        ("synchronous_sgd", {"period": 2}, "no setting `period`"),
+        ("synchronous_sgd", {"period": 2}, "no setting `period`.*\n.*local_sgd"),
+        ("local_sgd", {"period": "8"}, "whole number"),
+        ("streaming_sgd", {"aggregator": "median"}, "takes the mean"),
         ("synchronous_sgd", {"codec": "topk"}, "top_k"),
         ("synchronous_sgd", {"codec": 3}, "must be a codec"),
         ("synchronous_sgd", {"device": "gpu"}, "`device` must be"),
@@ -91,3 +93,9 @@ def test_a_robust_aggregator_withstands_as_many_workers_as_it_can_by_default(mon
     assert enter(aggregator=aggregator) is None
     monkeypatch.setenv("WORLD_SIZE", "7")
     assert LoopSettings("synchronous_sgd", None, {"aggregator": aggregator}).exchange.aggregator.keywords["f"] == f
+
+
+def test_a_call_without_with_warns():
+    model = nn.Linear(1, 1)
+    with pytest.warns(QuorateWarning, match="no effect without `with`"):
+        quorate.distributed(model, torch.optim.SGD(model.parameters(), 0.1))

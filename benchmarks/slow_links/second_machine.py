@@ -1,0 +1,185 @@
+"""What a second machine on a slow link gains over one machine, in time to the same loss.
+
+Each machine is one process with one thread. Two train by `quorate.distributed(model, optimizer, "auto")`, or by its
+Lightning or Trainer form; their time includes the start and the end. One machine trains with complete schedules of
+several lengths, two runs at a time, and its steps to the same held-out loss are interpolated. It gets the better of the
+script's learning rate and 1.41 times that, which is what `auto` gives Adam. `second_machine_jobs` has the scripts, and
+QUORATE_DATA names the folder of their data. With `--store FILE`, finished runs are kept, so that a series can continue.
+
+Reading: The gain is the time that one machine needs for the same held-out loss, over the time of two; it is the mean
+of the seeds. The ideal gain is that of one process with both machines' batches, if a step took no longer. torchft's
+streaming DiLoCo has the best of the settings that were tried.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from math import exp, log
+from pathlib import Path
+from statistics import linear_regression, mean
+from typing import Any
+
+import torch
+
+from benchmarks.support import labs, network
+from benchmarks.support.figures import data_folder, figure, run, skip
+from benchmarks.support.paths import python_command
+from benchmarks.support.second_machine_jobs import IMAGES, SCRIPTS, TEXT, Job, Stopwatch
+
+LINKS = {
+    "100": labs.Link("100mbit", "10ms", 12.5e6, 1e-2, "100 Mbit/s, 20 ms round trip"),
+    "10": labs.Link("10mbit", "50ms", 1.25e6, 5e-2, "10 Mbit/s, 100 ms round trip"),
+}
+TITLES = {
+    "gpt": "GPT of 7 million parameters, plain loop",
+    "resnet": "ResNet-18 on CIFAR-10, Lightning",
+    "lora": "distilgpt2 with LoRA, Trainer",
+}
+LENGTHS = (1.25, 1.85)  # of one machine's runs, relative to those of two
+RATES = (1.0, 1.41)
+TORCHFT = ((3, 2, 0.0), (3, 2, 0.5), (2, 1, 0.0))  # see `Job.peer`
+
+
+def work(job: Job) -> None:
+    """Train as one machine; the first prints a JSON line."""
+    torch.set_num_threads(1)
+    watch = Stopwatch()
+    loss = SCRIPTS[job.script](job, watch)
+    if os.environ.get("RANK", "0") == "0":
+        print(json.dumps({"loss": loss, "seconds": watch.seconds, "computing": watch.computing}), flush=True)
+    os._exit(0)  # torchft's threads would keep the process alive
+
+
+class Series:
+    """Runs jobs, each only once.
+
+    Args:
+        path: The file that keeps their results, if any.
+    """
+
+    def __init__(self, netlab: str, path: Path | None) -> None:
+        self._netlab = netlab
+        self._path = path
+        self._results = {}
+        if path is not None and path.exists():
+            self._results = dict(map(json.loads, path.read_text().splitlines()))
+
+    def run(self, job: Job, link: str = "") -> dict[str, float]:
+        """Return the loss and the times of a job, on two machines if a link is given."""
+        key = json.dumps([*job, link])
+        if key not in self._results:
+            self._results[key] = self._start(job, link)
+            if self._path is not None:
+                with self._path.open("a") as file:
+                    print(json.dumps([key, self._results[key]]), file=file)
+        return self._results[key]
+
+    def _start(self, job: Job, link: str) -> Any:
+        if link:
+            return labs.run(__file__, [json.dumps(job)], size=2, link=LINKS[link], netlab=self._netlab, timeout=3600)[0]
+        command = [*python_command(__file__), "--worker", json.dumps(job)]
+        environment = os.environ | {"OMP_NUM_THREADS": "1"}
+        return json.loads(subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE).stdout)
+
+    def run_alone(self, jobs: list[Job]) -> None:
+        """Run jobs of one machine, two at a time, so that the processor is as busy as with two machines."""
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(self.run, sorted(jobs, key=lambda job: -job.steps * job.batches)))
+
+
+class OneMachine:
+    """The steps and the time in which one machine reaches a loss, from its runs of several lengths and seeds."""
+
+    def __init__(self, series: Series, jobs: list[Job]) -> None:
+        results = [series.run(job) for job in jobs]
+        self.step_seconds = sum(each["seconds"] for each in results) / sum(job.steps for job in jobs)
+        self.losses = [(job.steps, each["loss"]) for job, each in zip(jobs, results, strict=True)]
+        self._line = linear_regression([log(steps) for steps, _ in self.losses], [loss for _, loss in self.losses])
+
+    def count_steps(self, loss: float) -> float:
+        """Return the steps to a loss, which is taken to be linear in their logarithm."""
+        return exp((loss - self._line.intercept) / self._line.slope)
+
+    def find_gain(self, result: dict[str, float]) -> float:
+        """Return the time that one machine needs for a run's loss, over that run's time."""
+        return self.count_steps(result["loss"]) * self.step_seconds / result["seconds"]
+
+
+def measure_one_machine(series: Series, script: str, steps: int, seeds: range) -> tuple[OneMachine, float]:
+    """Tune and run one machine; return it, and the ideal gain of two."""
+    lengths = [round(steps * each) for each in LENGTHS]
+    trials = [Job(script, "alone", lengths[-1], seeds[0], rate) for rate in RATES]
+    series.run_alone(trials)
+    rate = min(trials, key=lambda job: series.run(job)["loss"]).rate
+    jobs = [Job(script, "alone", length, seed, rate) for seed in seeds for length in lengths]
+    ideal = Job(script, "ideal", steps, seeds[0], rate)
+    series.run_alone([*jobs, ideal])
+    one = OneMachine(series, jobs)
+    tuning = {job.rate: series.run(job)["loss"] for job in trials}
+    figure(f"{script}: one machine's seconds a step", one.step_seconds, losses=one.losses, tuning=tuning)
+    of_first_seed = OneMachine(series, jobs[: len(lengths)])
+    return one, of_first_seed.count_steps(series.run(ideal)["loss"]) / steps
+
+
+def report(script: str, link: str, column: str, value: float, target: float | None = None, **more: Any) -> None:
+    """Record a cell of the table."""
+    row = f"{TITLES[script]}; {LINKS[link].label}"
+    figure(f"{row}: {column}", value, target, table="script and link", row=row, column=column, **more)
+
+
+def compare(series: Series, options: argparse.Namespace) -> None:
+    """Measure and record the gains of a script."""
+    script, link, steps = options.script, options.link, options.steps
+    seeds = range(options.seeds)
+    results = [series.run(Job(script, "auto", steps, seed), link) for seed in seeds]
+    one, ideal = measure_one_machine(series, script, steps, seeds)
+    gains = [one.find_gain(each) for each in results]
+    target = 0.8 * ideal
+    if script == "gpt":
+        target = 1.5 if link == "100" else 1.0
+    report(script, link, "gain of `auto`", mean(gains), target, seeds=gains, runs=results)
+    report(script, link, "ideal gain", ideal)
+    if script == "gpt":
+        share = 100 * mean(each["computing"] / each["seconds"] for each in results)
+        report(script, link, "time in the script's computation", share, 93 if link == "100" else None, unit="%")
+    if options.torchft:
+        runs = [series.run(Job(script, "torchft", steps, seeds[0], peer=each), link) for each in TORCHFT]
+        best = max(map(one.find_gain, runs))
+        report(script, link, "gain of torchft", best, runs=runs)
+        figure("time to the loss over torchft's", best / gains[0], 1.0, at_least=False)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--quick", action="store_true", help="60 steps and one seed")
+    parser.add_argument("--script", choices=SCRIPTS, default="gpt")
+    parser.add_argument("--link", choices=LINKS, default="100", help="Mbit/s")
+    parser.add_argument("--steps", type=int, default=600, help="of the two machines")
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--torchft", action="store_true", help="also train the GPT by torchft's streaming DiLoCo")
+    parser.add_argument("--store", type=Path, help="file that keeps the finished runs of this commit and machine")
+    parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
+    parser.add_argument("--worker", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.worker:
+        work(Job(*json.loads(options.worker)))
+    if options.torchft and options.script != "gpt":
+        parser.error("--torchft needs --script gpt")
+    if options.quick:
+        options.steps = 60
+        options.seeds = 1
+    netlab = options.netlab or network.command()
+    if not netlab:
+        skip("slow links need root, iproute2 and the kernel's netem, or --netlab COMMAND")
+    data = data_folder()
+    if data is None or not all((data / each).exists() for each in (TEXT, IMAGES)):
+        skip(f"needs {TEXT} and {IMAGES} in the folder that QUORATE_DATA names")
+    compare(Series(netlab, options.store), options)
+
+
+if __name__ == "__main__":
+    run(main)

@@ -1,0 +1,35 @@
+"""Raises the learning rates of a loop's optimizer during its step alone, so that schedulers and logs see their own."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+
+class Boost:
+    """Changes an optimizer's settings from `apply` to `undo`."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizer = optimizer
+        self._before: list[tuple[dict[str, Any], str, Any]] = []
+
+    def apply(self, factor: float) -> None:
+        """Multiply the learning rates by a factor. Decoupled weight decay keeps its strength."""
+        self.undo()
+        if factor == 1:
+            return
+        for group in self._optimizer.param_groups:
+            self._replace(group, "lr", group["lr"] * factor)
+            if group.get("decoupled_weight_decay"):
+                self._replace(group, "weight_decay", group["weight_decay"] / factor)
+
+    def _replace(self, group: dict[str, Any], key: str, value: Any) -> None:
+        self._before.append((group, key, group[key]))
+        group[key] = value
+
+    def undo(self) -> None:
+        """Restore the settings."""
+        while self._before:
+            group, key, value = self._before.pop()
+            group[key] = value

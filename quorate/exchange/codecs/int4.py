@@ -1,0 +1,46 @@
+"""4-bit quantisation by blocks: multiples of 1/7 of the block's largest absolute value.
+
+It suits changes of parameters, whose entries have similar sizes under Adam. Biased; use it inside `error_feedback`.
+
+Source: Douillard et al., "Streaming DiLoCo with overlapping communication", arXiv 2501.18512, 2025, section 2.4, where
+the 4 bits are a floating-point number; here the steps are all equal.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from torch import Tensor
+
+from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
+
+
+@dataclass(frozen=True)
+class Int4(UniformQuantizer):
+    """Send half a byte per entry, and a scale per block.
+
+    Args:
+        block: number of entries that share a scale.
+    """
+
+    block: Block = 256
+    encoding_time: ClassVar[tuple[float, float]] = (125e-6, 3.0e-9)  # seconds per call and per entry
+    _has_cpu_kernels: ClassVar[bool] = True
+
+    @property
+    def most(self) -> int:
+        """The largest code, 7."""
+        return 7
+
+    def bound(self, d: int) -> float:
+        """Return the error bound: half a step for all entries of a block except the largest, which is exact."""
+        error = max(0, min(self.block, d) - 1) / (4 * 7**2)
+        return error / (1 + error)
+
+    def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
+        """Return each block's largest absolute value."""
+        return largest(rows, spare)
+
+
+EXAMPLES = (Int4(), Int4(block=8))

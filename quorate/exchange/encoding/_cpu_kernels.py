@@ -1,0 +1,130 @@
+"""Compiled passes over float32 updates on the CPU. They give the bits of the PyTorch code, which is their fallback.
+
+They need Numba, which takes about a second and 100 MB to load. So only the programs that encode a large update in every
+step load it; after that, all codecs of the process use it.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from functools import cache
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from quorate.core.errors import QuorateWarning
+from quorate.core.messages import Message
+
+LARGE = 1 << 20
+"""The number of entries from which an update is worth loading the kernels."""
+
+_loops: Any = None
+
+
+def is_installed() -> bool:
+    """Return whether Numba is installed."""
+    return find_spec("numba") is not None
+
+
+def load() -> None:
+    """Make the kernels usable, if Numba is installed and they round like this machine's PyTorch."""
+    global _loops
+    _loops = _import_loops()
+
+
+@cache
+def _import_loops() -> ModuleType | None:
+    if not is_installed() or not _is_add_fused():
+        return None
+    try:
+        from quorate.exchange.encoding import _numba_loops
+    except (ImportError, OSError) as error:
+        warnings.warn(f"codecs run without compiled kernels, as Numba fails: {error}", QuorateWarning, stacklevel=2)
+        return None
+    if not _numba_loops.IS_COMPILED:
+        return None
+    return _numba_loops
+
+
+def _is_add_fused() -> bool:
+    """Return whether `add` with `alpha` rounds once, both in whole vectors and in the entries after them."""
+    factor = 1 + 2.0**-12
+    values = torch.full((67,), factor, dtype=torch.float32, device="cpu")
+    total = torch.full_like(values, -1.0).add_(values, alpha=factor)
+    return bool((total == factor * factor - 1).all())
+
+
+def usable(*tensors: Tensor) -> bool:
+    """Return whether the kernels are loaded, and can process these tensors."""
+    if _loops is None:
+        return False
+    return all(each.is_cpu and each.dtype == torch.float32 and each.is_contiguous() for each in tensors)
+
+
+def _view(tensor: Tensor) -> Any:
+    """Return a flat array with the memory of a contiguous tensor; packed codes are read as int8."""
+    array = tensor.detach().numpy().reshape(-1)
+    if tensor.dtype == torch.uint8:
+        return array.view(np.int8)
+    return array
+
+
+@cache
+def _find_limits(bits: int) -> Any:
+    """Return the bounds of `UniformQuantizer.quantize`: the largest code, the least step and the largest step."""
+    most = (1 << bits - 1) - 1
+    numbers = torch.finfo(torch.float32)
+    return np.array([most * (1 - 4 * numbers.eps), numbers.tiny, numbers.max / most * (1 - numbers.eps)], np.float32)
+
+
+def take_sum(residual: Tensor, update: Tensor, message: Message, block: int) -> bool:
+    """Write the int8 message of residual + update, and keep the rest as the residual; return whether it is finite."""
+    head, steps = message
+    return bool(_loops.take_sum(_view(residual), _view(update), _view(head), _view(steps), block, _find_limits(8)))
+
+
+def encode_difference(x: Tensor, base: Tensor, message: Message, start: int, block: int, bits: int) -> bool:
+    """Write x - base into a message, from the entry `start` on, which begins a block; return whether it is finite."""
+    head, steps = message
+    codes = _view(head)[start * bits // 8 : -(-(start + len(x)) * bits // 8)]
+    scales = _view(steps)[start // block : -(-(start + len(x)) // block)]
+    return bool(_loops.encode_difference(_view(x), _view(base), codes, scales, block, bits, _find_limits(bits)))
+
+
+class WeightedMessages:
+    """The messages of a uniform quantiser, whose shapes and dtypes have been validated, and their weights."""
+
+    def __init__(self, messages: Sequence[Message], shares: Sequence[float], block: int, bits: int) -> None:
+        self._messages = [(head.contiguous(), steps.contiguous()) for head, steps in messages]  # keeps them alive
+        self._heads = np.array([head.data_ptr() for head, _ in self._messages], np.int64)
+        self._steps = np.array([steps.data_ptr() for _, steps in self._messages], np.int64)
+        self._shares = np.array(shares, np.float32)
+        self._block = block
+        self._bits = bits
+
+    def sum_into(self, total: Tensor) -> None:
+        """Overwrite `total` (d,) with the weighted sum."""
+        _loops.sum_messages(_view(total), self._heads, self._steps, self._shares, self._block, self._bits)
+
+    def merge(self, x: Tensor, base: Tensor, start: int, own: int) -> None:
+        """Add the sum's entries from `start` on to `base`, and to x those less the entries of the message `own`."""
+        heads = self._heads + start * self._bits // 8
+        steps = self._steps + start // self._block * 4
+        _loops.merge_messages(_view(x), _view(base), heads, steps, self._shares, own, self._block, self._bits)
+
+
+def move_and_find_above(x: Tensor, update: Tensor, threshold: float, room: int) -> Tensor | None:
+    """Add the update to x and clear it; return the indices of NaN and of the magnitudes above the threshold.
+
+    The result is None if there are more than `room`.
+    """
+    found = np.empty(room, np.int64)
+    count = _loops.move_and_find_above(_view(x), _view(update), np.float32(threshold), found)
+    if count > room:
+        return None
+    return torch.from_numpy(found[:count])

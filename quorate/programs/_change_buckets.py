@@ -1,0 +1,155 @@
+"""Encodes a bucket of a worker's change since the last average, and merges all workers' messages into its model.
+
+The change is the worker's parameters less the average. A merge adds the mean of the decoded changes to both, and takes
+the worker's own decoded change off its parameters. What the codec has left out thus stays in the next change, which is
+error feedback without a residual.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import cached_property
+
+import torch
+from torch import Tensor
+
+from quorate.core._flat_views import find_contiguous, read_slice, write_slice
+from quorate.core.layout import Layout
+from quorate.core.messages import Message, require_shapes
+from quorate.core.node import once_in_simulation
+from quorate.core.prng import StepContext
+from quorate.exchange.codecs._properties import has_cpu_kernels
+from quorate.exchange.codecs._quantizer import Quantizer
+from quorate.exchange.codecs.error_feedback import find_quantizer
+from quorate.exchange.codecs.identity import Identity
+from quorate.exchange.encoding import _cpu_kernels
+from quorate.exchange.exchange import Exchange
+
+
+class ChangeBucket:
+    """A slice of the parameters (d,), exchanged with any codec on any device.
+
+    Args:
+        layout: The layout of the slice, which holds either parameters or running statistics.
+        like: An empty tensor with the dtype of the average, on the model's device.
+    """
+
+    def __init__(self, place: slice, layout: Layout, exchange: Exchange, like: Tensor) -> None:
+        self.place = place
+        self._layout = replace(layout, dtype=like.dtype)
+        if layout.buffers:
+            exchange = replace(exchange, codec=Identity())
+        self._exchange = exchange.laid_out(self._layout)
+        self._like = like
+        self.template = self._exchange.emits(torch.empty(layout.numel, dtype=like.dtype, device="meta"))
+        """Tensors with the shapes and dtypes of a message."""
+
+    @cached_property
+    def _may_be_variance(self) -> Tensor:
+        """A mask of the running statistics that no merge may turn negative."""
+        flags = [
+            torch.full((shape.numel(),), not name.endswith("running_mean")) for name, shape, _ in self._layout.places
+        ]
+        return torch.cat(flags).to(self._like.device)
+
+    def _read(self, local: Tensor) -> Tensor:
+        return read_slice(local, self.place, self._like.new_empty(self._layout.numel))
+
+    def encode(self, local: Tensor, average: Tensor, at: StepContext) -> Message:
+        """Return the message of this worker's change, given its parameters (d,) and the average (d,)."""
+        change = self._read(local).sub_(average[self.place].to(self._like))
+        message, _ = self._exchange.encode(change, self._exchange.init(change), at)
+        return message
+
+    def merge(
+        self, local: Tensor, average: Tensor, messages: Sequence[Message], shares: Sequence[float], at: StepContext
+    ) -> None:
+        """Apply the workers' messages to the parameters (d,) and the average (d,), in place."""
+        values = self._read(local)
+
+        def add_up() -> Tensor:
+            total = torch.zeros_like(values)
+            for rank, message in enumerate(require_shapes(messages, self.template, self._exchange.codec)):
+                self._exchange.add(total, message, shares[rank], at._replace(rank=rank))
+            return self._clear_frozen(total, at)
+
+        total = once_in_simulation(messages, add_up, self._exchange.codec)
+        common = average[self.place].add_(total.to(average.device))
+        own = self._exchange.decode(messages[at.rank], values, at)
+        merged = self._clear_frozen(total - own, at).add_(values)
+        if self._layout.buffers:
+            common = common.to(values)
+            is_negative = (merged < 0) & (values >= 0) & (common >= 0) & self._may_be_variance
+            merged = torch.where(is_negative, common, merged)
+        write_slice(local, self.place, merged)
+
+    def _clear_frozen(self, change: Tensor, at: StepContext) -> Tensor:
+        """Set the entries of frozen parameters to 0, which not all codecs preserve; the change precedes the step."""
+        for place in self._layout.at(at.step - 1).frozen_entries:
+            change[place] = 0
+        return change
+
+
+class CompiledBucket(ChangeBucket):
+    """A bucket that the CPU's kernels encode and merge in the model's own memory, with the same bits."""
+
+    def __init__(self, place: slice, layout: Layout, exchange: Exchange, like: Tensor, quantizer: Quantizer) -> None:
+        super().__init__(place, layout, exchange, like)
+        self._quantizer = quantizer
+
+    def _find_parts(self, local: Tensor) -> Iterator[tuple[slice, Tensor | None]]:
+        """Divide the bucket between blocks; yield slices of (d,), each with a view of its memory if there is one."""
+        block = self._quantizer.block
+        position = self.place.start
+        for offset, memory in find_contiguous(local, self.place):
+            start = offset + (self.place.start - offset) % block
+            stop = offset + len(memory)
+            if stop < self.place.stop:
+                stop -= (stop - self.place.start) % block
+            if start < stop and _cpu_kernels.usable(memory):
+                if position < start:
+                    yield slice(position, start), None
+                yield slice(start, stop), memory[start - offset : stop - offset]
+                position = stop
+        if position < self.place.stop:
+            yield slice(position, self.place.stop), None
+
+    def _copy_part(self, local: Tensor, part: slice) -> Tensor:
+        return read_slice(local, part, self._like.new_empty(part.stop - part.start))
+
+    def encode(self, local: Tensor, average: Tensor, at: StepContext) -> Message:
+        """Subtract, quantise and pack in one pass."""
+        quantizer = self._quantizer
+        message = tuple(torch.empty_like(each, device="cpu") for each in self.template)
+        for part, values in self._find_parts(local):
+            if values is None:
+                values = self._copy_part(local, part)
+            start = part.start - self.place.start
+            if not _cpu_kernels.encode_difference(
+                values, average[part], message, start, quantizer.block, quantizer.bits
+            ):
+                return super().encode(local, average, at)  # whose error names the parameter
+        return message
+
+    def merge(
+        self, local: Tensor, average: Tensor, messages: Sequence[Message], shares: Sequence[float], at: StepContext
+    ) -> None:
+        """Unpack, sum and apply in one pass."""
+        weighted = self._quantizer._weigh_messages(messages, shares, average[self.place])
+        for part, memory in self._find_parts(local):
+            values = self._copy_part(local, part) if memory is None else memory
+            weighted.merge(values, average[part], part.start - self.place.start, at.rank)
+            if memory is None:
+                write_slice(local, part, values)
+
+
+def make_bucket(place: slice, layout: Layout, exchange: Exchange, like: Tensor) -> ChangeBucket:
+    """Return the fastest bucket for a slice of a layout; see `ChangeBucket`."""
+    layout = layout.between(place.start, place.stop)
+    is_observed = any(each is not None for each in (exchange.adversary, exchange.on_update, exchange.on_coding))
+    if not is_observed and not layout.buffers and _cpu_kernels.usable(like):
+        found = find_quantizer(exchange.codec, layout.numel)
+        if found is not None and has_cpu_kernels(found[0]):
+            return CompiledBucket(place, layout, exchange, like, found[0])
+    return ChangeBucket(place, layout, exchange, like)

@@ -1,0 +1,198 @@
+"""Streaming local SGD: a fragment of the model is always in transit, while the workers go on training.
+
+Before each step, the workers send their changes of the next fragment. When these have arrived, each worker replaces
+its own change by their mean, and keeps the progress that it has made since. The mean of the workers' parameters is
+thus never disturbed, and no work is lost. What a codec leaves out stays in the next change, so `int4` is enough.
+
+There is no outer optimizer: with averages every few steps, outer momentum makes the training worse.
+
+Sources: fragments and 4 bits from Douillard et al., "Streaming DiLoCo with overlapping communication", arXiv
+2501.18512, 2025; the merge from Shen, Xu, Liu, Chen and Cheng, "Faster distributed deep net training: computation and
+communication decoupled stochastic gradient descent", IJCAI 2019, algorithm 1.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from quorate.core._flat_views import materialize
+from quorate.core.errors import RecipeError
+from quorate.core.node import Node
+from quorate.core.trees import Tree, branch, leaf, leaves
+from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.codecs._properties import keeps_residual
+from quorate.exchange.exchange import Exchange
+from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, with_traits
+from quorate.programs._load_balancing import LoadBalancer, weights_at
+from quorate.programs._stream import Stream
+from quorate.programs._transfer import choose_state_device
+from quorate.training.lr_schedules import LearningRate
+from quorate.training.lr_schedules.constant import constant
+from quorate.training.optimizer import Optimizer
+from quorate.training.training import Training
+
+_BALANCING = 16  # steps after which the workers compare their speeds at most this often, as they must wait for that
+
+
+def _plan(size: int, *, fragments: int = 4, overlap: int = 1, exchange: Exchange | None = None, **_: object) -> Plan:
+    """Validate the settings and the exchange, and return a `Plan` in which all ranks train."""
+    if fragments < 1:
+        raise RecipeError(f"`fragments` is a number of parts, at least 1; got {fragments}", "fragments = 4")
+    if not 1 <= overlap <= fragments:
+        raise RecipeError(
+            f"`overlap` is a number of steps from 1 to `fragments`, which is {fragments}; got {overlap}", "overlap = 1"
+        )
+    if exchange is not None:
+        _require_suitable(exchange)
+    return Plan(size, sends_gradients=False, exchange_use=ExchangeUse.ENCODE)
+
+
+def _require_suitable(exchange: Exchange) -> None:
+    """Refuse an exchange that is no mean of single messages, or whose codec does not fit the built-in feedback."""
+    codec = exchange.codec
+    if not is_mean(exchange.aggregator):
+        raise RecipeError("`streaming_sgd` takes the mean of the changes", "use `local_sgd` for another aggregator")
+    names = {name for name, _ in leaves(codec.init(torch.zeros(8)))} - {"residual"}
+    if exchange.runs_own_collective or names or getattr(codec, "decay", 1) != 1:
+        raise RecipeError(
+            f"{codec} needs a state between steps, but `streaming_sgd` keeps none for a codec",
+            'use the codec "int4", or the program `local_sgd`',
+        )
+    if not keeps_residual(codec) and codec.bound(1 << 20) > 1:
+        raise RecipeError(
+            f"the error of {codec} may exceed the change, and would grow from step to step in `streaming_sgd`",
+            'use the codec "int4", or put "error_feedback" first, which scales the messages',
+        )
+
+
+async def _average(
+    node: Node,
+    training: Training,
+    exchange: Exchange,
+    step: int,
+    shared: Tree,
+    own: Tree,
+    *,
+    fragments: int,
+    batch: int | Literal["full"],
+) -> Tensor:
+    """Return the average (d,) of the workers' parameters; it includes the changes that are in transit."""
+    stream = Stream(node, training, exchange, fragments, leaf(own, "parameters"), leaf(shared, "average"))
+    await stream.average_all(step, weights_at(training, shared, batch, node.size))
+    return stream.local
+
+
+@with_traits(
+    Traits(
+        resumable_in_loop=True,
+        accepts_sharded_model=True,
+        works_in_place=True,
+        steps_locally=True,
+        saves_messages=True,
+    )
+)
+@with_plan(_plan)
+@with_ending(_average)
+async def streaming_sgd(
+    node: Node,
+    training: Training,
+    exchange: Exchange,
+    *,
+    optimizer: Optimizer,
+    steps: int,
+    batch: int | Literal["full"] = 32,
+    learning_rate: LearningRate = constant,
+    fragments: int = 4,
+    overlap: int = 1,
+    load_balancing: bool = False,
+    offload: bool = False,
+) -> Tensor:
+    """Train for a number of local steps; the optimizer's state stays local.
+
+    After the last step, all fragments are exchanged once more, with the same codec.
+
+    Args:
+        steps: number of gradients that each worker computes, at least 1.
+        batch: samples per worker and step; "full": all samples of the worker.
+        learning_rate: factor of the optimizer's learning rate.
+        fragments: number of parts that are sent in turn, one in each step. Take the fewest that the link carries:
+            each worker sends its part to all others.
+        overlap: steps between the sending of a fragment and its merge, from 1 to `fragments`; a worker waits for a
+            fragment that takes longer.
+        load_balancing: faster workers get more samples of a step, as measured in the run; `batch` is their mean.
+        offload: keep the average in host memory, not on the GPU.
+
+    Returns:
+        The averaged parameters (d,), bitwise equal on all workers.
+    """
+    return await _train(
+        *(node, training, exchange, optimizer, steps, batch, learning_rate),
+        fragments=fragments,
+        overlap=overlap,
+        load_balancing=load_balancing,
+        offload=offload,
+    )
+
+
+async def _train(
+    node: Node,
+    training: Training,
+    exchange: Exchange,
+    optimizer: Optimizer,
+    steps: int,
+    batch: int | Literal["full"],
+    learning_rate: LearningRate,
+    *,
+    fragments: int,
+    overlap: int,
+    load_balancing: bool,
+    offload: bool = False,
+    averages_at_end: bool = True,
+) -> Tensor:
+    """Run `streaming_sgd`. Without `averages_at_end`, the workers stay apart, and a later call can continue."""
+    update = optimizer.update(training.layout)
+    initial = training.initial()
+    start, shared, own = node.restore({"average": initial, "coming": {}}, {"parameters": initial, "optimizer": {}})
+    average = materialize(leaf(shared, "average"), choose_state_device(initial, offload))
+    stream = Stream(node, training, exchange, fragments, leaf(own, "parameters"), average)
+    stream.send_again(shared, own)
+    optimizer_state = branch(own, "optimizer")
+    balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
+    loss = float("nan")
+    del shared, own, average  # their tensors may be replaced
+
+    def commit(done: int) -> None:
+        shared = {**stream.shared_state(), **balancer.shared_state()}
+        node.commit(done, loss, shared, {**stream.own_state(), "optimizer": optimizer_state, **balancer.own_state()})
+
+    async def average_now(done: int) -> None:
+        await stream.average_all(done, balancer.weights)
+        commit(done)
+
+    for step in range(start, steps):
+        done = step + 1
+        stream.send(step % fragments, step, balancer.weights)
+        if training.in_loop:  # which may end after any step
+            training.offer_average(partial(average_now, step))  # type: ignore[attr-defined]
+
+        began = node.now()
+        factor = learning_rate(step, node.size)
+        samples = balancer.batch(step)
+        loss, gradient = await node.compute(training.gradient, stream.local, samples, samples=samples.size)
+        stream.local, optimizer_state = await node.compute(
+            update.at(step), stream.local, gradient, optimizer_state, factor, donate=True
+        )
+        del gradient  # it is as large as the model
+        balancer.add_step(node.now() - began)
+
+        await stream.merge(sent_until=done if done == steps else done - overlap)
+        if done == steps and averages_at_end:
+            await stream.average_all(done, balancer.weights)
+        if (done < _BALANCING or done % _BALANCING == 0) and balancer.due():
+            await balancer.balance(done)
+        commit(done)
+    return stream.local

@@ -1,0 +1,41 @@
+"""`streaming_sgd` written out in plain PyTorch, for all workers in one process."""
+
+import torch
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+
+def round_to_4_bits(change):
+    blocks = torch.nn.functional.pad(change, (0, -len(change) % 256)).view(-1, 256)
+    steps = blocks.abs().amax(1, keepdim=True).div(7).clamp(min=1e-30)
+    return (blocks / steps).round().mul(steps).flatten()[: len(change)]
+
+
+def train_plainly(models, take_step, steps, fragments, overlap, compress=torch.clone, weights=None):
+    """Train equal models by `take_step(rank, step)`, and return their final average (d,)."""
+    flats = [parameters_to_vector(model.parameters()).detach() for model in models]
+    for model, flat in zip(models, flats, strict=True):
+        vector_to_parameters(flat, model.parameters())
+    average = flats[0].clone()
+    shares = torch.tensor(weights or [1 / len(models)] * len(models), dtype=average.dtype)
+    places = [slice(len(average) * k // fragments, len(average) * (k + 1) // fragments) for k in range(fragments)]
+
+    def send(place):
+        return place, torch.stack([compress(flat[place] - average[place]) for flat in flats])
+
+    def merge(place, changes):
+        average[place] += shares @ changes
+        for flat, own in zip(flats, changes, strict=True):
+            flat[place] += shares @ changes - own
+
+    in_transit = []
+    for step in range(steps):
+        in_transit.append(send(places[step % fragments]))
+        for rank in range(len(models)):
+            take_step(rank, step)
+        if len(in_transit) == overlap:
+            merge(*in_transit.pop(0))
+    for each in in_transit:
+        merge(*each)
+    for place in places:
+        merge(*send(place))
+    return average

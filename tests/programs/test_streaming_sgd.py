@@ -1,0 +1,120 @@
+from __future__ import annotations
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import vector_to_parameters
+
+from quorate.core.cluster import Cluster
+from quorate.core.errors import RecipeError, RunError
+from quorate.core.trees import nest
+from quorate.engines.simulator.simulator import Simulator
+from quorate.engines.trace import Trace
+from quorate.exchange.aggregators.median import median
+from quorate.exchange.codecs.error_feedback import ErrorFeedback
+from quorate.exchange.codecs.identity import Identity
+from quorate.exchange.codecs.int4 import Int4
+from quorate.exchange.codecs.power_sgd import PowerSgd
+from quorate.exchange.codecs.qsgd import Qsgd
+from quorate.exchange.codecs.top_k import TopK
+from quorate.exchange.exchange import Exchange
+from quorate.programs import make_plan
+from quorate.programs.streaming_sgd import streaming_sgd
+from quorate.training.optimizer import Optimizer
+from tests.programs.catalog import assert_same, bound
+from tests.programs.plain_streaming import round_to_4_bits, train_plainly
+from tests.programs.recorders import Memory
+from tests.tiny import classes, mlp, simulate, training
+
+
+@pytest.mark.parametrize(("fragments", "overlap"), [(1, 1), (2, 1), (3, 2), (4, 4)])
+@pytest.mark.parametrize("codec", [Identity(), Int4(), ErrorFeedback(Int4())], ids=str)
+def test_equals_a_plain_loop(fragments, overlap, codec):
+    made = training(classes(partial(mlp, torch.float64), dtype=torch.float64), 3, unequal=True)
+    models = [mlp(torch.float64) for _ in range(3)]
+    for model in models:
+        vector_to_parameters(made.initial().clone(), model.parameters())
+    optimizers = [torch.optim.Adam(model.parameters(), 0.05) for model in models]
+
+    def take_step(rank, step):
+        x, y = made.train.take(made.batch(rank, step, 5).indices, made.rand)
+        optimizers[rank].zero_grad()
+        nn.functional.cross_entropy(models[rank](x), y).backward()
+        optimizers[rank].step()
+
+    compress = torch.clone if codec == Identity() else round_to_4_bits
+    expected = train_plainly(models, take_step, 11, fragments, overlap, compress, list(made.weights))
+    program = bound("streaming_sgd", made, Exchange(codec), steps=11, fragments=fragments, overlap=overlap)
+    torch.testing.assert_close(simulate(program, 3)[0], expected, rtol=1e-9, atol=1e-11)
+
+
+@pytest.mark.parametrize("codec", [Int4(), ErrorFeedback(TopK(0.3))], ids=str)
+@pytest.mark.parametrize("step", [1, 4, 6])
+def test_resumes_exactly_with_fragments_in_transit(codec, step):
+    whole = Memory()
+    program = bound("streaming_sgd", training(size=3), Exchange(codec), fragments=4, overlap=3)
+    ends = simulate(program, 3, recorder=whole)
+    assert nest(whole.kept[0, step][0])["coming"]
+    assert_same(simulate(program, 3, recorder=Memory(whole, step)), ends)
+
+
+def test_resuming_on_fewer_workers_loses_none_of_their_progress():
+    whole = Memory()
+    simulate(bound("streaming_sgd", training(size=3), overlap=3), 3, recorder=whole)
+    program = bound("streaming_sgd", training(size=2), overlap=3, learning_rate=lambda step, size: 0.0)
+    expected = (whole.kept[0, 5][1]["parameters"] + whole.kept[1, 5][1]["parameters"]) / 2
+    torch.testing.assert_close(simulate(program, 2, recorder=Memory(whole, 5))[0], expected)
+
+
+def test_no_step_waits_for_a_link_that_carries_the_fragments():
+    made = training(classes(lambda: nn.Sequential(nn.Linear(6, 1000), nn.Linear(1000, 3))), 2)
+    rate = made.layout.numel / 2 / 4 / 0.008  # a fragment of 4 bits takes 8 ms, and a step 10 ms
+    trace = Trace(2)
+    program = bound("streaming_sgd", made, Exchange(Int4()), steps=40, fragments=4, overlap=2)
+    Simulator(2, Cluster(seconds_per_sample=2e-3, uplink=rate, downlink=rate, latency=5e-3), trace=trace).run(program)
+    assert 40 * 0.01 < trace.seconds < 40 * 0.01 + 5 * (0.008 + 0.005)  # one fragment is late, and four are final
+
+
+def test_running_statistics_are_not_compressed():
+    made = training(classes(lambda: nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 3))), 2)
+    norms = [nn.BatchNorm1d(6)]
+    norms.append(copy.deepcopy(norms[0]))
+    for step in range(7):
+        for rank, norm in enumerate(norms):
+            norm(made.train.take(made.batch(rank, step, 5).indices, made.rand)[0])
+    expected = sum(torch.cat([norm.running_mean, norm.running_var]) for norm in norms) / 2
+    end, _ = simulate(bound("streaming_sgd", made, Exchange(Int4())), 2)
+    found = [each for name, each in made.layout.views(end).items() if "running" in name]
+    torch.testing.assert_close(torch.cat(found), expected)
+
+
+def test_more_fragments_than_entries_are_allowed():
+    ends = simulate(bound("streaming_sgd", training(size=2), Exchange(Int4()), fragments=100), 2)
+    assert torch.equal(*ends)
+
+
+def test_a_change_that_is_not_finite_is_refused():
+    program = bound("streaming_sgd", training(size=2), Exchange(Int4()), optimizer=Optimizer("sgd", {"lr": 1e38}))
+    with pytest.raises(RunError):
+        simulate(partial(program, learning_rate=lambda step, size: 3.0), 2)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"fragments": 0}, "at least 1"),
+        ({"overlap": 0}, "from 1 to `fragments`"),
+        ({"fragments": 2, "overlap": 3}, "which is 2; got 3"),
+        ({"exchange": Exchange(aggregator=partial(median, f=1))}, "takes the mean"),
+        ({"exchange": Exchange(PowerSgd())}, "needs a state"),
+        ({"exchange": Exchange(ErrorFeedback(TopK(0.1), momentum=0.9))}, "needs a state"),
+        ({"exchange": Exchange(ErrorFeedback(TopK(0.1), decay=0.9))}, "needs a state"),
+        ({"exchange": Exchange(Qsgd(levels=1))}, "would grow"),
+    ],
+)
+def test_unsuitable_settings_are_refused(settings, message):
+    with pytest.raises(RecipeError, match=message):
+        make_plan(partial(streaming_sgd, **settings), 3)

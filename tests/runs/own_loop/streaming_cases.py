@@ -1,0 +1,218 @@
+"""Cases of `test_distributed.py`, on three ranks: loops with `streaming_sgd`, and with `auto` on a slow link."""
+
+from __future__ import annotations
+
+import copy
+import io
+from contextlib import contextmanager, redirect_stderr
+from dataclasses import replace
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import quorate
+from quorate.core.errors import QuorateError
+from quorate.exchange.encoding import _cpu_kernels
+from quorate.programs._auto import choice
+from tests.integrations.launch import flatten, run_cases
+from tests.programs.plain_streaming import round_to_4_bits, train_plainly
+from tests.runs.own_loop.guest_program import assert_same, average, create, save, train
+
+STREAMING = {"name": "streaming_sgd", "fragments": 3, "overlap": 2}
+
+
+def join():
+    if not dist.is_initialized():
+        dist.init_process_group("gloo")
+    return dist.get_rank()
+
+
+def assert_replicated(model):
+    torch.testing.assert_close(model.state_dict(), save(model, of_rank_zero=True)[0], rtol=0, atol=0)
+
+
+def make_wide(dtype=torch.float32):
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 1030), nn.Tanh(), nn.Linear(1030, 1030), nn.Linear(1030, 3)).to(dtype)
+
+
+def take_step(model, optimizer, rank, step, shift=0.0):
+    generator = torch.Generator().manual_seed(100 * step + rank)
+    x = torch.randn(8, 6, generator=generator, dtype=next(model.parameters()).dtype)
+    noise = torch.randn(8, 3, generator=generator)
+    optimizer.zero_grad()
+    (model(x) - x[:, :3] - noise - shift).square().mean().backward()
+    optimizer.step()
+
+
+def train_wide(dtype, codec):
+    model = make_wide(dtype)
+    optimizer = torch.optim.SGD(model.parameters(), 1e-3, momentum=0.5)
+    with quorate.distributed(model, optimizer, STREAMING, codec=codec):
+        for step in range(7):
+            take_step(model, optimizer, dist.get_rank(), step)
+    assert_replicated(model)
+    return nn.utils.parameters_to_vector(model.parameters())
+
+
+def case_a_loop_equals_plain_pytorch(folder):
+    join()
+    for codec, compress in ((None, torch.clone), ("int4", round_to_4_bits)):
+        models = [make_wide(torch.float64) for _ in range(3)]
+        optimizers = [torch.optim.SGD(each.parameters(), 1e-3, momentum=0.5) for each in models]
+
+        def step_of(rank, step, models=models, optimizers=optimizers):
+            take_step(models[rank], optimizers[rank], rank, step)
+
+        expected = train_plainly(models, step_of, 7, 3, 2, compress)
+        torch.testing.assert_close(train_wide(torch.float64, codec), expected, rtol=0, atol=1e-12)
+
+
+def case_workers_with_and_without_kernels_get_the_same_bits(folder):
+    rank = join()
+    found = []
+    for has_kernels in (False, rank > 0):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(_cpu_kernels, "_loops", None)
+            if not has_kernels:
+                patch.setattr(_cpu_kernels, "load", lambda: None)
+            found.append(train_wide(torch.float32, "int4"))
+            assert _cpu_kernels.usable(found[-1]) == (has_kernels and _cpu_kernels.is_installed())
+    assert torch.equal(*found)
+
+
+def case_checkpoints_and_validation_change_nothing_and_resume_exactly(folder):
+    join()
+    expected, optimizer = create(norm=True)
+    with quorate.distributed(expected, optimizer, STREAMING, codec="int4"):
+        train(expected, optimizer, range(10))
+    model, optimizer = create(norm=True)
+    with quorate.distributed(model, optimizer, STREAMING, codec="int4") as loop:
+        train(model, optimizer, range(4))
+        checkpoints = [save(model, optimizer)]
+        mean = average(flatten(model))
+        with loop.checkpoint():
+            torch.testing.assert_close(flatten(model), mean)
+            checkpoints.append(save(model, optimizer, of_rank_zero=True))
+        train(model, optimizer, range(4, 10))
+    assert_same(model, expected)
+    for saved in checkpoints:
+        model, optimizer = create(norm=True, seed=1)
+        model.load_state_dict(saved[0])
+        optimizer.load_state_dict(saved[1])
+        with quorate.distributed(model, optimizer, STREAMING, codec="int4"):
+            train(model, optimizer, range(4, 10))
+        assert_same(model, expected)
+
+
+def case_a_with_for_each_epoch_equals_synchronize(folder):
+    join()
+    expected, optimizer = create()
+    with quorate.distributed(expected, optimizer, STREAMING, codec="int4") as loop:
+        train(expected, optimizer, range(4))
+        loop.synchronize()
+        assert_replicated(expected)
+        train(expected, optimizer, range(4, 9))
+    model, optimizer = create()
+    for steps in (range(4), range(4, 9)):
+        with quorate.distributed(model, optimizer, STREAMING, codec="int4"):
+            train(model, optimizer, steps)
+    assert_same(model, expected)
+
+
+def case_loaded_weights_are_the_new_start(folder):
+    join()
+    model, optimizer = create()
+    loaded, _ = create(seed=1)
+    with quorate.distributed(model, optimizer, STREAMING):
+        train(model, optimizer, range(4))
+        model.load_state_dict(loaded.state_dict())
+        optimizer.param_groups[0]["lr"] = 0.0
+        train(model, optimizer, range(4, 9))
+    assert_same(model, loaded)
+
+
+def case_bfloat16_weights_stay_as_they_are_at_learning_rate_zero(folder):
+    join()
+    model = create()[0].bfloat16()
+    expected = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
+    with quorate.distributed(model, optimizer, STREAMING, codec="int4"):
+        train(model, optimizer, range(5))
+    assert_same(model, expected)
+
+
+def case_workers_with_unequal_inputs_end_with_one_model(folder):
+    rank = join()
+    model, optimizer = create()
+    wrapper = DistributedDataParallel(model)
+    with quorate.distributed(wrapper, optimizer, STREAMING, codec="int4"), wrapper.join():
+        train(wrapper, optimizer, range(4 + 2 * rank))
+    assert_replicated(model)
+
+
+@contextmanager
+def on_slow_link():
+    """Make `auto` measure a link that carries a small model in two seconds, and steps of 0.1 s; yield its output."""
+
+    async def measure_links(node, training, timings):
+        return replace(timings, latency=0.01, rate=2 * training.layout.numel)
+
+    async def measure_speeds(chooser):
+        return choice.Timings((chooser.total / 0.3,) * 3, 0.3)
+
+    async def skip_trials(*_):
+        pass
+
+    with pytest.MonkeyPatch.context() as patch, redirect_stderr(io.StringIO()) as output:
+        patch.setattr(choice, "measure_links", measure_links)
+        patch.setattr(choice.Chooser, "_measure_loop_speeds", measure_speeds)
+        patch.setattr(choice.Forecaster, "time_exchanges", skip_trials)
+        yield output
+
+
+def train_by_auto(shift):
+    """Return rank 0's output, and the learning rates in the steps."""
+    rank = join()
+    model, optimizer = create()
+    rates = []
+    with on_slow_link() as output, quorate.distributed(model, optimizer, "auto"):
+        optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
+        for step in range(60):
+            take_step(model, optimizer, rank, step, shift * (rank - 1))
+            assert (optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["weight_decay"]) == (0.01, 0.01)
+    assert_replicated(model)
+    texts = [output.getvalue()]
+    dist.broadcast_object_list(texts)
+    return texts[0].splitlines(), rates
+
+
+def case_auto_streams_from_the_first_step_and_claims_no_gain(folder):
+    lines, rates = train_by_auto(shift=0.0)
+    assert lines[0].startswith("step 4: streaming_sgd, 6 fragments"), lines
+    assert "1.4 times yours" in lines[0]
+    assert lines[-1].startswith("steps 4 to 60: measured"), lines
+    assert not any("as fast" in line for line in lines)
+    assert rates == pytest.approx([0.0142] * 60)
+
+
+def case_auto_ends_local_steps_on_skewed_data(folder):
+    lines, rates = train_by_auto(shift=10.0)
+    assert any("synchronous_sgd" in line and "data differ" in line for line in lines), lines
+    assert rates[-1] == 0.01
+
+
+def case_parameters_that_share_memory_are_refused(folder):
+    join()
+    model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))
+    model[1].weight.data = model[0].weight.data
+    context = quorate.distributed(model, torch.optim.SGD(model.parameters(), 0.1), STREAMING)
+    with pytest.raises(QuorateError, match="share their memory"), context:
+        pass
+
+
+if __name__ == "__main__":
+    run_cases(globals())
