@@ -35,7 +35,7 @@ from quorate.engines.processes.process_group import group
 from quorate.exchange.exchange import Exchange
 
 SIZES = {"8m": (784, 2048, 2048, 1024, 10), "1m": (784, 1024, 192, 10)}
-TARGETS = {"int8": 25, "sampled_k": 10, "gaussian_k": 25, "power_sgd": 25}  # percent
+TARGETS = {"int8": 15, "sampled_k": 10, "gaussian_k": 25, "power_sgd": 25}  # percent
 BATCH = 32
 
 

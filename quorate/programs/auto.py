@@ -130,8 +130,11 @@ async def auto(
                 report.add_choice(choice, handover.done, chooser.find_boost(choice))
             until = min(choice.way.until, steps)
             await handover.run(partial(_train, chooser, choice, optimizer, batch, learning_rate, until), until)
+            if report is not None:
+                report.end_steps()
     except GeneratorExit:  # which is how a loop ends its program
         if report is not None and choice.timings is not None:
+            report.end_steps()
             report.add_speed(handover.done, choice.timings.alone)
         raise
     if choice.way.uses_all:

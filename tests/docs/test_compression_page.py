@@ -35,6 +35,7 @@ FORMULAS = {
     "1 - 1 / b for blocks of b": 1 - 1 / 4096,
     "1 - 1 / b for blocks of b entries": 1 - 1 / 4096,
     "1 - 1 / block": 1 - 1 / 1024,
+    "e / (1 + e)": 255 / (255 + 14**2),
     "1/8": 1 / 8,
     "half a step squared": 1023 * (0.5 / 127) ** 2,
     "(1/17)^2 for values with four significant bits": 1 / 17**2,

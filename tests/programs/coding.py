@@ -29,6 +29,7 @@ CODED = {
     for kind, codec in REMEMBER.items()
 }
 CODED |= {(program, "plain"): Exchange(TopK(0.2)) for program in ("gossip", "easgd")}
+CODED |= {("streaming_sgd", kind): Exchange(REMEMBER[kind]) for kind in ("plain", "warm_up")}
 
 
 @dataclass(frozen=True)

@@ -60,6 +60,7 @@ PROGRAMS: dict[str, dict[str, Any]] = {
     "sharded_sgd, gradients": {"program": {"shards": "gradients"}},
     "sharded_sgd, parameters": {"program": {"shards": "parameters"}},
     "split_learning": {"program": {"cut": 1}},
+    "streaming_sgd": {"codec": [{"name": "int4"}]},
     "vertical_split_learning": {"task": PARTIES["task"]},
 }
 """Tables of recipes by the program's name; what follows a comma tells apart those of one program."""

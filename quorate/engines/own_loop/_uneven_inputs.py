@@ -197,7 +197,7 @@ class UnevenInputs:
             raise QuorateError(
                 f"a worker has run out of inputs within `join()`, but `{self._loops[0].name or 'this program'}` needs"
                 " the same number of steps from all",
-                'use "synchronous_sgd", "local_sgd" or "diloco", or give all the same number of batches',
+                'use "synchronous_sgd", "local_sgd", "streaming_sgd" or "diloco", or give all equally many batches',
             )
 
     def _set_weights(self, loop: OptimizerLoop) -> None:

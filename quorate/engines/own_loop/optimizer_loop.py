@@ -254,8 +254,7 @@ class OptimizerLoop:
     def average_by_program(self) -> None:
         """Let the program average the workers with its codec, if it offers that; all must call this after a step."""
         if self.training.average is not None:
-            with self.training.time_program():
-                drive(self.training.average())
+            drive(self.training.average())
 
     def _mark_gradient(self, parameter: Tensor) -> None:
         """Mark a newly accumulated gradient as not yet exchanged; runs as a post-accumulate-grad hook."""

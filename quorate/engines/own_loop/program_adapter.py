@@ -194,7 +194,10 @@ class LoopTraining:
 
     @contextmanager
     def time_program(self) -> Iterator[None]:
-        """Count the time of this context as the program's."""
+        """Count the time of this context as the program's; such contexts may be nested."""
+        if self._entered is not None:
+            yield
+            return
         self._entered = time.perf_counter()
         try:
             yield

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from types import TracebackType
 from typing import Any
@@ -180,8 +180,9 @@ class DistributedLoop:
         """
         if self._has_ended:
             return
-        self._require_equal_steps("`loop.synchronize()`")
-        self._average()
+        with self._time_communication():
+            self._require_equal_steps("`loop.synchronize()`")
+            self._average()
         for loop in self._loops:
             loop.copy_from_model(statistics=True)
 
@@ -205,8 +206,10 @@ class DistributedLoop:
         if self._has_ended:
             yield
             return
-        self._require_equal_steps("`loop.averaged()`")
-        with self._model.show_average(self._weight):
+        with ExitStack() as stack:
+            with self._time_communication():
+                self._require_equal_steps("`loop.averaged()`")
+                stack.enter_context(self._model.show_average(self._weight))
             yield
 
     @contextmanager
@@ -219,9 +222,16 @@ class DistributedLoop:
         if self._has_ended:
             yield
             return
-        self._require_equal_steps("`loop.checkpoint()`")
-        with self._model.show_average(self._weight), self._checkpoints.gather():
+        with ExitStack() as stack:
+            with self._time_communication():
+                self._require_equal_steps("`loop.checkpoint()`")
+                stack.enter_context(self._model.show_average(self._weight))
+                stack.enter_context(self._checkpoints.gather())
             yield
+
+    def _time_communication(self) -> AbstractContextManager[None]:
+        """Return a context whose time the first optimizer's program counts as communication."""
+        return self._loops[0].training.time_program()
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this process's state: its own parameters, and the states of optimizer, program and codec.
@@ -370,7 +380,8 @@ class DistributedLoop:
             self._restart(loop)
 
     def _warn_of_restart(self, loop: OptimizerLoop, cause: str) -> None:
-        if loop.steps and self._checkpoints.has_memory(loop):
+        loses_nothing = loop.traits.steps_locally and loop.traits.saves_messages  # its codec has no state
+        if loop.steps and self._checkpoints.has_memory(loop) and not loses_nothing:
             warn(
                 self._model.everyone,
                 f"{cause}, so the workers have averaged their models,"
@@ -427,8 +438,9 @@ class DistributedLoop:
             try:
                 if kind is None:
                     self._uneven.finish()
-                    self._require_equal_steps("")
-                    self._average()
+                    with self._time_communication():
+                        self._require_equal_steps("")
+                        self._average()
                     self._checkpoints.finish()
                     for loop in self._loops:
                         loop.stop()

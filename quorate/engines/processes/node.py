@@ -287,6 +287,9 @@ class ProcessNode(RealRank, Communication):
         ahead = dict[int, float]()
         while len(found) < self.size:
             missing = [rank for rank in range(self.size) if rank not in found]
+            departed = {}
+            if time.monotonic() - began > _AHEAD:
+                departed = self.heartbeats.departed_ranks()
             for rank in missing:
                 if self._store.check([f"{what}/{rank}"]):
                     found[rank] = int(self._store.get(f"{what}/{rank}"))
@@ -294,7 +297,7 @@ class ProcessNode(RealRank, Communication):
                     ahead_since = ahead.setdefault(rank, time.monotonic())
                     if time.monotonic() - ahead_since > _AHEAD:
                         found[rank] = None
-                elif time.monotonic() - began > self.timeout:
+                elif rank in departed or time.monotonic() - began > self.timeout:
                     error = TimeoutError("it never came")
                     waited = time.monotonic() - began
                     raise self.failure(what, self._step, self._calls, self.now() - waited, error)

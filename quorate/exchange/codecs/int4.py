@@ -34,7 +34,7 @@ class Int4(UniformQuantizer):
         return 7
 
     def bound(self, d: int) -> float:
-        """Return the error bound: half a step for all entries of a block except the largest, which is exact."""
+        """Return the error bound e / (1 + e), where e is half a step squared, for all of a block but its largest."""
         error = max(0, min(self.block, d) - 1) / (4 * 7**2)
         return error / (1 + error)
 

@@ -219,7 +219,8 @@ class Chooser:
 
     def _forecaster(self, timings: Timings) -> Forecaster:
         """Build a `Forecaster` of each training strategy's step time from measured timings."""
-        return Forecaster(self.training, self.exchange, self.total, timings, self.overlaps, self.optimizer)
+        on_gpus = getattr(self.node.worker, "between_gpus", False)
+        return Forecaster(self.training, self.exchange, self.total, timings, self.overlaps, self.optimizer, on_gpus)
 
     def _best_future_cost(self, timings: Timings, limits: Limits) -> float:
         """Return the forecast cost of the best strategy that later checks may allow once limits are relaxed."""

@@ -37,6 +37,12 @@ class LoopReport:
         self._first_step = done
         self._began = self._node.now()
         self._program_seconds = self._training.program_seconds
+        self.end_steps()
+
+    def end_steps(self) -> None:
+        """Read the clocks for the next report, so that it leaves out the change of strategy that may follow."""
+        self._seconds = self._node.now() - self._began
+        self._communicating = self._training.program_seconds - self._program_seconds
 
     def _print(self, text: str) -> None:
         if self._node.rank == 0:
@@ -76,8 +82,8 @@ class LoopReport:
         if steps < _FEWEST or done == self._reported:
             return False
         self._reported = done
-        seconds = self._node.now() - self._began
-        share = (self._training.program_seconds - self._program_seconds) / seconds
+        seconds = self._seconds
+        share = self._communicating / seconds
         text = (
             f"steps {self._first_step + 1} to {done}: measured {steps / seconds:.3g} steps a second;"
             f" rank 0 spent {share:.0%} of the time on communication and waiting"

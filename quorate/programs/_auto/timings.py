@@ -107,6 +107,7 @@ class Forecaster:
         total: samples of a step, of all workers together.
         overlaps: whether `local_sgd` may continue while an average is being exchanged.
         optimizer: the workers' optimizer; None rules out `streaming_sgd`.
+        on_gpus: whether all workers have GPUs, on which a pass over the model takes next to no time.
     """
 
     def __init__(
@@ -117,6 +118,7 @@ class Forecaster:
         timings: Timings,
         overlaps: bool,
         optimizer: Optimizer | None = None,
+        on_gpus: bool = False,
     ) -> None:
         """Estimate the communication and coding time of each candidate exchange from measured timings."""
         size, like = len(timings.members), training.initial()
@@ -136,14 +138,14 @@ class Forecaster:
             # The backend's all-reduce has been measured; other collectives may need fewer hops.
             is_measured = each.uses_all_reduce and each.collective is backend
             self._hopes.append(travelling[-1] if is_measured else rounds * timings.latency / size + transfer)
-            if training.in_loop and like.device.type == "cpu" and not isinstance(each.codec, Identity):
+            if training.in_loop and not on_gpus and not isinstance(each.codec, Identity):
                 self._hopes[-1] += _ONE_PASS * len(like)
         computing = timings.step_seconds(total, training.smallest_batch)
         self.options = Options(ways, computing, timings.alone, travelling if overlaps else (), training.any_data)
         if optimizer is not None:
             self.options = replace(
                 self.options,
-                stream=forecast_stream(training, exchange, timings),
+                stream=forecast_stream(training, exchange, timings, on_gpus),
                 is_adaptive=optimizer.adaptive,
                 has_momentum=optimizer.has_momentum(training.layout),
             )
@@ -213,7 +215,9 @@ class Forecaster:
         return max(await gather_scalar(node, training, min(taken[1:] or taken)))
 
 
-def forecast_stream(training: Training, exchange: Exchange, timings: Timings) -> StreamSeconds | None:
+def forecast_stream(
+    training: Training, exchange: Exchange, timings: Timings, on_gpus: bool = False
+) -> StreamSeconds | None:
     """Return the times of `streaming_sgd`; None if the recipe's own exchange, the model or idle workers rule it out."""
     like = training.initial()
     is_default = isinstance(exchange.codec, Identity) and is_mean(exchange.aggregator)
@@ -224,7 +228,7 @@ def forecast_stream(training: Training, exchange: Exchange, timings: Timings) ->
     size = len(timings.rates)
     # A worker receives n - 1 messages, where the all-reduce that was measured moves 2 (n - 1) / n times its size.
     transfer = Way(codec=STREAMED).exchange(exchange, training.layout).message_bytes(like) / timings.rate * size / 2
-    coding = _ONE_PASS * len(like) * (1 + size / 4) if like.device.type == "cpu" else 0.0
+    coding = 0.0 if on_gpus else _ONE_PASS * len(like) * (1 + size / 4)
     return StreamSeconds(timings.latency, transfer, coding, _STREAM_CALLS)
 
 

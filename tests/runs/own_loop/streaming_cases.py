@@ -205,6 +205,18 @@ def case_auto_ends_local_steps_on_skewed_data(folder):
     assert rates[-1] == 0.01
 
 
+def case_the_reported_waiting_includes_averages_for_validation(folder):
+    join()
+    model, optimizer = create()
+    with on_slow_link(), quorate.distributed(model, optimizer, "auto") as loop:
+        train(model, optimizer, range(4))
+        training = loop._loops[0].training
+        before = training.program_seconds
+        with loop.averaged():
+            within = training.program_seconds
+        assert before < within == training.program_seconds
+
+
 def case_parameters_that_share_memory_are_refused(folder):
     join()
     model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))
