@@ -5,10 +5,11 @@ Lightning or Trainer form; their time includes the start and the end. One machin
 several lengths, two runs at a time, and its steps to the same held-out loss are interpolated. It gets the better of the
 script's learning rate and 1.41 times that, which is what `auto` gives Adam. `second_machine_jobs` has the scripts, and
 QUORATE_DATA names the folder of their data. With `--store FILE`, finished runs are kept, so that a series can continue.
+`--torchft` adds the best of three settings of torchft's streaming DiLoCo.
 
 Reading: The gain is the time that one machine needs for the same held-out loss, over the time of two; it is the mean
-of the seeds. The ideal gain is that of one process with both machines' batches, if a step took no longer. torchft's
-streaming DiLoCo has the best of the settings that were tried.
+of the seeds. The ideal gain is that of one process with both machines' batches, if a step took no longer. The emulated link
+shares the cores of the two machines, and slows their steps.
 """
 
 from __future__ import annotations

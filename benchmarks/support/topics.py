@@ -24,8 +24,8 @@ TOPICS = (
     Topic(
         "Slow links",
         "slow-links.md",
-        "Compression and local steps are many times as fast as DDP on slow links. On loopback, uncompressed"
-        " training is about as fast as DDP, and fixed codecs are slower.",
+        "Compression and local steps are many times as fast as DDP on slow links, but gain far less over one"
+        " machine. On loopback, uncompressed training is about as fast as DDP, and fixed codecs are slower.",
         (
             "second_machine",
             *("slow_links", "pairs", "skewed_data", "two_sites", "overlap", "frameworks", "transformer"),
