@@ -6,7 +6,6 @@ Local steps have a period of 8. In the plain loop, DDP has `gradient_as_bucket_v
 
 Reading: medians of five runs on CPUs. Above 1, Quorate is faster. Memory is the peak resident size above that of a
 process that trains alone, as a multiple of the parameters' size. It includes Quorate's code, and entering and leaving.
-Under `Trainer`, averaging takes about 3 % of a period with either method, which is less than single runs vary.
 """
 
 from __future__ import annotations

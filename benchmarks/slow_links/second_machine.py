@@ -8,8 +8,8 @@ QUORATE_DATA names the folder of their data. With `--store FILE`, finished runs 
 `--torchft` adds the best of three settings of torchft's streaming DiLoCo.
 
 Reading: The gain is the time that one machine needs for the same held-out loss, over the time of two; it is the mean
-of the seeds. The ideal gain is that of one process with both machines' batches, if a step took no longer. The emulated link
-shares the cores of the two machines, and slows their steps.
+of the seeds. The ideal gain is that of one process with both machines' batches, if a step took no longer. The emulated
+link shares the cores of the two machines, and slows their steps.
 """
 
 from __future__ import annotations
