@@ -29,7 +29,7 @@ import torch
 from benchmarks.support import labs, network
 from benchmarks.support.figures import data_folder, figure, run, skip
 from benchmarks.support.paths import python_command
-from benchmarks.support.second_machine_jobs import IMAGES, SCRIPTS, TEXT, Job, Stopwatch
+from benchmarks.support.second_machine_jobs import IMAGES, SCRIPTS, TEXT, Job, Stopwatch, fetch_pretrained
 
 LINKS = {
     "100": labs.Link("100mbit", "10ms", 12.5e6, 1e-2, "100 Mbit/s, 20 ms round trip"),
@@ -81,6 +81,9 @@ class Series:
 
     def _start(self, job: Job, link: str) -> Any:
         if link:
+            if job.script == "lora":  # the shaped network reaches no model hub
+                fetch_pretrained()
+                os.environ["HF_HUB_OFFLINE"] = "1"
             return labs.run(__file__, [json.dumps(job)], size=2, link=LINKS[link], netlab=self._netlab, timeout=3600)[0]
         command = [*python_command(__file__), "--worker", json.dumps(job)]
         environment = os.environ | {"OMP_NUM_THREADS": "1"}

@@ -23,6 +23,7 @@ from benchmarks.support.resnet18 import resnet18
 
 TEXT = "shakespeare/tiny_shakespeare.txt"
 IMAGES = "cifar10/cifar10_jpeg_12k.npz"
+PRETRAINED = "distilbert/distilgpt2"
 WARM_UP = 20
 LENGTH = 64
 
@@ -180,17 +181,24 @@ def train_resnet(job: Job, watch: Stopwatch) -> float:
         return float(functional.cross_entropy(module.network.eval()(test_x), test_y))
 
 
+def fetch_pretrained() -> None:
+    """Put the pretrained model and its tokenizer into the local cache."""
+    import transformers
+
+    transformers.AutoTokenizer.from_pretrained(PRETRAINED)
+    transformers.AutoModelForCausalLM.from_pretrained(PRETRAINED)
+
+
 def train_lora(job: Job, watch: Stopwatch) -> float:
     """Fine-tune distilgpt2 with LoRA under Trainer, with one row in a batch; return its held-out loss."""
     import peft
     import transformers
 
-    name = "distilbert/distilgpt2"
-    tokens = transformers.AutoTokenizer.from_pretrained(name)((data_folder() / TEXT).read_text(), verbose=False)
+    tokens = transformers.AutoTokenizer.from_pretrained(PRETRAINED)((data_folder() / TEXT).read_text(), verbose=False)
     train, test = split_rows(torch.tensor(tokens["input_ids"]), LENGTH, 40)
     transformers.set_seed(job.seed)
     adapters = peft.LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", fan_in_fan_out=True)
-    model = peft.get_peft_model(transformers.AutoModelForCausalLM.from_pretrained(name), adapters)
+    model = peft.get_peft_model(transformers.AutoModelForCausalLM.from_pretrained(PRETRAINED), adapters)
     with tempfile.TemporaryDirectory() as folder:
         arguments = transformers.TrainingArguments(
             folder,
