@@ -1,11 +1,13 @@
 """What a second machine on a slow link gains over one machine, in time to the same loss.
 
 Each machine is one process with one thread. Two train by `quorate.distributed(model, optimizer, "auto")`, or by its
-Lightning or Trainer form; their time includes the start and the end. One machine trains with complete schedules of
-several lengths, two runs at a time, and its steps to the same held-out loss are interpolated. It gets the better of the
-script's learning rate and 1.41 times that, which is what `auto` gives Adam. `second_machine_jobs` has the scripts, and
+Lightning or Trainer form; their time includes the start and the end. One machine trains with a complete schedule of
+1.85 times the steps for each seed. Its steps to the same held-out loss follow from that loss, and from the slope to a
+shorter run of the first seed. Its time for a step is measured before and after each run of two machines, by two such
+processes at once, so that the processor is equally busy. The GPT's learning rate is tuned on the first seed, for one
+machine and for two at 100 Mbit/s; the other scripts are not tuned. `second_machine_jobs` has the scripts, and
 QUORATE_DATA names the folder of their data. With `--store FILE`, finished runs are kept, so that a series can continue.
-`--torchft` adds the best of three settings of torchft's streaming DiLoCo.
+`--torchft` adds the better of two settings of torchft's streaming DiLoCo.
 
 Reading: The gain is the time that one machine needs for the same held-out loss, over the time of two; it is the mean
 of the seeds. The ideal gain is that of one process with both machines' batches, if a step took no longer. The emulated
@@ -21,7 +23,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from math import exp, log
 from pathlib import Path
-from statistics import linear_regression, mean
+from statistics import mean
 from typing import Any
 
 import torch
@@ -41,8 +43,9 @@ TITLES = {
     "lora": "distilgpt2 with LoRA, Trainer",
 }
 LENGTHS = (1.25, 1.85)  # of one machine's runs, relative to those of two
-RATES = (1.0, 1.41)
-TORCHFT = ((3, 2, 0.0), (3, 2, 0.5), (2, 1, 0.0))  # see `Job.peer`
+RATES = {"gpt": (0.5, 0.71), "resnet": (1.0,), "lora": (1.0,)}
+TIMED = 33  # steps of one machine, before and after each run of two
+TORCHFT = ((3, 2, 0.0), (3, 2, 0.5))  # see `Job.peer`
 
 
 def work(job: Job) -> None:
@@ -51,7 +54,8 @@ def work(job: Job) -> None:
     watch = Stopwatch()
     loss = SCRIPTS[job.script](job, watch)
     if os.environ.get("RANK", "0") == "0":
-        print(json.dumps({"loss": loss, "seconds": watch.seconds, "computing": watch.computing}), flush=True)
+        times = {"seconds": watch.seconds, "computing": watch.computing, "step": watch.step_seconds}
+        print(json.dumps({"loss": loss, **times}), flush=True)
     os._exit(0)  # torchft's threads would keep the process alive
 
 
@@ -65,6 +69,7 @@ class Series:
     def __init__(self, netlab: str, path: Path | None) -> None:
         self._netlab = netlab
         self._path = path
+        self._step_seconds = 0.0
         self._results = {}
         if path is not None and path.exists():
             self._results = dict(map(json.loads, path.read_text().splitlines()))
@@ -84,49 +89,51 @@ class Series:
             if job.script == "lora":  # the shaped network reaches no model hub
                 fetch_pretrained()
                 os.environ["HF_HUB_OFFLINE"] = "1"
-            return labs.run(__file__, [json.dumps(job)], size=2, link=LINKS[link], netlab=self._netlab, timeout=3600)[0]
+            before = self._step_seconds or self._time_step(job)
+            (result,) = labs.run(
+                __file__, [json.dumps(job)], size=2, link=LINKS[link], netlab=self._netlab, timeout=3600
+            )
+            self._step_seconds = self._time_step(job)
+            return result | {"step_alone": [before, self._step_seconds]}
         command = [*python_command(__file__), "--worker", json.dumps(job)]
         environment = os.environ | {"OMP_NUM_THREADS": "1"}
         return json.loads(subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE).stdout)
 
-    def run_alone(self, jobs: list[Job]) -> None:
-        """Run jobs of one machine, two at a time, so that the processor is as busy as with two machines."""
+    def _time_step(self, job: Job) -> float:
+        """Return the seconds of a step on one machine, now."""
+        short = Job(job.script, "timed", min(TIMED, job.steps), job.seed, job.rate)
         with ThreadPoolExecutor(2) as pool:
-            list(pool.map(self.run, sorted(jobs, key=lambda job: -job.steps * job.batches)))
+            return mean(each["step"] for each in pool.map(self._start, [short] * 2, [""] * 2))
+
+    def run_alone(self, jobs: list[Job]) -> list[float]:
+        """Run jobs of one machine, two at a time, and return their losses."""
+        with ThreadPoolExecutor(2) as pool:
+            return [each["loss"] for each in pool.map(self.run, jobs)]
 
 
 class OneMachine:
-    """The steps and the time in which one machine reaches a loss, from its runs of several lengths and seeds."""
+    """Tunes and runs one machine, and tells the steps and the time in which it reaches a loss."""
 
-    def __init__(self, series: Series, jobs: list[Job]) -> None:
-        results = [series.run(job) for job in jobs]
-        self.step_seconds = sum(each["seconds"] for each in results) / sum(job.steps for job in jobs)
-        self.losses = [(job.steps, each["loss"]) for job, each in zip(jobs, results, strict=True)]
-        self._line = linear_regression([log(steps) for steps, _ in self.losses], [loss for _, loss in self.losses])
+    def __init__(self, series: Series, script: str, steps: int, seeds: range) -> None:
+        fewer, self._steps = (round(steps * each) for each in LENGTHS)
+        trials = series.run_alone([Job(script, "alone", self._steps, 0, rate) for rate in RATES[script]])
+        tuning = dict(zip(RATES[script], trials, strict=True))
+        self.rate = min(tuning, key=tuning.__getitem__)
+        jobs = [Job(script, "ideal", steps, 0, self.rate), Job(script, "alone", fewer, 0, self.rate)]
+        jobs += [Job(script, "alone", self._steps, seed, self.rate) for seed in seeds]
+        ideal, shorter, *self._losses = series.run_alone(jobs)
+        self._slope = (self._losses[0] - shorter) / log(self._steps / fewer)
+        self.ideal_gain = self.count_steps(ideal, 0) / steps
+        more = {"seeds": self._losses, "shorter": shorter, "ideal": ideal, "tuning": tuning}
+        figure(f"{script}: one machine's loss after {self._steps} steps", mean(self._losses), **more)
 
-    def count_steps(self, loss: float) -> float:
+    def count_steps(self, loss: float, seed: int) -> float:
         """Return the steps to a loss, which is taken to be linear in their logarithm."""
-        return exp((loss - self._line.intercept) / self._line.slope)
+        return self._steps * exp((loss - self._losses[seed]) / self._slope)
 
-    def find_gain(self, result: dict[str, float]) -> float:
+    def find_gain(self, result: dict[str, Any], seed: int = 0) -> float:
         """Return the time that one machine needs for a run's loss, over that run's time."""
-        return self.count_steps(result["loss"]) * self.step_seconds / result["seconds"]
-
-
-def measure_one_machine(series: Series, script: str, steps: int, seeds: range) -> tuple[OneMachine, float]:
-    """Tune and run one machine; return it, and the ideal gain of two."""
-    lengths = [round(steps * each) for each in LENGTHS]
-    trials = [Job(script, "alone", lengths[-1], seeds[0], rate) for rate in RATES]
-    series.run_alone(trials)
-    rate = min(trials, key=lambda job: series.run(job)["loss"]).rate
-    jobs = [Job(script, "alone", length, seed, rate) for seed in seeds for length in lengths]
-    ideal = Job(script, "ideal", steps, seeds[0], rate)
-    series.run_alone([*jobs, ideal])
-    one = OneMachine(series, jobs)
-    tuning = {job.rate: series.run(job)["loss"] for job in trials}
-    figure(f"{script}: one machine's seconds a step", one.step_seconds, losses=one.losses, tuning=tuning)
-    of_first_seed = OneMachine(series, jobs[: len(lengths)])
-    return one, of_first_seed.count_steps(series.run(ideal)["loss"]) / steps
+        return self.count_steps(result["loss"], seed) * mean(result["step_alone"]) / result["seconds"]
 
 
 def report(script: str, link: str, column: str, value: float, target: float | None = None, **more: Any) -> None:
@@ -139,19 +146,23 @@ def compare(series: Series, options: argparse.Namespace) -> None:
     """Measure and record the gains of a script."""
     script, link, steps = options.script, options.link, options.steps
     seeds = range(options.seeds)
-    results = [series.run(Job(script, "auto", steps, seed), link) for seed in seeds]
-    one, ideal = measure_one_machine(series, script, steps, seeds)
-    gains = [one.find_gain(each) for each in results]
+    one = OneMachine(series, script, steps, seeds)
+    ideal = one.ideal_gain
+    tuning = {rate: series.run(Job(script, "auto", steps, 0, rate), "100")["loss"] for rate in RATES[script]}
+    rate = min(tuning, key=tuning.__getitem__)
+    results = [series.run(Job(script, "auto", steps, seed, rate), link) for seed in seeds]
+    gains = [one.find_gain(results[seed], seed) for seed in seeds]
     target = 0.8 * ideal
     if script == "gpt":
         target = 1.5 if link == "100" else 1.0
-    report(script, link, "gain of `auto`", mean(gains), target, seeds=gains, runs=results)
+    report(script, link, "gain of `auto`", mean(gains), target, seeds=gains, runs=results, tuning=tuning)
     report(script, link, "ideal gain", ideal)
     if script == "gpt":
         share = 100 * mean(each["computing"] / each["seconds"] for each in results)
         report(script, link, "time in the script's computation", share, 93 if link == "100" else None, unit="%")
     if options.torchft:
-        runs = [series.run(Job(script, "torchft", steps, seeds[0], peer=each), link) for each in TORCHFT]
+        rate *= 1.42  # as `auto` raises it
+        runs = [series.run(Job(script, "torchft", steps, 0, rate, each), link) for each in TORCHFT]
         best = max(map(one.find_gain, runs))
         report(script, link, "gain of torchft", best, runs=runs)
         figure("time to the loss over torchft's", best / gains[0], 1.0, at_least=False)

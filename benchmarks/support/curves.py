@@ -56,8 +56,17 @@ class Curve(NullRecorder):
             self.points.append((now, self._training.evaluate(parameters)))
 
 
-def simulate(program: Callable[..., Any], training: Training, cluster: Cluster, every: int, first: int = 0) -> Curve:
+def simulate(
+    program: Callable[..., Any],
+    training: Training,
+    cluster: Cluster,
+    every: int,
+    first: int = 0,
+    exchange: Exchange | None = None,
+) -> Curve:
     """Run a program whose settings are filled in, and return its curve; see `Curve`."""
     curve = Curve(program, training, every, first)
-    Simulator(training.size, cluster, recorder=curve).run(partial(program, training=training, exchange=Exchange()))
+    Simulator(training.size, cluster, recorder=curve).run(
+        partial(program, training=training, exchange=exchange or Exchange())
+    )
     return curve

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.support.figures import data_folder
@@ -32,7 +33,8 @@ class Job(NamedTuple):
     """One training.
 
     Args:
-        way: "alone", "ideal" (one process with both machines' batches), "auto", or "torchft".
+        way: "alone", "timed" (the same without an evaluation), "ideal" (one process with both machines' batches),
+            "auto", or "torchft".
         rate: The factor of the script's learning rate.
         peer: torchft's steps between two fragments, their delay, and the outer momentum.
     """
@@ -56,14 +58,19 @@ class Stopwatch:
     def __init__(self) -> None:
         self.seconds = 0.0
         self.computing = 0.0
+        self.step_seconds = 0.0
+        """The mean time of a step, without the first three."""
         self._began = 0.0
 
     @contextlib.contextmanager
     def time_all(self) -> Iterator[None]:
         """Time the training, with its start and its end."""
         began = time.perf_counter()
-        yield
+        ends = []
+        with register_optimizer_step_post_hook(lambda *_: ends.append(time.perf_counter())):
+            yield
         self.seconds = time.perf_counter() - began
+        self.step_seconds = (ends[-1] - ends[2]) / len(ends[3:])
 
     def start(self, *_: Any) -> None:
         """Begin a part of the computation."""
@@ -88,23 +95,29 @@ def split_rows(tokens: Tensor, length: int, every: int) -> tuple[Tensor, Tensor]
 class Gpt(nn.Module):
     """A language model of bytes, with 7.3 million parameters."""
 
-    def __init__(self, width: int = 384) -> None:
+    def __init__(self, width: int = 384, layers: int = 4, heads: int = 6, length: int = LENGTH) -> None:
         super().__init__()
         self.bytes = nn.Embedding(256, width)
-        self.places = nn.Embedding(LENGTH, width)
+        self.places = nn.Embedding(length, width)
         for each in (self.bytes, self.places):
             nn.init.normal_(each.weight, std=0.02)
         settings = {"dropout": 0.0, "batch_first": True, "norm_first": True}
-        self.layers = nn.ModuleList(nn.TransformerEncoderLayer(width, 6, 4 * width, **settings) for _ in range(4))
+        self.layers = nn.ModuleList(
+            nn.TransformerEncoderLayer(width, heads, 4 * width, **settings) for _ in range(layers)
+        )
         self.output = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 256))
 
-    def forward(self, rows: Tensor) -> Tensor:
-        """Return the loss of rows (n, LENGTH + 1)."""
-        hidden = self.bytes(rows[:, :-1]) + self.places.weight
-        mask = nn.Transformer.generate_square_subsequent_mask(LENGTH)
+    def predict(self, rows: Tensor) -> Tensor:
+        """Return the logits (n, length, 256) of the next bytes."""
+        hidden = self.bytes(rows) + self.places.weight
+        mask = nn.Transformer.generate_square_subsequent_mask(rows.shape[1])
         for layer in self.layers:
             hidden = layer(hidden, mask, is_causal=True)
-        return functional.cross_entropy(self.output(hidden).flatten(0, 1), rows[:, 1:].flatten())
+        return self.output(hidden)
+
+    def forward(self, rows: Tensor) -> Tensor:
+        """Return the loss of rows (n, length + 1)."""
+        return functional.cross_entropy(self.predict(rows[:, :-1]).flatten(0, 1), rows[:, 1:].flatten())
 
 
 def train_gpt(job: Job, watch: Stopwatch) -> float:
@@ -139,17 +152,26 @@ def train_gpt(job: Job, watch: Stopwatch) -> float:
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             schedule.step()
+    if job.way == "timed":
+        return 0.0
     with torch.no_grad():
         return float(model(test))
+
+
+def load_images() -> list[tuple[Tensor, Tensor]]:
+    """Return the images (n, 3, 32, 32) and labels for training, and those for testing."""
+    arrays = np.load(data_folder() / IMAGES)
+    return [
+        (torch.tensor(arrays[f"x_{part}"]).permute(0, 3, 1, 2) / 64 - 2, torch.tensor(arrays[f"y_{part}"]).long())
+        for part in ("train", "test")
+    ]
 
 
 def train_resnet(job: Job, watch: Stopwatch) -> float:
     """Train ResNet-18 under Lightning, by SGD with momentum and 32 shifted images in a batch; return its test loss."""
     import lightning
 
-    arrays = np.load(data_folder() / IMAGES)
-    x, test_x = (torch.tensor(arrays[name]).permute(0, 3, 1, 2) / 64 - 2 for name in ("x_train", "x_test"))
-    y, test_y = (torch.tensor(arrays[name]).long() for name in ("y_train", "y_test"))
+    (x, y), (test_x, test_y) = load_images()
 
     class Classifier(lightning.LightningModule):
         def __init__(self) -> None:
@@ -177,6 +199,8 @@ def train_resnet(job: Job, watch: Stopwatch) -> float:
     )
     with watch.time_all():
         trainer.fit(module, DataLoader(TensorDataset(x, y), 32 * job.batches, shuffle=True, drop_last=True))
+    if job.way == "timed":
+        return 0.0
     with torch.no_grad():
         return float(functional.cross_entropy(module.network.eval()(test_x), test_y))
 
@@ -190,12 +214,12 @@ def fetch_pretrained() -> None:
 
 
 def train_lora(job: Job, watch: Stopwatch) -> float:
-    """Fine-tune distilgpt2 with LoRA under Trainer, with one row in a batch; return its held-out loss."""
+    """Fine-tune distilgpt2 with LoRA under Trainer, with 32 tokens in a batch; return its held-out loss."""
     import peft
     import transformers
 
     tokens = transformers.AutoTokenizer.from_pretrained(PRETRAINED)((data_folder() / TEXT).read_text(), verbose=False)
-    train, test = split_rows(torch.tensor(tokens["input_ids"]), LENGTH, 40)
+    train, test = split_rows(torch.tensor(tokens["input_ids"]), LENGTH // 2, 40)
     transformers.set_seed(job.seed)
     adapters = peft.LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", fan_in_fan_out=True)
     model = peft.get_peft_model(transformers.AutoModelForCausalLM.from_pretrained(PRETRAINED), adapters)
@@ -222,6 +246,8 @@ def train_lora(job: Job, watch: Stopwatch) -> float:
             distribute(trainer, "auto")
         with watch.time_all():
             trainer.train()
+    if job.way == "timed":
+        return 0.0
     with torch.no_grad():
         return float(sum(len(each) * model.eval()(each, labels=each).loss for each in test.split(8)) / len(test))
 

@@ -21,7 +21,7 @@ from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.collectives import auto as dense_auto
 from quorate.exchange.collectives import backend, find_cost_function, load_balanced
 from quorate.exchange.exchange import Exchange
-from quorate.exchange.sparse_collectives import Load, density, is_lossy, sends_entries
+from quorate.exchange.sparse_collectives import Load, _sums_blocks, density, is_lossy, sends_entries
 from quorate.exchange.sparse_collectives import auto as sparse_auto
 from quorate.exchange.sparse_collectives import find_sparse_cost_function as sparse_cost_of
 
@@ -179,7 +179,14 @@ def _rows(exchange: Exchange, name: str, links: EqualLinks, costs: Sequence[Mess
     if exchange.combines_entries:
         sparse = exchange.sparse_collective
         return _compare_collectives("sparse_collective", sparse, name, links, costs, exchange.has_error_feedback)
-    return [_Row("gather (used)", [links.all_gather(each) for each in costs])]
+    gathered = [links.all_gather(each) for each in costs]
+    if not _sums_blocks(exchange.sparse_collective):
+        return [_Row("gather (used)", [*gathered])]
+    cost = sparse_cost_of(exchange.sparse_collective)
+    assert cost is not None
+    loads = [Load(0, _WIDTH, 0, round(each.sent)) for each in costs]  # only the bytes count
+    used = _Row(f"{name} (used)", [cost(links.n, each, links.latency, links.rate) for each in loads])
+    return [used, _Row("gather", [*gathered])]
 
 
 def _compare_collectives(
@@ -187,6 +194,7 @@ def _compare_collectives(
 ) -> list[_Row]:
     """Return a row of predicted times for the used collective, and for each other usable one of its kind."""
     collectives = {name: used} | {each: registry.find(kind, each) for each in registry.names(kind) if each != name}
+    collectives = {each: collective for each, collective in collectives.items() if not _sums_blocks(collective)}
     if not has_error_feedback:
         collectives = {each: collective for each, collective in collectives.items() if not is_lossy(collective)}
     rows = []
@@ -300,6 +308,8 @@ def describe_route(exchange: Exchange, name: str) -> str:
         return "summed by all-reduces of the codec's own messages"
     if exchange.uses_all_reduce:
         return "summed by an all-reduce"
+    if _sums_blocks(exchange.sparse_collective):
+        return f"summed in parts by `{name}`, which quantises the sums again"
     if not exchange.combines_entries or name == "gather":
         return "gathered, decoded and aggregated"
     decoded = ", with decoded values" if len(unwrap_codecs(exchange.codec)) > 1 else ""

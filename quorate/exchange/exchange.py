@@ -38,6 +38,7 @@ from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs import Codec, CollectiveCodec, Side, State
 from quorate.exchange.codecs._properties import keeps_residual
+from quorate.exchange.codecs.error_feedback import find_quantizer
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.collectives import Collective
@@ -48,6 +49,7 @@ from quorate.exchange.sparse_collectives import (
     Load,
     SparseCollective,
     SparseMessage,
+    _sums_blocks,
     estimate_load,
     is_lossy,
     sends_entries,
@@ -399,18 +401,29 @@ class Exchange:
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
     ) -> tuple[Tensor, State]:
         """Sum the decoded messages by the sparse collective; entries that it drops go into the residual."""
-        like = self.emits(update)
         named = _with_global_rank(node, at)
         if self.on_update is not None:
             self.on_update(update, at)
         encoded = self._encode_in_one_pass(update, state, at, named)
-        if encoded is not None:
-            head, side, is_cleared = encoded
-            message = _make_message(head, side, like)
-        else:
-            is_cleared = False
-            message, state = self._unobserved.encode(update, state, at, rank=named.rank)
-        mine = SparseMessage(message, like, share, self.codec, update, at, weights, is_cleared)
+        if encoded is None:
+            (head, *side), state = self._unobserved.encode(update, state, at, rank=named.rank)
+            encoded = (head, tuple(side), False)
+        return await self._sum_encoded(node, encoded, update, state, at, share, weights)
+
+    async def _sum_encoded(
+        self,
+        node: Node,
+        encoded: tuple[Tensor, Side, bool],
+        update: Tensor,
+        state: State,
+        at: StepContext,
+        share: float,
+        weights: Weights,
+    ) -> tuple[Tensor, State]:
+        """Sum all workers' messages, given this worker's in the form of `SumTaker.take_sum`."""
+        head, side, is_cleared = encoded
+        like = self.emits(update)
+        mine = SparseMessage(_make_message(head, side, like), like, share, self.codec, update, at, weights, is_cleared)
         total, dropped = await self.sparse_collective(node, mine)
         if dropped is not None and keeps_residual(self.codec):
             indices, values = dropped
@@ -687,8 +700,14 @@ def require_compatible(exchange: Exchange) -> None:
         return
     name = aggregator_name(exchange.sparse_collective)
     without = "leave out [sparse_collective]"
+    sums_blocks = _sums_blocks(exchange.sparse_collective)
     require(
-        sends_entries(codec),
+        not sums_blocks or find_quantizer(codec, 1) is not None,
+        f"the sparse collective `{name}` sums the blocks of a single quantiser, but the codec is {codec}",
+        f'{without}, or use the codecs "error_feedback" and "int4"',
+    )
+    require(
+        sums_blocks or sends_entries(codec),
         f"the sparse collective `{name}` sums selected entries, but {codec} begins with no sparsifier",
         f'{without}, or put e.g. [[codec]] name = "top_k" first',
     )
@@ -697,10 +716,11 @@ def require_compatible(exchange: Exchange) -> None:
         f"the sparse collective `{name}` returns a sum, but {who} needs each worker's update",
         without,
     )
+    lossless = "gather" if sums_blocks else "ring"
     require(
         exchange.has_error_feedback or not is_lossy(exchange.sparse_collective),
         f"the sparse collective `{name}` drops entries from the sum, which would be lost without error feedback",
-        'put [[codec]] name = "error_feedback" first, or name = "ring" in [sparse_collective]',
+        f'put [[codec]] name = "error_feedback" first, or name = "{lossless}" in [sparse_collective]',
     )
 
 

@@ -24,6 +24,7 @@ from quorate.exchange.codecs._quantizer import Quantizer
 from quorate.exchange.codecs.error_feedback import find_quantizer
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.encoding import _cpu_kernels
+from quorate.exchange.encoding._segments import split_at_blocks
 from quorate.exchange.exchange import Exchange
 
 
@@ -100,20 +101,8 @@ class CompiledBucket(ChangeBucket):
 
     def _find_parts(self, local: Tensor) -> Iterator[tuple[slice, Tensor | None]]:
         """Divide the bucket between blocks; yield slices of (d,), each with a view of its memory if there is one."""
-        block = self._quantizer.block
-        position = self.place.start
-        for offset, memory in find_contiguous(local, self.place):
-            start = offset + (self.place.start - offset) % block
-            stop = offset + len(memory)
-            if stop < self.place.stop:
-                stop -= (stop - self.place.start) % block
-            if start < stop and _cpu_kernels.usable(memory):
-                if position < start:
-                    yield slice(position, start), None
-                yield slice(start, stop), memory[start - offset : stop - offset]
-                position = stop
-        if position < self.place.stop:
-            yield slice(position, self.place.stop), None
+        segments = [(offset, each) for offset, each in find_contiguous(local, self.place) if _cpu_kernels.usable(each)]
+        return split_at_blocks(segments, self.place, self._quantizer.block)
 
     def _copy_part(self, local: Tensor, part: slice) -> Tensor:
         return read_slice(local, part, self._like.new_empty(part.stop - part.start))

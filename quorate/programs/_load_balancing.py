@@ -90,6 +90,9 @@ class LoadBalancer:
         """Count a synchronisation, and return whether the workers should compare their times after it."""
         if not self._active:
             return False
+        if self._training.in_loop and self._training.smallest_batch > self._total:  # it does not divide its batches
+            del self._seconds[:-_RAREST]
+            return False
         self._waits -= 1
         return self._waits <= 0 and len(self._seconds) >= _STEPS
 

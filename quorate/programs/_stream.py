@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
@@ -17,7 +18,7 @@ from quorate.core.messages import Message
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
-from quorate.exchange.codecs._properties import load_cpu_kernels
+from quorate.exchange.codecs._properties import get_final_codec, load_cpu_kernels
 from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs._change_buckets import ChangeBucket, make_bucket
 from quorate.training.training import Training
@@ -43,6 +44,11 @@ def can_stream(parameters: Tensor) -> bool:
     return not (isinstance(parameters, FlatView) and parameters.has_shared_entries)
 
 
+def find_stretch(fragments: int, overlap: int, lookahead: float) -> float:
+    """Return the factor of the local steps that puts a worker `lookahead` steps ahead, on average."""
+    return 1 + lookahead / (fragments / 2 + overlap)
+
+
 def _divide(start: int, stop: int, count: int) -> list[slice]:
     """Return `count` slices of nearly equal lengths."""
     ends = [start + (stop - start) * number // count for number in range(count + 1)]
@@ -55,10 +61,18 @@ class Stream:
     Args:
         local: This worker's parameters (d,).
         average: The average (d,), on the device that is to keep it.
+        stretch: The factor by which local steps are too long; the average gets the mean change over that.
     """
 
     def __init__(
-        self, node: Node, training: Training, exchange: Exchange, fragments: int, local: Tensor, average: Tensor
+        self,
+        node: Node,
+        training: Training,
+        exchange: Exchange,
+        fragments: int,
+        local: Tensor,
+        average: Tensor,
+        stretch: float,
     ) -> None:
         if not can_stream(local):
             raise QuorateError(
@@ -66,21 +80,29 @@ class Stream:
                 "tie them by using one `nn.Parameter` in both places, or use `local_sgd`",
             )
         self._node = node
+        self._stretch = stretch
         self._rand = training.rand
         self.local = local
         self.average = widen(materialize(average))
         load_cpu_kernels(exchange.codec, local)
-        like = torch.empty(0, dtype=self.average.dtype, device=local.device)
-        layout = training.layout
-        trained = layout.parameters.numel
-        self._fragments: list[list[ChangeBucket]] = []
-        for fragment in _divide(0, trained, fragments):
-            count = -(-(fragment.stop - fragment.start) // _BUCKET)
-            places = _divide(fragment.start, fragment.stop, count) if count else []
-            self._fragments.append([make_bucket(place, layout, exchange, like) for place in places])
-        if layout.buffers:
-            self._fragments[-1].append(make_bucket(slice(trained, layout.numel), layout, exchange, like))
+        self._layout = training.layout
+        self._exchange = exchange
+        self._fragments = self._make_fragments(fragments, exchange)
         self._in_transit: dict[int, _InTransit] = {}  # by fragment, oldest first
+
+    def _make_fragments(self, count: int, exchange: Exchange) -> list[list[ChangeBucket]]:
+        """Return the buckets of each fragment."""
+        like = torch.empty(0, dtype=self.average.dtype, device=self.local.device)
+        layout = self._layout
+        trained = layout.parameters.numel
+        fragments = []
+        for fragment in _divide(0, trained, count):
+            buckets = -(-(fragment.stop - fragment.start) // _BUCKET)
+            places = _divide(fragment.start, fragment.stop, buckets) if buckets else []
+            fragments.append([make_bucket(place, layout, exchange, like) for place in places])
+        if layout.buffers:
+            fragments[-1].append(make_bucket(slice(trained, layout.numel), layout, exchange, like))
+        return fragments
 
     def _make_context(self, step: int, bucket: ChangeBucket) -> StepContext:
         return StepContext(step, self._node.rank, self._node.size, self._rand.fold("bucket", bucket.place.start))
@@ -119,7 +141,10 @@ class Stream:
 
         def apply(local: Tensor, average: Tensor) -> tuple[Tensor, Tensor]:
             for bucket, messages in zip(self._fragments[fragment], received, strict=True):
-                bucket.merge(local, average, messages, exchange.shares, self._make_context(exchange.step, bucket))
+                shares = exchange.shares
+                if bucket.place.start < self._layout.parameters.numel:  # running statistics have no learning rate
+                    shares = [each / self._stretch for each in shares]
+                bucket.merge(local, average, messages, shares, self._make_context(exchange.step, bucket))
                 if resets:
                     write_slice(local, bucket.place, average[bucket.place])
             return local, average
@@ -133,12 +158,16 @@ class Stream:
             _, exchange = self._in_transit.popitem()
             for each in exchange.gathered:
                 await each
-        count = len(self._fragments)
+        usual = self._fragments
+        count = len(usual)
+        final = replace(self._exchange, codec=get_final_codec(self._exchange.codec))
+        self._fragments = self._make_fragments(count, final)
         self.send(0, step, weights)
         for fragment in range(count):
             if fragment + 1 < count:
                 self.send(fragment + 1, step, weights)
             await self._merge_fragment(fragment, resets=True)
+        self._fragments = usual
 
     def shared_state(self) -> Tree:
         """Return the state that is equal on all workers: the average, and which fragments are in transit."""

@@ -15,6 +15,7 @@ The learning rate suits the samples of all workers together. Adaptive optimizers
 is mostly noise, and a single worker's gradient is noisier. While local steps stay stable, their learning rate therefore
 rises, by a factor of up to the square root of the number of workers (Malladi, Lyu, Panigrahi and Arora, "On the SDEs
 and scaling rules for adaptive gradient algorithms", NeurIPS 2022). In a user's own loop, the factor is at most 1.42.
+With Adam and AdamW, `streaming_sgd` also gets a `lookahead` of one step.
 
 `quorate advise` tries more programs, in simulations with real training runs; `auto` only estimates how many steps each
 needs.
@@ -40,7 +41,6 @@ from quorate.programs._auto.ways import CHOICE as CHOICE
 from quorate.programs._auto.ways import Way
 from quorate.programs._load_balancing import LOAD, initial_load_state
 from quorate.programs.local_sgd import local_sgd
-from quorate.programs.streaming_sgd import _train as train_streaming
 from quorate.programs.streaming_sgd import streaming_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.lr_schedules import LearningRate
@@ -72,7 +72,7 @@ async def _model(
         return mean.to(parameters)
     average = find_ending(partial(local_sgd, batch=batch))
     if way.streams:
-        average = find_ending(partial(streaming_sgd, batch=batch, fragments=way.period))
+        average = find_ending(partial(streaming_sgd, batch=batch, **way.stream_settings))
     assert average is not None
     averaged: Tensor = await average(node, training, way.exchange(exchange, training.layout), step, shared, own)
     return averaged
@@ -167,16 +167,15 @@ async def _train(
     boost = chooser.find_boost(choice)
     if training.in_loop:
         training.boost = boost
+        training.stretch = 1.0
     settings: dict[str, Any] = {"optimizer": optimizer, "steps": until, "batch": batch, "load_balancing": True}
     settings["learning_rate"] = lambda step, _: boost * learning_rate(step, size)
     exchange = way.exchange(chooser.exchange, training.layout)
     if way.period == 1:
         await synchronous_sgd(node, training, exchange, **settings)
     elif way.streams:
-        is_last = until == chooser.steps
-        await train_streaming(
-            node, training, exchange, fragments=way.period, overlap=way.overlap, averages_at_end=is_last, **settings
-        )
+        node.hands_over = until < chooser.steps
+        await streaming_sgd(node, training, exchange, **way.stream_settings, **settings)
     else:
         period = partial(every, tau=way.period)
         await local_sgd(node, training, exchange, period=period, overlap=way.overlap, **settings)

@@ -1,12 +1,14 @@
 """Streaming local SGD: a fragment of the model is always in transit, while the workers go on training.
 
 Before each step, the workers send their changes of the next fragment. When these have arrived, each worker replaces
-its own change by their mean, and keeps the progress that it has made since. The mean of the workers' parameters is
-thus never disturbed, and no work is lost. What a codec leaves out stays in the next change, so `int4` is enough.
+its own change by their mean, and keeps the progress that it has made since. No work is lost. What a codec leaves
+out stays in the next change, so `int2` is enough.
 
-There is no outer optimizer: with averages every few steps, outer momentum makes the training worse.
+With averages every few steps, outer momentum makes the training worse. The opposite helps: with `lookahead`, local
+steps are longer, and the average takes only the usual length. Gradients are thus computed ahead of the model, as with
+Nesterov's momentum. That damps the oscillation which Adam's momentum causes in transformers.
 
-Sources: fragments and 4 bits from Douillard et al., "Streaming DiLoCo with overlapping communication", arXiv
+Sources: fragments and few bits from Douillard et al., "Streaming DiLoCo with overlapping communication", arXiv
 2501.18512, 2025; the merge from Shen, Xu, Liu, Chen and Cheng, "Faster distributed deep net training: computation and
 communication decoupled stochastic gradient descent", IJCAI 2019, algorithm 1.
 """
@@ -28,7 +30,7 @@ from quorate.exchange.codecs._properties import keeps_residual
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._load_balancing import LoadBalancer, weights_at
-from quorate.programs._stream import Stream
+from quorate.programs._stream import Stream, find_stretch
 from quorate.programs._transfer import choose_state_device
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -38,13 +40,25 @@ from quorate.training.training import Training
 _BALANCING = 16  # steps after which the workers compare their speeds at most this often, as they must wait for that
 
 
-def _plan(size: int, *, fragments: int = 4, overlap: int = 1, exchange: Exchange | None = None, **_: object) -> Plan:
+def _plan(
+    size: int,
+    *,
+    fragments: int = 4,
+    overlap: int = 1,
+    lookahead: float = 0.0,
+    exchange: Exchange | None = None,
+    **_: object,
+) -> Plan:
     """Validate the settings and the exchange, and return a `Plan` in which all ranks train."""
     if fragments < 1:
         raise RecipeError(f"`fragments` is a number of parts, at least 1; got {fragments}", "fragments = 4")
     if not 1 <= overlap <= fragments:
         raise RecipeError(
             f"`overlap` is a number of steps from 1 to `fragments`, which is {fragments}; got {overlap}", "overlap = 1"
+        )
+    if not 0 <= lookahead <= fragments + overlap:
+        raise RecipeError(
+            f"`lookahead` is a number of steps from 0 to `fragments` + `overlap`; got {lookahead}", "lookahead = 1"
         )
     if exchange is not None:
         _require_suitable(exchange)
@@ -78,10 +92,13 @@ async def _average(
     own: Tree,
     *,
     fragments: int,
+    overlap: int,
+    lookahead: float,
     batch: int | Literal["full"],
 ) -> Tensor:
     """Return the average (d,) of the workers' parameters; it includes the changes that are in transit."""
-    stream = Stream(node, training, exchange, fragments, leaf(own, "parameters"), leaf(shared, "average"))
+    stretch = find_stretch(fragments, overlap, lookahead)
+    stream = Stream(node, training, exchange, fragments, leaf(own, "parameters"), leaf(shared, "average"), stretch)
     await stream.average_all(step, weights_at(training, shared, batch, node.size))
     return stream.local
 
@@ -108,12 +125,13 @@ async def streaming_sgd(
     learning_rate: LearningRate = constant,
     fragments: int = 4,
     overlap: int = 1,
+    lookahead: float = 0.0,
     load_balancing: bool = False,
     offload: bool = False,
 ) -> Tensor:
     """Train for a number of local steps; the optimizer's state stays local.
 
-    After the last step, all fragments are exchanged once more, with the same codec.
+    After the last step, all fragments are exchanged once more, with the same codec; `int4` takes the place of `int2`.
 
     Args:
         steps: number of gradients that each worker computes, at least 1.
@@ -123,42 +141,23 @@ async def streaming_sgd(
             each worker sends its part to all others.
         overlap: steps between the sending of a fragment and its merge, from 1 to `fragments`; a worker waits for a
             fragment that takes longer.
+        lookahead: steps by which gradients are computed ahead of the model: 1 suits Adam, and 0 an optimizer without
+            momentum. The learning rate is multiplied by 1 + lookahead / (fragments / 2 + overlap), and the mean
+            change is divided by that.
         load_balancing: faster workers get more samples of a step, as measured in the run; `batch` is their mean.
         offload: keep the average in host memory, not on the GPU.
 
     Returns:
         The averaged parameters (d,), bitwise equal on all workers.
     """
-    return await _train(
-        *(node, training, exchange, optimizer, steps, batch, learning_rate),
-        fragments=fragments,
-        overlap=overlap,
-        load_balancing=load_balancing,
-        offload=offload,
-    )
-
-
-async def _train(
-    node: Node,
-    training: Training,
-    exchange: Exchange,
-    optimizer: Optimizer,
-    steps: int,
-    batch: int | Literal["full"],
-    learning_rate: LearningRate,
-    *,
-    fragments: int,
-    overlap: int,
-    load_balancing: bool,
-    offload: bool = False,
-    averages_at_end: bool = True,
-) -> Tensor:
-    """Run `streaming_sgd`. Without `averages_at_end`, the workers stay apart, and a later call can continue."""
     update = optimizer.update(training.layout)
     initial = training.initial()
     start, shared, own = node.restore({"average": initial, "coming": {}}, {"parameters": initial, "optimizer": {}})
     average = materialize(leaf(shared, "average"), choose_state_device(initial, offload))
-    stream = Stream(node, training, exchange, fragments, leaf(own, "parameters"), average)
+    stretch = find_stretch(fragments, overlap, lookahead)
+    if training.in_loop:
+        training.stretch = stretch  # type: ignore[attr-defined]
+    stream = Stream(node, training, exchange, fragments, leaf(own, "parameters"), average, stretch)
     stream.send_again(shared, own)
     optimizer_state = branch(own, "optimizer")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
@@ -180,7 +179,7 @@ async def _train(
             training.offer_average(partial(average_now, step))  # type: ignore[attr-defined]
 
         began = node.now()
-        factor = learning_rate(step, node.size)
+        factor = stretch * learning_rate(step, node.size)
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, stream.local, samples, samples=samples.size)
         stream.local, optimizer_state = await node.compute(
@@ -190,7 +189,7 @@ async def _train(
         balancer.add_step(node.now() - began)
 
         await stream.merge(sent_until=done if done == steps else done - overlap)
-        if done == steps and averages_at_end:
+        if done == steps and not getattr(node, "hands_over", False):  # otherwise the next program continues
             await stream.average_all(done, balancer.weights)
         if (done < _BALANCING or done % _BALANCING == 0) and balancer.due():
             await balancer.balance(done)

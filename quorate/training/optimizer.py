@@ -180,6 +180,13 @@ class Optimizer:
         """The learning rate, torch's default if none is set."""
         return float(self._build_example().param_groups[0]["lr"])
 
+    @property
+    def _beta1(self) -> float:
+        """The momentum of Adam or AdamW; 0 for other optimizers."""
+        if not self.adaptive:
+            return 0.0
+        return _get_beta1(self._build_example())
+
     def has_momentum(self, layout: Layout) -> bool:
         """Return whether the optimizer for a model has a `momentum` above 0, also by default; Adam has none."""
         if self.plain is not None:
@@ -192,6 +199,13 @@ class Optimizer:
     def update(self, layout: Layout) -> Update:
         """Return the `Update` that applies this optimizer to flat parameters with the given layout."""
         return Update(self, layout)
+
+
+def _get_beta1(optimizer: torch.optim.Optimizer) -> float:
+    """Return the least momentum of the groups of Adam or AdamW; 0 for other optimizers."""
+    if not isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW):
+        return 0.0
+    return min(float(group["betas"][0]) for group in optimizer.param_groups)
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
-from quorate.exchange.sparse_collectives import find_sparse_cost_function, is_lossy
+from quorate.exchange.sparse_collectives import _sums_blocks, find_sparse_cost_function, is_lossy
 from tests.exchange.codecs.laws import NAMES, of_name
 from tests.exchange.shifted_codec import Shifted
 from tests.tiny import randn, simulate
@@ -120,6 +120,8 @@ def summed_by(codec):
     """Return the exchanges of a codec that may form its sum, by every sparse collective that it can be used with."""
     for name in registry.names("sparse_collective"):
         sparse = registry.build("sparse_collective", {"name": name})
+        if _sums_blocks(sparse):
+            continue
         if name == "gather" or (
             Exchange(codec).combines_entries and (Exchange(codec).has_error_feedback or not is_lossy(sparse))
         ):

@@ -157,7 +157,7 @@ def case_several_buckets_give_what_plain_pytorch_gives(folder):
 
 def case_streaming_gives_what_it_gives_on_cpus(folder):
     join_nccl()
-    for settings in ({}, {"codec": "int4", "overlap": 2}, {"codec": "int8", "offload": True}):
+    for settings in ({}, {"codec": "int2", "overlap": 2, "lookahead": 1}, {"codec": "int8", "offload": True}):
         found = run_loop("cuda", "streaming_sgd", **settings)
         assert_close(found, run_loop("cpu", "streaming_sgd", **settings), settings, CODEC_TOLERANCE)
         assert_same_on_all(found)

@@ -10,13 +10,19 @@ def round_to_4_bits(change):
     return (blocks / steps).round().mul(steps).flatten()[: len(change)]
 
 
-def train_plainly(models, take_step, steps, fragments, overlap, compress=torch.clone, weights=None):
+def round_to_2_bits(change):
+    blocks = torch.nn.functional.pad(change, (0, -len(change) % 256)).view(-1, 256)
+    top = blocks.abs().amax(1, keepdim=True)
+    return (blocks.sign() * (blocks.abs() > top / 4) * top / 2).flatten()[: len(change)]
+
+
+def train_plainly(models, take_step, steps, fragments, overlap, compress=torch.clone, weights=None, outer_lr=1.0):
     """Train equal models by `take_step(rank, step)`, and return their final average (d,)."""
     flats = [parameters_to_vector(model.parameters()).detach() for model in models]
     for model, flat in zip(models, flats, strict=True):
         vector_to_parameters(flat, model.parameters())
     average = flats[0].clone()
-    shares = torch.tensor(weights or [1 / len(models)] * len(models), dtype=average.dtype)
+    shares = outer_lr * torch.tensor(weights or [1 / len(models)] * len(models), dtype=average.dtype)
     places = [slice(len(average) * k // fragments, len(average) * (k + 1) // fragments) for k in range(fragments)]
 
     def send(place):
@@ -36,6 +42,8 @@ def train_plainly(models, take_step, steps, fragments, overlap, compress=torch.c
             merge(*in_transit.pop(0))
     for each in in_transit:
         merge(*each)
+    if compress is round_to_2_bits:
+        compress = round_to_4_bits
     for place in places:
         merge(*send(place))
     return average

@@ -73,10 +73,20 @@ def test_on_a_fast_network_gradients_are_averaged_without_loss():
 
 def test_strategy_state_round_trips_and_older_states_load():
     way = Way(period=8, codec="int8", until=96, seconds=0.5, gain=1.5)
-    full = replace(way, overlap=3, left_out=(1, 4), reason=DIFFERENT_DATA, evidence=0.5)
+    full = replace(way, overlap=3, left_out=(1, 4), reason=DIFFERENT_DATA, evidence=0.5, lookahead=1.0)
     state = full.state()
     assert Way.from_state(state) == full
     assert Way.from_state({"way": state["way"][:5], "forecast": state["forecast"][:2]}) == way
+
+
+@pytest.mark.integration
+def test_eight_workers_keep_synchronous_steps_where_two_stream():
+    def choose(size, **more):
+        return run(cluster(1.7 * LARGE, 0.02, speeds=[0.3 / 16] * size), 8, **more)[2][0]
+
+    assert (choose(2).codec, choose(2).lookahead) == ("int2", 1)
+    assert choose(2, optimizer=Optimizer("adam", {"betas": (0.5, 0.9)})).lookahead == 0
+    assert str(choose(8)).startswith("synchronous_sgd, int4, reduce_scatter; local steps")
 
 
 def test_on_a_slow_network_less_is_sent():
@@ -96,6 +106,7 @@ def test_adaptive_optimizers_take_longer_local_steps_once_these_are_stable(monke
         return await local_sgd(node, training, exchange, learning_rate=learning_rate, **more)
 
     monkeypatch.setattr("quorate.programs.auto.local_sgd", noted)
+    monkeypatch.setattr("quorate.programs._auto.timings.can_stream", lambda _: False)
     run(cluster(1e7, 10e-3, speeds=[1e-3] * 4), 32, optimizer=Optimizer(name, {"lr": 1e-4}))
     assert (factors[0], factors[-1]) == pytest.approx((first, last))
 

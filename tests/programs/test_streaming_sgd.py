@@ -16,6 +16,7 @@ from quorate.engines.trace import Trace
 from quorate.exchange.aggregators.median import median
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
+from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.codecs.power_sgd import PowerSgd
 from quorate.exchange.codecs.qsgd import Qsgd
@@ -25,19 +26,29 @@ from quorate.programs import make_plan
 from quorate.programs.streaming_sgd import streaming_sgd
 from quorate.training.optimizer import Optimizer
 from tests.programs.catalog import assert_same, bound
-from tests.programs.plain_streaming import round_to_4_bits, train_plainly
+from tests.programs.plain_streaming import round_to_2_bits, round_to_4_bits, train_plainly
 from tests.programs.recorders import Memory
 from tests.tiny import classes, mlp, simulate, training
 
 
 @pytest.mark.parametrize(("fragments", "overlap"), [(1, 1), (2, 1), (3, 2), (4, 4)])
-@pytest.mark.parametrize("codec", [Identity(), Int4(), ErrorFeedback(Int4())], ids=str)
-def test_equals_a_plain_loop(fragments, overlap, codec):
+@pytest.mark.parametrize(
+    ("codec", "compress"),
+    [
+        (Identity(), torch.clone),
+        (Int4(), round_to_4_bits),
+        (ErrorFeedback(Int4()), round_to_4_bits),
+        (Int2(), round_to_2_bits),
+    ],
+)
+@pytest.mark.parametrize("lookahead", [0, 1])
+def test_equals_a_plain_loop(fragments, overlap, codec, compress, lookahead):
+    stretch = 1 + lookahead / (fragments / 2 + overlap)
     made = training(classes(partial(mlp, torch.float64), dtype=torch.float64), 3, unequal=True)
     models = [mlp(torch.float64) for _ in range(3)]
     for model in models:
         vector_to_parameters(made.initial().clone(), model.parameters())
-    optimizers = [torch.optim.Adam(model.parameters(), 0.05) for model in models]
+    optimizers = [torch.optim.Adam(model.parameters(), 0.05 * stretch) for model in models]
 
     def take_step(rank, step):
         x, y = made.train.take(made.batch(rank, step, 5).indices, made.rand)
@@ -45,17 +56,18 @@ def test_equals_a_plain_loop(fragments, overlap, codec):
         nn.functional.cross_entropy(models[rank](x), y).backward()
         optimizers[rank].step()
 
-    compress = torch.clone if codec == Identity() else round_to_4_bits
-    expected = train_plainly(models, take_step, 11, fragments, overlap, compress, list(made.weights))
-    program = bound("streaming_sgd", made, Exchange(codec), steps=11, fragments=fragments, overlap=overlap)
+    expected = train_plainly(models, take_step, 11, fragments, overlap, compress, list(made.weights), 1 / stretch)
+    program = bound(
+        "streaming_sgd", made, Exchange(codec), steps=11, fragments=fragments, overlap=overlap, lookahead=lookahead
+    )
     torch.testing.assert_close(simulate(program, 3)[0], expected, rtol=1e-9, atol=1e-11)
 
 
-@pytest.mark.parametrize("codec", [Int4(), ErrorFeedback(TopK(0.3))], ids=str)
+@pytest.mark.parametrize("codec", [Int2(), Int4(), ErrorFeedback(TopK(0.3))], ids=str)
 @pytest.mark.parametrize("step", [1, 4, 6])
 def test_resumes_exactly_with_fragments_in_transit(codec, step):
     whole = Memory()
-    program = bound("streaming_sgd", training(size=3), Exchange(codec), fragments=4, overlap=3)
+    program = bound("streaming_sgd", training(size=3), Exchange(codec), fragments=4, overlap=3, lookahead=1)
     ends = simulate(program, 3, recorder=whole)
     assert nest(whole.kept[0, step][0])["coming"]
     assert_same(simulate(program, 3, recorder=Memory(whole, step)), ends)
@@ -86,7 +98,7 @@ def test_running_statistics_are_not_compressed():
         for rank, norm in enumerate(norms):
             norm(made.train.take(made.batch(rank, step, 5).indices, made.rand)[0])
     expected = sum(torch.cat([norm.running_mean, norm.running_var]) for norm in norms) / 2
-    end, _ = simulate(bound("streaming_sgd", made, Exchange(Int4())), 2)
+    end, _ = simulate(bound("streaming_sgd", made, Exchange(Int2()), lookahead=1), 2)
     found = [each for name, each in made.layout.views(end).items() if "running" in name]
     torch.testing.assert_close(torch.cat(found), expected)
 
@@ -106,6 +118,7 @@ def test_a_change_that_is_not_finite_is_refused():
     ("settings", "message"),
     [
         ({"fragments": 0}, "at least 1"),
+        ({"lookahead": -1}, "`lookahead` is a number of steps"),
         ({"overlap": 0}, "from 1 to `fragments`"),
         ({"fragments": 2, "overlap": 3}, "which is 2; got 3"),
         ({"exchange": Exchange(aggregator=partial(median, f=1))}, "takes the mean"),

@@ -12,6 +12,12 @@ from tests.released import inventory
 
 ADDED = {
     "quorate.core.errors.Diverged",
+    "quorate.exchange.codecs.int2",
+    "quorate.exchange.codecs.int2.EXAMPLES",
+    "quorate.exchange.codecs.int2.Int2",
+    "quorate.exchange.sparse_collectives.reduce_scatter",
+    "quorate.exchange.sparse_collectives.reduce_scatter.cost",
+    "quorate.exchange.sparse_collectives.reduce_scatter.reduce_scatter",
     "quorate.exchange.codecs.int4",
     "quorate.exchange.codecs.int4.EXAMPLES",
     "quorate.exchange.codecs.int4.Int4",

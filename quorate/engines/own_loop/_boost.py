@@ -14,13 +14,13 @@ class Boost:
         self._optimizer = optimizer
         self._before: list[tuple[dict[str, Any], str, Any]] = []
 
-    def apply(self, factor: float) -> None:
-        """Multiply the learning rates by a factor. Decoupled weight decay keeps its strength."""
+    def apply(self, factor: float, stretch: float) -> None:
+        """Multiply the learning rates by two factors. Only `stretch` changes the strength of decoupled weight decay."""
         self.undo()
-        if factor == 1:
+        if factor == stretch == 1:
             return
         for group in self._optimizer.param_groups:
-            self._replace(group, "lr", group["lr"] * factor)
+            self._replace(group, "lr", group["lr"] * factor * stretch)
             if group.get("decoupled_weight_decay"):
                 self._replace(group, "weight_decay", group["weight_decay"] / factor)
 

@@ -51,8 +51,7 @@ class Loads:
         self._writes: dict[OptimizerLoop, dict[str, int]] = {}  # as counted at the end of the last step
         self._has_warned = False
         for loop in loops:
-            if loop.traits.has_outer_state:
-                loop.after_step.append(partial(self._count_writes, loop))
+            loop.after_step.append(partial(self._count_writes, loop))
         self._hooks = ExitStack()
         before_saving = LoadHook(self._before_saving)
         before_loading = LoadHook(self._before_loading)
@@ -110,7 +109,8 @@ class Loads:
         return changed
 
     def _count_writes(self, loop: OptimizerLoop, _: bool) -> None:
-        self._writes[loop] = {name: count_writes(each) for name, each in loop.trained.items()}
+        if loop.traits.has_outer_state or loop.training.stretch != 1:
+            self._writes[loop] = {name: count_writes(each) for name, each in loop.trained.items()}
 
     def warn_of_other_writes(self, loop: OptimizerLoop) -> None:
         """Warn once if the script has written to a parameter since the last step, other than by a load."""
@@ -119,9 +119,12 @@ class Loads:
         for name, count in self._writes.get(loop, {}).items():
             if count_writes(loop.trained[name]) != count:
                 self._has_warned = True
+                effect = "the outer optimizer takes for progress and extrapolates"
+                if not loop.traits.has_outer_state:
+                    effect = f"`lookahead` takes for progress and shortens to {1 / loop.training.stretch:.0%}"
                 warnings.warn(
-                    f"`{name}` was changed outside the optimizer after step {loop.steps}, which the outer optimizer"
-                    " takes for progress and extrapolates; to continue from other weights, use `load_state_dict`",
+                    f"`{name}` was changed outside the optimizer after step {loop.steps}, which {effect};"
+                    " to continue from other weights, use `load_state_dict`",
                     QuorateWarning,
                     stacklevel=2,
                 )

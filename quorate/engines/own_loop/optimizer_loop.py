@@ -255,6 +255,7 @@ class OptimizerLoop:
         """Let the program average the workers with its codec, if it offers that; all must call this after a step."""
         if self.training.average is not None:
             drive(self.training.average())
+            self.training.average = None  # until the next step, the workers stay equal
 
     def _mark_gradient(self, parameter: Tensor) -> None:
         """Mark a newly accumulated gradient as not yet exchanged; runs as a post-accumulate-grad hook."""
@@ -377,7 +378,7 @@ class OptimizerLoop:
         if not self._request.is_update:
             for parameter in self._parameters:
                 parameter.grad = None
-        self._boost.apply(self.training.boost)
+        self._boost.apply(self.training.boost, self.training.stretch)
         if closure is None:
             return None
         if "closure" in kwargs:

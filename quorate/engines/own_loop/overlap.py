@@ -6,10 +6,11 @@ interleaved, at the end of the backward pass, so that the training loop around i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -29,11 +30,14 @@ from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same_model
 from quorate.exchange.aggregators import aggregator_name
 from quorate.exchange.codecs import State
-from quorate.exchange.codecs._properties import load_cpu_kernels
+from quorate.exchange.codecs._properties import has_cpu_kernels, keeps_residual, load_cpu_kernels
 from quorate.exchange.collectives.auto import overlapping
-from quorate.exchange.exchange import Exchange
+from quorate.exchange.encoding import _cpu_kernels
+from quorate.exchange.encoding._segments import copy_segments
+from quorate.exchange.exchange import Exchange, Weights
 
 _FIRST, _OTHERS = 1 << 20, 25 << 20  # bytes of the bucket that is complete first, and of the others, as in torch's DDP
+_LONG = 1 << 16  # entries from which a kernel's own call for a gradient is faster than a copy
 
 
 @dataclass(frozen=True)
@@ -179,8 +183,8 @@ class Overlap:
             if bucket.scale != 1:
                 torch.mul(gradient, bucket.scale, out=view)
             elif gradient is not view:
-                view.copy_(gradient)
-            if gradient is not view:
+                bucket._add_gradient(position, gradient)
+            if gradient is not view and position not in bucket._uncopied:
                 parameter.grad = view
             bucket.missing.discard(position)
             if not bucket.missing:
@@ -194,9 +198,7 @@ class Overlap:
         bucket = self.buckets[number]
         at = StepContext(self.step, self.node.rank, self.node.size, self.rand.fold("bucket", number))
         missing_gradients.set_marks(bucket.layout, bucket.flat, bucket.unused)
-        weighted = bucket.exchange.uses_all_reduce
-        exchanging = bucket.exchange(self.node, bucket.flat, bucket.state, at, self.weights, weighted=weighted)
-        bucket.pending = StartedCoroutine(exchanging)
+        bucket.pending = StartedCoroutine(bucket._start_exchange(self.node, at, self.weights))
         return bucket.pending
 
     def _finish(self) -> None:
@@ -309,6 +311,44 @@ class Bucket:
         """Names of the parameters that the backward pass has given no gradient."""
         self.pending: StartedCoroutine[tuple[Tensor, State]] | None = None
         self.ready: Mark = 0.0
+        self._uncopied: dict[int, Tensor] = {}  # gradients that a kernel reads where they are, by their positions
+
+    def _has_kernel(self) -> bool:
+        """Return whether a compiled kernel is all that reads the update."""
+        exchange = self.exchange
+        if not keeps_residual(exchange.codec) or not has_cpu_kernels(exchange.codec.codec):
+            return False
+        observers = (exchange.adversary, exchange.on_update, exchange.on_coding)
+        if exchange.needs_individual_updates or any(each is not None for each in observers):
+            return False
+        return exchange.is_scaled is None or not exchange.is_scaled()
+
+    def _add_gradient(self, position: int, gradient: Tensor) -> None:
+        """Copy a gradient into the bucket, unless a kernel can read it where it is."""
+        self._uncopied.pop(position, None)
+        is_long = gradient.numel() >= _LONG and not gradient.is_sparse
+        if is_long and _cpu_kernels.usable(gradient, self.flat) and self._has_kernel():
+            self._uncopied[position] = gradient
+        else:
+            self.views[position].copy_(gradient)
+
+    def _start_exchange(
+        self, node: ProcessNode, at: StepContext, weights: Weights
+    ) -> Coroutine[Any, Any, tuple[Tensor, State]]:
+        """Return the exchange of the complete bucket; all gradients are views of the bucket from now on."""
+        exchange = self.exchange
+        segments = []
+        for position in sorted(self._uncopied):
+            segments.append((self.layout.places[position][2], self._uncopied.pop(position).detach().view(-1)))
+            self.parameters[position].grad = self.views[position]
+        if segments:
+            assert keeps_residual(exchange.codec)
+            require_finite = partial(exchange.require_finite, at=at)
+            encoded = exchange.codec.encode_in_one_pass(self.flat, self.state, at, require_finite, segments)
+            if encoded is not None:
+                return exchange._sum_encoded(node, encoded, self.flat, self.state, at, self._weight, weights)
+            copy_segments(self.flat, segments)
+        return exchange(node, self.flat, self.state, at, weights, weighted=exchange.uses_all_reduce)
 
     @property
     def scale(self) -> float:

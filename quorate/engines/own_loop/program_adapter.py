@@ -23,6 +23,7 @@ from quorate.engines.own_loop.sharding import get_local
 from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.node import ProcessNode
 from quorate.training.gradient import Batch
+from quorate.training.optimizer import _get_beta1
 
 UNLIMITED = 1 << 62
 _ADAPTIVE = (torch.optim.Adam, torch.optim.AdamW, torch.optim.NAdam, torch.optim.RAdam, torch.optim.RMSprop)
@@ -179,6 +180,8 @@ class LoopTraining:
         """The program's own way to give all workers the same parameters before its next gradient, if it has one."""
         self.boost = 1.0
         """The factor by which the program wants the optimizer's learning rates multiplied."""
+        self.stretch = 1.0
+        """A further such factor, which lengthens the whole step, including decoupled weight decay."""
         self._seconds = 0.0
         self._entered: float | None = None
         self.shares: Sequence[int] | None = None
@@ -191,6 +194,7 @@ class LoopTraining:
         self.layout, self._initial = layout, initial
         self.average = None
         self.boost = 1.0
+        self.stretch = 1.0
 
     @contextmanager
     def time_program(self) -> Iterator[None]:
@@ -275,6 +279,11 @@ class LoopTraining:
     def adaptive(self) -> bool:
         """Whether the optimizer is one of PyTorch's that divide by the size of past gradients, as Adam does."""
         return type(self._optimizer) in _ADAPTIVE
+
+    @property
+    def _beta1(self) -> float:
+        """The momentum of Adam or AdamW; 0 for other optimizers."""
+        return _get_beta1(self._optimizer)
 
     def has_momentum(self, _: Layout) -> bool:
         """Return whether any group of parameters has a `momentum` above 0."""

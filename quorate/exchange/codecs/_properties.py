@@ -91,6 +91,14 @@ def has_cpu_kernels(codec: Codec) -> bool:
     return "_has_cpu_kernels" in vars(type(codec)) and bool(codec._has_cpu_kernels)  # type: ignore[attr-defined]
 
 
+def get_final_codec(codec: Codec) -> Codec:
+    """Return the codec for a last message, whose error no later one corrects: a finer one, if the codec names one."""
+    inner = codec
+    if keeps_residual(codec):
+        inner = codec.codec
+    return getattr(inner, "_final_codec", codec)
+
+
 def load_cpu_kernels(codec: Codec, like: Tensor) -> None:
     """Load the compiled kernels, if they pay for a codec that encodes an update like `like` (d,) in every step."""
     if keeps_residual(codec):

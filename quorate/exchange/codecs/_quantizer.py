@@ -8,7 +8,7 @@ more than reading it from memory once, and no temporary tensor grows with d.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from math import frexp, inf
 from typing import Annotated, ClassVar, NamedTuple
@@ -24,6 +24,7 @@ from quorate.exchange._value_checks import checks_values
 from quorate.exchange.codecs import Plain, Side, State
 from quorate.exchange.codecs._properties import has_cpu_kernels
 from quorate.exchange.encoding import _cpu_kernels, bit_packing, kernels
+from quorate.exchange.encoding._segments import Segments, copy_segments
 
 Block = Annotated[int, Field(ge=8, multiple_of=8)]
 
@@ -191,6 +192,16 @@ class Quantizer(Plain, ABC):
             for (_, codes, numbers), share in list(zip(parts, shares, strict=True))[weighted is not None :]:
                 self.dequantize(codes, numbers, decoded.view_as(codes))
                 piece.add_(decoded, alpha=share)
+
+    def _take_sum_by_kernel(
+        self, residual: Tensor, update: Tensor, require_finite: Callable[[Tensor], None], segments: Segments
+    ) -> tuple[Tensor, Side, bool]:
+        """Implement `SumTaker.take_sum` for a quantiser that has kernels for the CPU."""
+        head, steps = self.emits(residual)
+        if not _cpu_kernels.take_sum(residual, update, segments, (head, steps), self.block, self.bits):
+            require_finite(copy_segments(update, segments))
+            require_finite(residual)  # the sum has overflowed
+        return head, (steps,), False
 
     def _weigh_messages(
         self, messages: Sequence[Message], shares: Sequence[float], like: Tensor

@@ -38,6 +38,7 @@ from quorate.exchange.codecs.chain import Chain
 
 if TYPE_CHECKING:
     from quorate.exchange.codecs._quantizer import Quantizer
+    from quorate.exchange.encoding._segments import Segments
 
 _FIRST_RATIO = 0.25  # of the source's warm-up, which ends at 0.001 after four more such factors
 
@@ -194,11 +195,19 @@ class ErrorFeedback:
         return head, side, after
 
     def encode_in_one_pass(
-        self, x: Tensor, state: State, at: StepContext, require_finite: Callable[[Tensor], None]
+        self,
+        x: Tensor,
+        state: State,
+        at: StepContext,
+        require_finite: Callable[[Tensor], None],
+        segments: Segments = (),
     ) -> tuple[Tensor, Side, bool] | None:
         """Encode like `encode`, but read x and the residual from memory once, and change the state in place.
 
         See `SumTaker.take_sum` for arguments and result; None also if the codec or the tensors don't allow it.
+
+        Args:
+            segments: entries that x does not hold yet; only for a codec whose compiled kernels are loaded.
         """
         residual = leaf(state, "residual")
         codec = self._codec_at_step(at.step)
@@ -209,6 +218,8 @@ class ErrorFeedback:
             return None
         if not all(each.is_cpu and each.dtype == torch.float32 and each.is_contiguous() for each in (x, residual)):
             return None
+        if segments:
+            return cast("Any", codec).take_sum(residual, x, at, require_finite, segments)  # type: ignore[no-any-return]
         return cast("SumTaker", codec).take_sum(residual, x, at, require_finite)
 
     def take(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:

@@ -1,6 +1,6 @@
 """4-bit quantisation by blocks: multiples of 1/7 of the block's largest absolute value.
 
-It suits changes of parameters, whose entries have similar sizes under Adam. Biased; use it inside `error_feedback`.
+It suits gradients and changes of parameters. Biased; use it inside `error_feedback`.
 
 Source: Douillard et al., "Streaming DiLoCo with overlapping communication", arXiv 2501.18512, 2025, section 2.4, where
 the 4 bits are a floating-point number; here the steps are all equal.
@@ -8,12 +8,17 @@ the 4 bits are a floating-point number; here the steps are all equal.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import ClassVar
 
 from torch import Tensor
 
+from quorate.core.prng import StepContext
+from quorate.exchange.codecs import Side
 from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
+from quorate.exchange.encoding import _cpu_kernels
+from quorate.exchange.encoding._segments import Segments
 
 
 @dataclass(frozen=True)
@@ -41,6 +46,19 @@ class Int4(UniformQuantizer):
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
         """Return each block's largest absolute value."""
         return largest(rows, spare)
+
+    def take_sum(
+        self,
+        residual: Tensor,
+        update: Tensor,
+        at: StepContext,
+        require_finite: Callable[[Tensor], None],
+        segments: Segments = (),
+    ) -> tuple[Tensor, Side, bool] | None:
+        """Add the update to the residual, quantise, and subtract the result, if a kernel is loaded; see `SumTaker`."""
+        if not _cpu_kernels.usable(residual, update):
+            return None
+        return self._take_sum_by_kernel(residual, update, require_finite, segments)
 
 
 EXAMPLES = (Int4(), Int4(block=8))

@@ -17,6 +17,7 @@ from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Side
 from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest, pieces
 from quorate.exchange.encoding import _cpu_kernels
+from quorate.exchange.encoding._segments import Segments
 from quorate.exchange.encoding.kernels import Fused
 
 
@@ -72,7 +73,12 @@ class Int8(UniformQuantizer):
         return largest(rows, spare)
 
     def take_sum(
-        self, residual: Tensor, update: Tensor, at: StepContext, require_finite: Callable[[Tensor], None]
+        self,
+        residual: Tensor,
+        update: Tensor,
+        at: StepContext,
+        require_finite: Callable[[Tensor], None],
+        segments: Segments = (),
     ) -> tuple[Tensor, Side, bool] | None:
         """Add the update to the residual, quantise, and subtract the result; see `SumTaker`.
 
@@ -80,11 +86,9 @@ class Int8(UniformQuantizer):
         """
         if self.stochastic:
             return None
-        head, steps = self.emits(residual)
         if _cpu_kernels.usable(residual, update):
-            if not _cpu_kernels.take_sum(residual, update, (head, steps), self.block):
-                require_finite(update)
-            return head, (steps,), False
+            return self._take_sum_by_kernel(residual, update, require_finite, segments)
+        head, steps = self.emits(residual)
         spare = residual.new_empty(self._longest_chunk(residual))
         for place, blocks, width in pieces(len(residual), self.block, residual.device):
             rows = residual[place].add_(update[place]).view(-1, width)

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
+import torch
 from pydantic import Field
 from torch import Tensor
 
@@ -22,6 +23,7 @@ from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Side
 from quorate.exchange.codecs._sparsifier import Ratio, Sparsifier, count, four_thirds
 from quorate.exchange.encoding import _cpu_kernels, top_k
+from quorate.exchange.encoding._segments import Segments, read_blocks
 
 _AIM = 1.15  # of k: a sample of 65,536 errs by 12 %, and only too few entries lose energy
 _FEWEST = 0.97  # of k: one in 12 samples gives fewer entries
@@ -58,7 +60,12 @@ class SampledK(Sparsifier):
         return self._choose(x, top_k.above(x, top_k.kth_largest_magnitude(sample, rank)) if rank else None)
 
     def take_sum(
-        self, residual: Tensor, update: Tensor, at: StepContext, require_finite: Callable[[Tensor], None]
+        self,
+        residual: Tensor,
+        update: Tensor,
+        at: StepContext,
+        require_finite: Callable[[Tensor], None],
+        segments: Segments = (),
     ) -> tuple[Tensor, Side, bool] | None:
         """Add the update to the residual, select entries and clear the update; see `SumTaker`.
 
@@ -68,19 +75,25 @@ class SampledK(Sparsifier):
         rank = self._threshold_rank(len(sample), len(residual))
         if not rank:
             return None
-        threshold = top_k.kth_largest_magnitude(sample + self._sample(update, at), rank)
+        first = sample.storage_offset() - residual.storage_offset()
+        stride = sample.stride(0)
+        added = [values[(first - place.start) % stride :: stride] for place, values in read_blocks(update, segments, 1)]
+        threshold = top_k.kth_largest_magnitude(torch.cat(added).add_(sample), rank)
         if not math.isfinite(threshold):
             return None
-        candidates = self._move_and_find_above(residual, update, threshold)
+        candidates = self._move_and_find_above(residual, update, segments, threshold)
         if not candidates.magnitudes.isfinite().all():
             require_finite(residual)
         chosen = self._choose(residual, candidates)
         return top_k.take(residual, chosen), (self.encode_indices(chosen, len(residual)),), True
 
-    def _move_and_find_above(self, residual: Tensor, update: Tensor, threshold: float) -> top_k.Chosen:
+    def _move_and_find_above(
+        self, residual: Tensor, update: Tensor, segments: Segments, threshold: float
+    ) -> top_k.Chosen:
         """Compute `top_k.move_and_find_above`, by a compiled kernel if that is loaded."""
         if _cpu_kernels.usable(residual, update):
-            indices = _cpu_kernels.move_and_find_above(residual, update, threshold, 4 * self.at_most(len(residual)))
+            room = 4 * self.at_most(len(residual))
+            indices = _cpu_kernels.move_and_find_above(residual, update, segments, threshold, room)
             if indices is not None:
                 return top_k.Chosen(indices, top_k.entries(residual, indices).abs_())
         return top_k.move_and_find_above(residual, update, threshold)  # after the kernel, the update is zero

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateWarning
 from quorate.core.messages import Message
+from quorate.exchange.encoding._segments import Segments, read_blocks
 
 LARGE = 1 << 20
 """The number of entries from which an update is worth loading the kernels."""
@@ -76,24 +77,35 @@ def _view(tensor: Tensor) -> Any:
 
 @cache
 def _find_limits(bits: int) -> Any:
-    """Return the bounds of `UniformQuantizer.quantize`: the largest code, the least step and the largest step."""
+    """Return the largest code, the least step, the largest step, and a block's range over its largest magnitude."""
     most = (1 << bits - 1) - 1
     numbers = torch.finfo(torch.float32)
-    return np.array([most * (1 - 4 * numbers.eps), numbers.tiny, numbers.max / most * (1 - numbers.eps)], np.float32)
+    largest_step = numbers.max / most * (1 - numbers.eps)
+    covered = 0.5 if bits == 2 else 1.0  # see `Int2.ranges`
+    return np.array([most * (1 - 4 * numbers.eps), numbers.tiny, largest_step, covered], np.float32)
 
 
-def take_sum(residual: Tensor, update: Tensor, message: Message, block: int) -> bool:
-    """Write the int8 message of residual + update, and keep the rest as the residual; return whether it is finite."""
+def _describe_output(message: Message, place: slice, block: int, bits: int) -> tuple[Any, ...]:
+    """Return the last arguments of a kernel that writes a slice of a message; the slice begins with a block."""
     head, steps = message
-    return bool(_loops.take_sum(_view(residual), _view(update), _view(head), _view(steps), block, _find_limits(8)))
+    codes = _view(head)[place.start * bits // 8 : -(-place.stop * bits // 8)]
+    scales = _view(steps)[place.start // block : -(-place.stop // block)]
+    return codes, scales, block, bits, _find_limits(bits)
+
+
+def take_sum(residual: Tensor, update: Tensor, segments: Segments, message: Message, block: int, bits: int) -> bool:
+    """Write the message of residual + update, and keep the rest as the residual; return whether it is finite."""
+    sums = _view(residual)
+    return all(
+        _loops.take_sum(sums[place], _view(values), *_describe_output(message, place, block, bits))
+        for place, values in read_blocks(update, segments, block)
+    )
 
 
 def encode_difference(x: Tensor, base: Tensor, message: Message, start: int, block: int, bits: int) -> bool:
     """Write x - base into a message, from the entry `start` on, which begins a block; return whether it is finite."""
-    head, steps = message
-    codes = _view(head)[start * bits // 8 : -(-(start + len(x)) * bits // 8)]
-    scales = _view(steps)[start // block : -(-(start + len(x)) // block)]
-    return bool(_loops.encode_difference(_view(x), _view(base), codes, scales, block, bits, _find_limits(bits)))
+    output = _describe_output(message, slice(start, start + len(x)), block, bits)
+    return bool(_loops.encode_difference(_view(x), _view(base), *output))
 
 
 class WeightedMessages:
@@ -118,13 +130,17 @@ class WeightedMessages:
         _loops.merge_messages(_view(x), _view(base), heads, steps, self._shares, own, self._block, self._bits)
 
 
-def move_and_find_above(x: Tensor, update: Tensor, threshold: float, room: int) -> Tensor | None:
+def move_and_find_above(x: Tensor, update: Tensor, segments: Segments, threshold: float, room: int) -> Tensor | None:
     """Add the update to x and clear it; return the indices of NaN and of the magnitudes above the threshold.
 
     The result is None if there are more than `room`.
     """
+    sums = _view(x)
     found = np.empty(room, np.int64)
-    count = _loops.move_and_find_above(_view(x), _view(update), np.float32(threshold), found)
+    count = 0
+    for place, values in read_blocks(update, segments, 1):
+        count = _loops.add_and_find_above(sums[place], _view(values), place.start, np.float32(threshold), found, count)
+    _view(update).view(np.uint8).fill(0)  # by memset, which need not read the memory first
     if count > room:
         return None
     return torch.from_numpy(found[:count])

@@ -20,6 +20,10 @@ Array = npt.NDArray[Any]
 IS_COMPILED = not numba.config.DISABLE_JIT
 _MAGNITUDE = np.int32(0x7FFFFFFF)  # without their signs, the bits of floats are ordered like their values, then NaN
 _INFINITY = np.int32(0x7F800000)
+_LOW_PAIRS = 0x03030303  # four codes of 2 bits, one in each byte
+_GATHER_PAIRS = 0x01041040  # times such codes: the fourth byte holds all of them
+_CODES_OF_BYTES = [(0, 1, -2, -1)[byte >> shift & 3] for byte in range(256) for shift in (0, 2, 4, 6)]
+_UNPACKED = np.array(_CODES_OF_BYTES, np.int8).view(np.uint32)
 _SCANNED = 64  # entries that are searched one by one if any of them is large
 
 
@@ -78,23 +82,37 @@ def _to_float(context: Any, bits: Any) -> Any:
 
 @_inline
 def _choose_step(top: Any, limits: Array) -> Any:
-    """Return a block's step, given the bits of its largest magnitude, and (largest code, least step, largest step)."""
-    return min(max(_to_float(top) / limits[0], limits[1]), limits[2])
+    """Return a block's step, given the bits of its largest magnitude, and the result of `_find_limits`."""
+    return min(max(_to_float(top) * limits[3] / limits[0], limits[1]), limits[2])
 
 
 @_inline
-def _unpack_nibbles(packed: Array, codes: Array) -> None:
-    for i in range(len(packed)):
-        codes[2 * i] = np.int8(packed[i] << 4) >> 4
-        codes[2 * i + 1] = packed[i] >> 4
+def _pack(codes: Array, count: int, bits: int, packed: Array) -> None:
+    """Pack the first `count` codes of a block in 2 or 4 bits each; the others are cleared."""
+    codes[count:] = 0
+    if bits == 4:
+        for i in range(len(packed)):
+            packed[i] = (codes[2 * i] & 15) | (codes[2 * i + 1] << 4)
+    else:
+        words = numba.carray(_to_pointer(codes.ctypes.data), len(packed), np.uint32)
+        for i in range(len(packed)):
+            packed[i] = np.uint32((words[i] & _LOW_PAIRS) * _GATHER_PAIRS) >> 24
 
 
 @_inline
 def _read_codes(address: int, start: int, count: int, bits: int, spare: Array) -> Array:
-    """Return `count` codes of a message, from an even entry on."""
+    """Return `count` codes of a message, from the start of a block on."""
+    packed = numba.carray(_to_pointer(address + start * bits // 8), (count * bits + 7) // 8, np.int8)
     if bits == 8:
-        return numba.carray(_to_pointer(address + start), count, np.int8)  # type: ignore[no-any-return]
-    _unpack_nibbles(numba.carray(_to_pointer(address + start // 2), (count + 1) // 2, np.int8), spare)
+        return packed  # type: ignore[no-any-return]
+    if bits == 4:
+        for i in range(len(packed)):
+            spare[2 * i] = np.int8(packed[i] << 4) >> 4
+            spare[2 * i + 1] = packed[i] >> 4
+    else:
+        words = numba.carray(_to_pointer(spare.ctypes.data), len(packed), np.uint32)
+        for i in range(len(packed)):
+            words[i] = _UNPACKED[np.uint8(packed[i])]
     return spare[:count]
 
 
@@ -104,8 +122,9 @@ def _read_step(address: int, block: int) -> Any:
 
 
 @_compile
-def take_sum(residual: Array, update: Array, codes: Array, steps: Array, block: int, limits: Array) -> bool:
-    """Quantise residual + update to int8, and leave the rest in the residual; return whether all was finite."""
+def take_sum(residual: Array, update: Array, head: Array, steps: Array, block: int, bits: int, limits: Array) -> bool:
+    """Quantise residual + update to 4 or 8 bits, and leave the rest in the residual; return whether all was finite."""
+    codes = np.empty(block, np.int8)
     is_finite = True
     for number in range(len(steps)):
         place = slice(number * block, (number + 1) * block)
@@ -120,19 +139,22 @@ def take_sum(residual: Array, update: Array, codes: Array, steps: Array, block: 
         step = _choose_step(top, limits)
         steps[number] = step
         inverse = np.float32(1) / step
-        out = codes[place]
+        out = head[place] if bits == 8 else codes
         for i in range(len(values)):
             level = np.rint(values[i] * inverse)
             out[i] = np.int32(level)
             values[i] -= level * step
+        if bits < 8:
+            _pack(codes, len(values), bits, head[place.start * bits // 8 : place.stop * bits // 8])
     return is_finite
 
 
 @_compile
 def encode_difference(x: Array, base: Array, head: Array, steps: Array, block: int, bits: int, limits: Array) -> bool:
-    """Quantise x - base to packed codes of 4 or 8 bits; return whether all was finite."""
+    """Quantise x - base to packed codes of 2, 4 or 8 bits; return whether all was finite."""
     difference = np.empty(block, np.float32)
-    codes = np.zeros(block, np.int8)
+    codes = np.empty(block, np.int8)
+    most = limits[0]
     is_finite = True
     for number in range(len(steps)):
         start = number * block
@@ -149,13 +171,9 @@ def encode_difference(x: Array, base: Array, head: Array, steps: Array, block: i
         inverse = np.float32(1) / step
         out = head[start : start + block] if bits == 8 else codes
         for i in range(len(values)):
-            out[i] = np.int32(np.rint(difference[i] * inverse))
-        if bits == 4:
-            if len(values) % 2:
-                codes[len(values)] = 0
-            packed = head[start // 2 : (start + block) // 2]
-            for i in range(len(packed)):
-                packed[i] = (codes[2 * i] & 15) | (codes[2 * i + 1] << 4)
+            out[i] = np.int32(np.rint(min(max(difference[i] * inverse, -most), most)))
+        if bits < 8:
+            _pack(codes, len(values), bits, head[start * bits // 8 : (start + block) * bits // 8])
     return is_finite
 
 
@@ -205,28 +223,22 @@ def merge_messages(
 
 
 @_compile
-def move_and_find_above(x: Array, update: Array, threshold: Any, found: Array) -> int:
-    """Add the update to x and clear it; return how many sums are NaN or exceed the threshold in magnitude.
+def add_and_find_above(x: Array, update: Array, offset: int, threshold: Any, found: Array, count: int) -> int:
+    """Add the update to x; return `count` plus the number of sums that are NaN or exceed the threshold in magnitude.
 
-    Their indices are written to `found`, as far as it has room.
+    Their indices plus `offset` are appended to `found[:count]`, as far as it has room.
     """
     limit = _read_magnitude(threshold)
-    count = 0
-    whole = len(x) - len(x) % _SCANNED
-    for start in range(0, whole, _SCANNED):
+    for start in range(0, len(x), _SCANNED):
         values = x[start : start + _SCANNED]
         added = update[start : start + _SCANNED]
         top = np.int32(0)
         for i in range(len(values)):
             values[i] += added[i]
-            added[i] = 0
             top = max(top, _read_magnitude(values[i]))
         if top > limit:
-            count = _append_above(values, start, limit, found, count)
-    for i in range(whole, len(x)):
-        x[i] += update[i]
-        update[i] = 0
-    return _append_above(x[whole:], whole, limit, found, count)  # type: ignore[no-any-return]
+            count = _append_above(values, offset + start, limit, found, count)
+    return count
 
 
 @_inline

@@ -1,4 +1,4 @@
-"""Sparse collectives: all-reduce algorithms for vectors of which each worker sends only a few entries.
+"""Sparse collectives: all-reduce algorithms for vectors of which each worker sends only a few entries or bits.
 
 A sparse collective is a function in a file of its name, `(node, mine: SparseMessage) -> SparseSum`. The same file has
 `cost(n, load, latency, rate)`: the seconds that it should take between n workers whose links are equal and otherwise
@@ -191,6 +191,17 @@ def lossy(collective: F) -> F:
 def is_lossy(collective: Any) -> bool:
     """Return whether a sparse collective is declared to drop entries from the sum."""
     return bool(getattr(getattr(collective, "func", collective), "lossy", False))
+
+
+def _for_quantizers(collective: F) -> F:
+    """Declare that a collective sums the blocks of a quantiser, not the entries of a sparsifier."""
+    collective.sums_blocks = True  # type: ignore[attr-defined]
+    return collective
+
+
+def _sums_blocks(collective: Any) -> bool:
+    """Return whether a collective is declared by `_for_quantizers`."""
+    return bool(getattr(getattr(collective, "func", collective), "sums_blocks", False))
 
 
 def find_sparse_cost_function(collective: Any) -> SparseCost | None:

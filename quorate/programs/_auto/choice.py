@@ -28,7 +28,16 @@ from quorate.programs._auto.timings import (
     measure_links,
     measure_speeds,
 )
-from quorate.programs._auto.ways import CAUTION, COMPRESSION_ERROR, LOW_RANK, PERIODS, STREAMED, Way
+from quorate.programs._auto.ways import (
+    CAUTION,
+    COMPRESSION_ERROR,
+    FINAL_LOSS,
+    LOW_RANK,
+    NO_REASON,
+    PERIODS,
+    STREAMED,
+    Way,
+)
 from quorate.programs._load_balancing import LOAD, split_by_speed
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
@@ -43,6 +52,7 @@ _WATCHED = 4  # periods between two checks of the drift, at least
 _LAST_SHARE = 0.15  # of the steps, at the end, in which limits are not relaxed: no time would be left to recover
 _LOOP_STEPS = 1000  # steps that a user's own loop is assumed to have left, when trials are weighed against savings
 _AFFORDABLE = 0.25  # seconds of an uncompressed exchange with which any loop may begin
+_HEAVY = 0.85  # momentum of Adam, from which on a lookahead of one step damps it, and does not overshoot
 _FIRST_FRAGMENTS = 16  # with which a loop begins on a slower link
 
 
@@ -192,7 +202,7 @@ class Chooser:
         way, done = choice.way, self.node.done
         is_low_rank = way.codec in LOW_RANK
         is_exact = way.is_exact
-        if way.alone >= 0 or (is_exact and not way.reason):
+        if way.alone >= 0 or (is_exact and way.reason in (NO_REASON, FINAL_LOSS)):
             return self.steps
         fewest = _WATCHED * max(way.period, 2 if is_exact else 4)
         if way.streams:  # whose first verdict can end it
@@ -288,6 +298,8 @@ class Chooser:
         left = _LOOP_STEPS if self.training.in_loop else self.steps - done
         await forecaster.time_exchanges(self.node.worker, *allowed, done, left)
         way, timings = forecaster.best(*allowed), forecaster.timings
+        if way.streams and self.optimizer._beta1 >= _HEAVY:
+            way = replace(way, lookahead=1.0)
         cost = options.cost(way)
         if self._may_leave_out and 0 < timings.alone < _MARGIN * self._best_future_cost(timings, limits):
             way, cost = Way(alone=timings.fastest, seconds=timings.alone, gain=1.0), timings.alone

@@ -17,7 +17,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.drift import DriftMonitor
 from quorate.programs._auto.ways import CHOICE, LOW_RANK, STREAMED, Way
 from quorate.programs._load_balancing import LOAD, weights_at
-from quorate.programs._stream import Stream
+from quorate.programs._stream import Stream, find_stretch
 from quorate.training.gradient import Batch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.optimizer import Optimizer
@@ -25,7 +25,7 @@ from quorate.training.training import Training
 
 _GROUP = "group"  # in a worker's own state: what only the workers that train have in common
 _TICK = 1 << 19  # tag of the messages that tell a waiting rank 0 how far the training is
-_ROUNDING = ("bf16", "int8", STREAMED)  # codecs that `auto` chooses where the links are too slow for float32
+_ROUNDING = ("bf16", "int8", "int4", STREAMED)  # codecs that `auto` chooses where the links are too slow for float32
 # Running means in the state of torch's optimizers. Other entries may be copies of parameters, which must be exact.
 _MOMENTS = frozenset({"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer"})
 
@@ -99,6 +99,8 @@ class HandoverNode:
         self._last_batch: Batch | None = None
         self._ticks = list[Awaitable[None]]()
         self._loss = nan
+        self.hands_over = False
+        """Whether another program follows the present one, which then needs no final average."""
         self.exchange_seconds = inf
         """The shortest time from a gradient to its update in a loop, since the strategy began."""
         self._gradient_time = 0.0
@@ -301,7 +303,9 @@ class HandoverNode:
         """Average the parameters, which `streaming_sgd` leaves different at a check."""
         training, way = self._training, self._way
         exchange = way.exchange(Exchange(), training.layout)
-        stream = Stream(self.worker, training, exchange, way.period, self.parameters, leaf(self.shared, "average"))
+        average = leaf(self.shared, "average")
+        stretch = find_stretch(**way.stream_settings)
+        stream = Stream(self.worker, training, exchange, way.period, self.parameters, average, stretch)
         group: Any = GroupTraining(training, way.members(self.worker.size), self._total)
         await stream.average_all(self.done, weights_at(group, self.shared, "full", self.worker.size))
         self.own["parameters"] = stream.local

@@ -25,7 +25,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
-from quorate.programs._auto.ways import STREAMED, Options, StreamSeconds, Way, candidate_exchanges
+from quorate.programs._auto.ways import SCATTERED, STREAMED, Options, StreamSeconds, Way, candidate_exchanges
 from quorate.programs._load_balancing import split_by_speed
 from quorate.programs._stream import can_stream
 from quorate.programs._transfer import Transfer, make_buckets
@@ -127,12 +127,16 @@ class Forecaster:
         self._training, self._exchanges = training, [way.exchange(silent, training.layout) for way in ways]
         self.timings = timings if len(timings.timed) == len(ways) else replace(timings, timed=(-1.0,) * len(ways))
         travelling, self._estimates, self._hopes = list[float](), list[float](), list[float]()
-        for each in self._exchanges:
-            # A worker receives n - 1 gathered messages, but only 2 (n - 1) / n times a summed one.
-            transfer = each.message_bytes(like) / timings.rate * (1 if each.uses_all_reduce else size / 2)
-            decoded = 1 if each.uses_all_reduce else size
-            coding = encoding_seconds(each.codec, len(like)) + decoded * decoding_seconds(each.codec, len(like))
+        for way, each in zip(ways, self._exchanges, strict=True):
+            transfer = each.message_bytes(like) / timings.rate
             rounds = 2 if each.runs_own_collective else 1
+            decoded = 1
+            if way.collective == SCATTERED:
+                decoded = 2
+            elif not each.uses_all_reduce:
+                transfer *= size / 2  # a worker receives n - 1 messages, not 2 (n - 1) / n times a summed one
+                decoded = size
+            coding = encoding_seconds(each.codec, len(like)) + decoded * decoding_seconds(each.codec, len(like))
             travelling.append(rounds * timings.latency + transfer)
             self._estimates.append(travelling[-1] + coding)
             # The backend's all-reduce has been measured; other collectives may need fewer hops.
@@ -141,7 +145,9 @@ class Forecaster:
             if training.in_loop and not on_gpus and not isinstance(each.codec, Identity):
                 self._hopes[-1] += _ONE_PASS * len(like)
         computing = timings.step_seconds(total, training.smallest_batch)
-        self.options = Options(ways, computing, timings.alone, travelling if overlaps else (), training.any_data)
+        self.options = Options(
+            ways, computing, timings.alone, travelling if overlaps else (), training.any_data, workers=size
+        )
         if optimizer is not None:
             self.options = replace(
                 self.options,
@@ -229,7 +235,8 @@ def forecast_stream(
     # A worker receives n - 1 messages, where the all-reduce that was measured moves 2 (n - 1) / n times its size.
     transfer = Way(codec=STREAMED).exchange(exchange, training.layout).message_bytes(like) / timings.rate * size / 2
     coding = 0.0 if on_gpus else _ONE_PASS * len(like) * (1 + size / 4)
-    return StreamSeconds(timings.latency, transfer, coding, _STREAM_CALLS)
+    # The messages go directly, where the all-reduce passes through all workers.
+    return StreamSeconds(timings.latency / (size - 1), transfer, coding, _STREAM_CALLS)
 
 
 async def gather_scalar(node: Node, training: Training, number: float) -> list[float]:

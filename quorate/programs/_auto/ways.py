@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import ceil, inf
-from typing import Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 import torch
 from torch import Tensor
@@ -27,17 +27,25 @@ GIVEN = ""
 PERIODS = (1, 4, 8, 16, 32)
 LOW_RANK = ("power_sgd 16", "power_sgd 4", "power_sgd")
 """The codecs with a considerable compression error, from the smallest error to the largest."""
-STREAMED = "int4"
+STREAMED = "int2"
 """The codec of `streaming_sgd`, which no other strategy has."""
-_FRAGMENTS = (2, 3, 4, 6, 8, 12, 16, 24, 32)
+SCATTERED = "reduce_scatter"
+"""The sparse collective that sums quantised gradients of more than two workers."""
+_FRAGMENTS = (3, 4, 6, 8, 12, 16, 24, 32)  # two take more CPU time than their slightly better loss is worth
 _MORE_STEPS = dict.fromkeys((GIVEN, DENSE, "bf16", "int8", STREAMED), 1.0)
+_MORE_STEPS["int4"] = 1.03
 _MORE_STEPS |= dict(zip(LOW_RANK, (1.1, 1.15, 1.3), strict=True))
 _LOCAL = 1.05  # more steps that local steps need with the shortest period
+# The age of the others' progress, in steps, at which n workers are worth sqrt(n); see `Options.count_steps`.
+_HALF_AGE = 20.0
+_HALF_AGE_ADAPTIVE = 8.0
+_NOTICEABLE = 1.25  # times the steps, from which on a run of a given length ends with a clearly worse model
+_WORTH_LOSS = 3.0  # times as fast to the same loss, which a strategy must be to justify that
 _LOW_RANK_ADAPTIVE = 1.4  # more steps that Adam needs with low-rank gradients, compared with SGD
 _RESERVE = 1.15  # of a fragment's transfer time, since steps and transfers vary
 # Checkpoints hold positions in these two tuples, so new names are appended.
-_CODECS = (GIVEN, DENSE, "bf16", "int8", "power_sgd", "power_sgd 4", "power_sgd 16", STREAMED)
-_COLLECTIVES = (GIVEN, "backend", "direct", "halving_doubling")
+_CODECS = (GIVEN, DENSE, "bf16", "int8", "power_sgd", "power_sgd 4", "power_sgd 16", "int4", STREAMED)
+_COLLECTIVES = (GIVEN, "backend", "direct", "halving_doubling", SCATTERED)
 _SUMMED = (DENSE, "bf16", *LOW_RANK)  # codecs whose messages a collective sums
 _CLEARLY = 0.95  # a way that loses more information must cost less than this times the best one so far
 _REASONS = (
@@ -46,8 +54,9 @@ _REASONS = (
     "the period is limited, as the workers' data differ ({:.0%} of their drift is systematic)",
     "the period is limited, as local steps are unstable (squared gradient norms grow {:.1f} times)",
     "compression is limited, as stronger compression would hold back the gradients of about {:.0f} steps",
+    "local steps or stronger compression would be faster, but by forecast end with a worse model",
 )
-NO_REASON, CAUTION, DIFFERENT_DATA, UNSTABLE_STEPS, COMPRESSION_ERROR = range(len(_REASONS))
+NO_REASON, CAUTION, DIFFERENT_DATA, UNSTABLE_STEPS, COMPRESSION_ERROR, FINAL_LOSS = range(len(_REASONS))
 
 
 def step_overhead(codec: str = DENSE, period: int = 1, mixed: bool = False) -> float:
@@ -78,6 +87,7 @@ class Way:
         left_out: the ranks that wait while several others train.
         reason: why a faster strategy is not used, such as `DIFFERENT_DATA`.
         evidence: the measured value behind the reason.
+        lookahead: that of `streaming_sgd`.
     """
 
     alone: int = -1
@@ -91,6 +101,7 @@ class Way:
     left_out: tuple[int, ...] = ()
     reason: int = NO_REASON
     evidence: float = 0.0
+    lookahead: float = 0.0
 
     def members(self, size: int) -> list[int]:
         """Return the ranks that train, in a run of `size` workers."""
@@ -104,7 +115,12 @@ class Way:
     @property
     def streams(self) -> bool:
         """Whether the program is `streaming_sgd`."""
-        return self.codec == STREAMED
+        return self.period > 1 and self.codec in (STREAMED, "int4")  # checkpoints may have the latter
+
+    @property
+    def stream_settings(self) -> dict[str, Any]:
+        """The settings of `streaming_sgd`."""
+        return {"fragments": self.period, "overlap": self.overlap, "lookahead": self.lookahead}
 
     @property
     def is_exact(self) -> bool:
@@ -119,12 +135,15 @@ class Way:
     def exchange(self, given: Exchange, layout: Layout) -> Exchange:
         """Return a copy of the given exchange with this strategy's codec and collective."""
         codec = build_candidate(self.codec) if self.codec else given.codec
+        if self.collective == SCATTERED:
+            scattered = registry.find("sparse_collective", SCATTERED)
+            return replace(given, codec=codec, sparse_collective=scattered).laid_out(layout)
         collective = registry.find("collective", self.collective) if self.collective else given.collective
         return replace(given, codec=codec, collective=collective).laid_out(layout)
 
     def is_equivalent_to(self, other: Way) -> bool:
         """Return whether two strategies differ only in their forecasts and reasons."""
-        names = ("alone", "period", "codec", "collective", "overlap", "left_out")
+        names = ("alone", "period", "codec", "collective", "overlap", "left_out", "lookahead")
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
     def should_report_after(self, other: Way) -> bool:
@@ -143,16 +162,18 @@ class Way:
         parts = _CODECS.index(self.codec), _COLLECTIVES.index(self.collective)
         return {
             "way": torch.tensor([self.alone, self.period, *parts, self.until, self.overlap, *self.left_out]),
-            "forecast": torch.tensor([self.seconds, self.gain, self.reason, self.evidence], dtype=torch.float64),
+            "forecast": torch.tensor(
+                [self.seconds, self.gain, self.reason, self.evidence, self.lookahead], dtype=torch.float64
+            ),
         }
 
     @classmethod
     def from_state(cls, state: Tree) -> Self:
         """Restore a strategy from committed state, with defaults for values that earlier versions did not store."""
         alone, period, codec, collective, until, *rest = leaf(state, "way").tolist()
-        seconds, gain, reason, evidence = [*leaf(state, "forecast").tolist(), NO_REASON, 0.0][:4]
+        seconds, gain, reason, evidence, ahead = [*leaf(state, "forecast").tolist(), 0.0, 0.0, 0.0][:5]
         names, overlap = (_CODECS[codec], _COLLECTIVES[collective]), rest[0] if rest else 0
-        return cls(alone, period, *names, until, seconds, gain, overlap, tuple(rest[1:]), int(reason), evidence)
+        return cls(alone, period, *names, until, seconds, gain, overlap, tuple(rest[1:]), int(reason), evidence, ahead)
 
     def __str__(self) -> str:
         """Describe the training strategy in words, with the reason for choosing it."""
@@ -164,6 +185,8 @@ class Way:
         if self.streams:
             program = f"streaming_sgd, {self.period} fragments"
             overlap = f"overlap {self.overlap}"
+            if self.lookahead:
+                overlap += f", lookahead {self.lookahead:g}"
         codec = "" if self.codec == DENSE else self.codec.replace(" ", " of rank ")
         collective = "" if self.collective == "backend" else self.collective
         if self.seconds and not reason:
@@ -180,9 +203,13 @@ def candidate_exchanges(given: Exchange, layout: Layout, size: int) -> list[Way]
         size: number of workers.
     """
     found = []
-    for codec in (DENSE, "bf16", "int8", *LOW_RANK) if isinstance(given.codec, Identity) else (GIVEN,):
-        chooses = given.collective is backend and codec in _SUMMED
-        for collective in _COLLECTIVES[1 : 3 if size == 2 else 4] if chooses else (GIVEN,):
+    for codec in (DENSE, "bf16", "int8", "int4", *LOW_RANK) if isinstance(given.codec, Identity) else (GIVEN,):
+        collectives: Sequence[str] = (GIVEN,)
+        if given.collective is backend and codec in _SUMMED:
+            collectives = _COLLECTIVES[1 : 3 if size == 2 else 4]
+        elif codec in ("int8", "int4") and size > 2:
+            collectives = (GIVEN, SCATTERED)
+        for collective in collectives:
             way = Way(codec=codec, collective=collective)
             try:
                 way.exchange(given, layout)
@@ -221,6 +248,7 @@ class Options:
         stream: the times of `streaming_sgd`; None if it can't be used.
         is_adaptive: whether the optimizer is like Adam.
         has_momentum: whether the optimizer has a `momentum`, with which late averages cause oscillation.
+        workers: the number of workers that train.
     """
 
     ways: Sequence[Way]
@@ -231,35 +259,61 @@ class Options:
     stream: StreamSeconds | None = None
     is_adaptive: bool = False
     has_momentum: bool = False
+    workers: int = 2
+
+    def count_steps(self, way: Way) -> float:
+        """Return the forecast steps that a strategy needs to make the progress of one synchronous step.
+
+        With local steps, it grows from 1 to the number of workers with the age of what a worker knows of the others.
+        The curve is fitted to small transformers, convolutional networks and MLPs on two and eight workers.
+        """
+        steps = step_overhead(way.codec, way.period + way.overlap, self.mixed)
+        if way.period > 1:
+            age = way.period / 2 + way.overlap
+            half_age = _HALF_AGE_ADAPTIVE if self.is_adaptive else _HALF_AGE
+            steps = max(steps * _LOCAL, self.workers ** (age / (age + half_age)))
+        if way.codec in LOW_RANK and self.is_adaptive:
+            steps *= _LOW_RANK_ADAPTIVE
+        return steps
 
     def cost(self, way: Way) -> float:
         """Return the forecast seconds that a strategy needs to make the progress of one synchronous step."""
-        steps = step_overhead(way.codec, way.period + way.overlap, self.mixed)
-        if way.period > 1:
-            steps *= _LOCAL
-        if way.codec in LOW_RANK and self.is_adaptive:
-            steps *= _LOW_RANK_ADAPTIVE
-        return way.seconds * steps
+        return way.seconds * self.count_steps(way)
 
     def best(self, exchanging: Sequence[float], longest: int, compression: int) -> Way:
         """Return the multi-worker strategy that needs the least time for the same progress.
+
+        The user has fixed the number of steps. So a strategy that needs many more must be far ahead of exact steps.
 
         Args:
             exchanging: seconds of an exchange, for each of `ways`; infinite for those that are ruled out.
             longest: the longest period that is allowed.
             compression: how many of the codecs of `LOW_RANK` are allowed.
         """
-        chosen, least = replace(self.ways[0], seconds=inf), inf
-        for way in self._allowed_strategies(exchanging, longest, compression):
-            cost = self.cost(way)
-            if cost < _CLEARLY * least:
-                chosen = way
-                least = cost
+        allowed = list(self._allowed_strategies(exchanging, longest, compression))
+        chosen = self._find_cheapest(allowed)
         streamed = self._best_stream(longest)
-        if streamed is not None and self.cost(streamed) < (_CLEARLY * least if chosen.is_exact else least):
-            return streamed
-        if chosen.is_exact and 0 < least < inf:
-            return replace(chosen, gain=self.alone / least)
+        margin = _CLEARLY if chosen.is_exact else 1.0
+        if streamed is not None and self.cost(streamed) < margin * self.cost(chosen):
+            chosen = streamed
+        if self.count_steps(chosen) > _NOTICEABLE:
+            exact = self._find_cheapest([each for each in allowed if each.is_exact])
+            if self.cost(exact) < _WORTH_LOSS * self.cost(chosen) and self._beats_one_machine(exact):
+                chosen = replace(exact, reason=FINAL_LOSS)
+        if chosen.is_exact and 0 < self.cost(chosen) < inf:
+            return replace(chosen, gain=self.alone / self.cost(chosen))
+        return chosen
+
+    def _beats_one_machine(self, way: Way) -> bool:
+        """Return whether a strategy is forecast to be at least twice as fast as one machine."""
+        return 2 * self.cost(way) < (self.alone or self.workers * self.computing)
+
+    def _find_cheapest(self, ways: Sequence[Way]) -> Way:
+        """Return the cheapest of the strategies; an earlier one wins if it is nearly as cheap."""
+        chosen = replace(self.ways[0], seconds=inf)
+        for way in ways:
+            if self.cost(way) < _CLEARLY * self.cost(chosen):
+                chosen = way
         return chosen
 
     def _best_stream(self, longest: int) -> Way | None:
@@ -282,8 +336,9 @@ class Options:
         for number, (way, exchange) in enumerate(zip(self.ways, exchanging, strict=True)):
             if way.codec in LOW_RANK[compression:]:
                 continue
-            # The errors of local steps and of low-rank compression would add up, so they are not combined.
-            for period in (each for each in PERIODS if each <= (1 if way.codec in LOW_RANK else longest)):
+            # The errors of local steps and of strong compression would add up, so they are not combined.
+            is_for_gradients = way.codec in ("int4", *LOW_RANK) or way.collective == SCATTERED
+            for period in (each for each in PERIODS if each <= (1 if is_for_gradients else longest)):
                 yield replace(way, period=period, seconds=self.computing + exchange / period)
                 if self.travelling and self.computing and period > 1 and exchange < inf:
                     hidden = min(exchange, self.travelling[number])

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 from quorate.core.trees import Tree, branch
 from quorate.engines import NullRecorder
-from quorate.programs._auto.ways import CHOICE, Way
+from quorate.programs._auto.ways import CHOICE, SCATTERED, Way
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.recipe.recipe_tables import cluster_table, codec_tables, minimal_tables, with_program
 from quorate.runs.recipe.slow_machines import cluster_without
@@ -107,11 +107,13 @@ def _equivalent_fixed_recipe(recipe: Recipe, size: int, training: PreparedTask) 
     chosen: dict[str, Any] = {key: each for key, each in tables.items() if key in ("codec", "collective")}
     if way.codec:
         chosen["codec"] = codec_tables(way.codec)
-    if way.collective:
+    if way.collective == SCATTERED:
+        chosen["sparse_collective"] = {"name": way.collective}
+    elif way.collective:
         chosen["collective"] = {"name": way.collective}
     program["load_balancing"] = True
     if way.streams:
-        program |= {"name": "streaming_sgd", "fragments": way.period, "overlap": way.overlap}
+        program |= {"name": "streaming_sgd", **way.stream_settings}
     elif way.period > 1:
         program |= {"name": "local_sgd", "overlap": way.overlap}
         chosen["period"] = {"name": "every", "tau": way.period}

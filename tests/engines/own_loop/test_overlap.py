@@ -21,6 +21,12 @@ def test_overlap_the_ddp_hook_and_distributed_loops_have_ddps_bits(tmp_path, sha
     assert printed.count("passed") == 2
 
 
+@pytest.mark.processes
+def test_kernels_that_read_gradients_in_place_change_no_bit(tmp_path):
+    pytest.importorskip("numba", reason="needs `pip install -e '.[kernels]'`")
+    assert as_torchrun("tests.engines.own_loop.kernel_program", 3, tmp_path).count("passed") == 3
+
+
 SHAPES = [(f"layer{number}.weight", torch.Size((number + 1, 3))) for number in range(6)]
 
 

@@ -15,6 +15,7 @@ from quorate.engines.own_loop._model_views import ParametersView
 from quorate.engines.own_loop.overlap import bucket_layout
 from quorate.exchange.codecs._properties import load_cpu_kernels
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
+from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.sampled_k import SampledK
@@ -27,7 +28,7 @@ pytestmark = pytest.mark.integration  # Numba compiles
 
 AT = StepContext(1, 1, 3, Rand(0))
 SHARES = (0.2, 0.5, 0.3)
-QUANTIZERS = (Int4(), Int4(8), Int8(), Int8(24))
+QUANTIZERS = (Int2(), Int2(8), Int4(), Int4(8), Int8(), Int8(24))
 
 
 @pytest.fixture(autouse=True)
@@ -91,15 +92,30 @@ def test_messages_and_residuals_of_error_feedback(codec, has_uneven_sample):
         assert_equal(encode(), expected)
 
 
-@pytest.mark.parametrize("codec", [Int8(), SampledK(0.05)], ids=str)
+@pytest.mark.parametrize("codec", [Int4(), Int4(8), Int8(), SampledK(0.05)], ids=str)
+@pytest.mark.parametrize("places", [(), ((0, 30_011),), ((5, 9), (9, 7000), (7003, 20_000), (20_000, 30_011))])
+def test_segments_are_read_like_the_whole_update(codec, places):
+    residual = randn(30_011)
+    update = randn(30_011, seed=1)
+    rest = residual + update
+    head, side, _ = codec.take(rest, {}, AT)
+    segments = [(start, update[start:stop].clone()) for start, stop in places]
+    for start, stop in places:
+        update[start:stop] = torch.nan
+    with compiled():
+        assert_equal(codec.take_sum(residual, update, AT, pytest.fail, segments)[:2], (head, side))
+    assert_equal(residual, rest)
+
+
+@pytest.mark.parametrize("codec", [Int4(), Int8(), SampledK(0.05)], ids=str)
 @pytest.mark.parametrize("value", [torch.nan, -torch.inf])
 def test_an_update_that_is_not_finite_is_reported(codec, value):
     update = randn(30_011)
     update[-2] = value
     reported = []
     with compiled():
-        codec.take_sum(torch.zeros_like(update), update, AT, reported.append)
-    assert len(reported) == 1
+        codec.take_sum(torch.zeros_like(update), update, AT, lambda each: reported.append(each.clone()))
+    assert not reported[0][-2].isfinite()
 
 
 def make_view(seed):

@@ -20,11 +20,10 @@ from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.sparse_collectives import AT_ONCE, find_sparse_cost_function, is_lossy
 from tests.exchange.sparse_collectives import workers
-from tests.exchange.sparse_collectives.workers import all_sums, gathered, given, made
+from tests.exchange.sparse_collectives.workers import NAMES, all_sums, gathered, given, made
 from tests.forked import ranks
 from tests.tiny import FREE, randn, simulate
 
-NAMES = sorted(registry.names("sparse_collective"))
 WHOLE = [name for name in NAMES if not is_lossy(registry.find("sparse_collective", name))]
 every_one = pytest.mark.parametrize("name", NAMES)
 sizes = pytest.mark.parametrize("n", [1, 2, 3, 5, 8, 9])

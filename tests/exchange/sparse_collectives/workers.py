@@ -28,8 +28,13 @@ from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
+from quorate.exchange.sparse_collectives import _sums_blocks
 
 LENGTHS = (1, 2, 5, 64, 3000)
+NAMES = sorted(
+    each for each in registry.names("sparse_collective") if not _sums_blocks(registry.find("sparse_collective", each))
+)
+"""The collectives for sparsifiers."""
 STEPS = 3
 
 
@@ -97,7 +102,7 @@ def main(rank: int, size: int, folder: Path) -> None:
     board = join(rank, size, FileStore(str(folder / "store"), size), "127.0.0.1", "cpu", 200.0)
     try:
         node = ProcessNode(store=board)
-        sums = drive(all_sums(node, sorted(registry.names("sparse_collective"))))
+        sums = drive(all_sums(node, NAMES))
         sums["gathered"] = drive(gathered(node, 3000))
         sums["bytes"] = torch.tensor(node.trace.sent_bytes)
         node.close()

@@ -71,6 +71,31 @@ def case_a_loop_equals_plain_pytorch(folder):
         torch.testing.assert_close(train_wide(torch.float64, codec), expected, rtol=0, atol=1e-12)
 
 
+def case_lookahead_equals_longer_steps_and_a_shorter_average(folder):
+    rank = join()
+    models = [make_wide(torch.float64) for _ in range(3)]
+    optimizers = [torch.optim.AdamW(each.parameters(), 1.4e-3, weight_decay=0.5) for each in models]
+    expected = train_plainly(
+        models, lambda at, step: take_step(models[at], optimizers[at], at, step), 7, 3, 1, outer_lr=1 / 1.4
+    )
+    model = make_wide(torch.float64)
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-3, weight_decay=0.5)
+    with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1):
+        for step in range(7):
+            take_step(model, optimizer, rank, step)
+    torch.testing.assert_close(nn.utils.parameters_to_vector(model.parameters()), expected, rtol=0, atol=1e-9)
+
+
+def case_lookahead_warns_of_other_writes(folder):
+    join()
+    model, optimizer = create()
+    with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1):
+        train(model, optimizer, range(2))
+        nn.init.zeros_(next(model.parameters()))
+        with pytest.warns(UserWarning, match="shortens to 71%"):
+            train(model, optimizer, range(2))
+
+
 def case_workers_with_and_without_kernels_get_the_same_bits(folder):
     rank = join()
     found = []
@@ -79,7 +104,7 @@ def case_workers_with_and_without_kernels_get_the_same_bits(folder):
             patch.setattr(_cpu_kernels, "_loops", None)
             if not has_kernels:
                 patch.setattr(_cpu_kernels, "load", lambda: None)
-            found.append(train_wide(torch.float32, "int4"))
+            found.append(train_wide(torch.float32, "int2"))
             assert _cpu_kernels.usable(found[-1]) == (has_kernels and _cpu_kernels.is_installed())
     assert torch.equal(*found)
 
@@ -192,11 +217,11 @@ def train_by_auto(shift):
 
 def case_auto_streams_from_the_first_step_and_claims_no_gain(folder):
     lines, rates = train_by_auto(shift=0.0)
-    assert lines[0].startswith("step 4: streaming_sgd, 6 fragments"), lines
+    assert lines[0].startswith("step 4: streaming_sgd, 3 fragments, overlap 1, lookahead 1"), lines
     assert "1.4 times yours" in lines[0]
     assert lines[-1].startswith("steps 4 to 60: measured"), lines
     assert not any("as fast" in line for line in lines)
-    assert rates == pytest.approx([0.0142] * 60)
+    assert rates == pytest.approx([0.0142] * 3 + [0.0142 * 1.4] * 57)
 
 
 def case_auto_ends_local_steps_on_skewed_data(folder):

@@ -1,0 +1,96 @@
+"""Each worker sums one part of the quantised messages, and sends it quantised again: two latencies, twice the bytes.
+
+It is for a quantiser inside `error_feedback`, such as `int4`, and beats `gather` from three workers on, since its bytes
+hardly grow with their number. The second rounding error of a part goes into the residual of the worker that sums it.
+
+Source: the idea of the compressed all-reduce in DeepSpeed's 1-bit Adam.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import pairwise
+
+import torch
+from torch import Tensor
+
+from quorate.core.messages import Message
+from quorate.core.node import Node
+from quorate.exchange.codecs.error_feedback import find_quantizer
+from quorate.exchange.encoding import bit_packing
+from quorate.exchange.sparse_collectives import (
+    Entries,
+    Load,
+    SparseMessage,
+    SparseSum,
+    _for_quantizers,
+    lossy,
+    next_tag,
+)
+
+
+@_for_quantizers
+@lossy
+async def reduce_scatter(node: Node, mine: SparseMessage) -> SparseSum:
+    """Sum quantised messages part by part, with O(d) memory; see `SparseCollective`."""
+    length = len(mine.update)
+    found = find_quantizer(mine.codec, length)
+    assert found is not None
+    quantizer, scale = found
+    places = _divide(length, quantizer.block, node.size)
+    parts = [_cut(mine.message, place, quantizer.block, quantizer.bits) for place in places]
+    own = places[node.rank]
+    with next_tag(node) as tag:
+        received = await _swap(node, parts, [parts[node.rank]] * node.size, tag)
+        rest = mine.update.new_empty(own.stop - own.start)
+        summed = parts[node.rank]
+        if len(rest):
+            weights = [scale * each for each in mine.weights or [1 / node.size] * node.size]
+            quantizer.sum_into(rest, received, weights)
+            head, side, _ = quantizer.encode(rest, {}, mine.at._replace(rand=mine.at.rand.fold("sum")))
+            quantizer.add(rest, head, side, -scale, mine.at)
+            summed = (head, *side)
+        sums = await _swap(node, [summed] * node.size, parts, tag)
+    joined = tuple(torch.cat(tensors) for tensors in zip(*sums, strict=True))
+    total = replace(mine, weights=None).total([joined])
+    if not mine.share:  # this worker's residual does not count
+        return SparseSum(total)
+    return SparseSum(total, Entries(torch.arange(own.start, own.stop, device=rest.device), rest.div_(mine.share)))
+
+
+def _divide(length: int, block: int, count: int) -> list[slice]:
+    """Return `count` slices that begin with blocks; some are empty if there are fewer blocks."""
+    blocks = -(-length // block)
+    starts = [blocks * number // count * block for number in range(count)]
+    return [slice(*each) for each in pairwise([*starts, length])]
+
+
+def _cut(message: Message, place: slice, block: int, bits: int) -> tuple[Tensor, Tensor]:
+    """Return the codes and the block parameters of a slice of the update."""
+    codes, numbers = message
+    return (
+        codes[bit_packing.size(place.start, bits) : bit_packing.size(place.stop, bits)],
+        numbers[place.start // block : -(-place.stop // block)],
+    )
+
+
+async def _swap(node: Node, messages: Sequence[Message], like: Sequence[Message], tag: int) -> list[Message]:
+    """Send one message to each worker, and return each worker's message to this one. Empty ones are not sent."""
+    others = [(node.rank + distance) % node.size for distance in range(1, node.size)]
+    coming = {rank: node.recv(rank, like[rank], tag) for rank in others if len(like[rank][0])}
+    sending = [node.send(rank, messages[rank], tag) for rank in others if len(messages[rank][0])]
+    received = list(like)
+    received[node.rank] = messages[node.rank]
+    for rank, each in coming.items():
+        _, received[rank] = await each
+    for sent in sending:
+        await sent
+    return received
+
+
+def cost(n: int, load: Load, latency: float, rate: float) -> float:
+    """Return the seconds on equal links, if the parts are equal."""
+    if n == 1:
+        return 0.0
+    return 2 * (latency + (n - 1) / n * load.message_bytes / rate)
