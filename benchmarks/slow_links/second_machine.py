@@ -119,9 +119,10 @@ class OneMachine:
         trials = series.run_alone([Job(script, "alone", self._steps, 0, rate) for rate in RATES[script]])
         tuning = dict(zip(RATES[script], trials, strict=True))
         self.rate = min(tuning, key=tuning.__getitem__)
-        jobs = [Job(script, "ideal", steps, 0, self.rate), Job(script, "alone", fewer, 0, self.rate)]
+        ideal = min(series.run_alone([Job(script, "ideal", steps, 0, rate) for rate in RATES[script]]))
+        jobs = [Job(script, "alone", fewer, 0, self.rate)]
         jobs += [Job(script, "alone", self._steps, seed, self.rate) for seed in seeds]
-        ideal, shorter, *self._losses = series.run_alone(jobs)
+        shorter, *self._losses = series.run_alone(jobs)
         self._slope = (self._losses[0] - shorter) / log(self._steps / fewer)
         self.ideal_gain = self.count_steps(ideal, 0) / steps
         more = {"seeds": self._losses, "shorter": shorter, "ideal": ideal, "tuning": tuning}

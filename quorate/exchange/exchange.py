@@ -709,18 +709,22 @@ def require_compatible(exchange: Exchange) -> None:
     require(
         sums_blocks or sends_entries(codec),
         f"the sparse collective `{name}` sums selected entries, but {codec} begins with no sparsifier",
-        f'{without}, or put e.g. [[codec]] name = "top_k" first',
+        f'{without}, or put e.g. [[codec]] name = "top_k" first; `reduce_scatter` sums quantised messages',
     )
     require(
         not exchange.needs_individual_updates,
         f"the sparse collective `{name}` returns a sum, but {who} needs each worker's update",
         without,
     )
-    lossless = "gather" if sums_blocks else "ring"
+    require(
+        exchange.has_error_feedback or not sums_blocks,
+        f"the sparse collective `{name}` rounds the sum, and needs error feedback to keep the rest",
+        f'put [[codec]] name = "error_feedback" first, or {without}',
+    )
     require(
         exchange.has_error_feedback or not is_lossy(exchange.sparse_collective),
         f"the sparse collective `{name}` drops entries from the sum, which would be lost without error feedback",
-        f'put [[codec]] name = "error_feedback" first, or name = "{lossless}" in [sparse_collective]',
+        'put [[codec]] name = "error_feedback" first, or name = "ring" in [sparse_collective]',
     )
 
 

@@ -135,6 +135,7 @@ class DistributedLoop:
         for loop in self._loops:
             if not loop.steps and loop.traits.resumable_in_loop and _remembers_parameters(loop):
                 self._loads.watch_all(loop)
+            self._protect_writes(loop)
         self._first_batch: FirstBatch | None = FirstBatch(model, self._disable_ddp_sync)
         stack.callback(self._first_batch.close)
 
@@ -185,6 +186,12 @@ class DistributedLoop:
             self._average()
         for loop in self._loops:
             loop.copy_from_model(statistics=True)
+            self._protect_writes(loop)
+
+    def _protect_writes(self, loop: OptimizerLoop) -> None:
+        """Count writes before the next step as loads if the program would shorten them; all processes call this."""
+        if loop.training.stretch != 1 and self._loads.find_changed(loop) is None:
+            self._loads.watch_all(loop)
 
     def average_copy(self, model: nn.Module) -> None:
         """Average a copy of the model over the workers, in place. All processes must call this.
@@ -300,6 +307,8 @@ class DistributedLoop:
     def _average(self) -> None:
         """Give all workers the same model."""
         for loop in self._loops:
+            if loop.training.stretch != 1:
+                self._loads.warn_of_other_writes(loop)
             self._adopt_loads(loop, warns=False)
             if not self._model.shows_average:
                 loop.average_by_program()

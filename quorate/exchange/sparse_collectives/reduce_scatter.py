@@ -1,7 +1,7 @@
-"""Each worker sums one part of the quantised messages, and sends it quantised again: two latencies, twice the bytes.
+"""For a quantiser inside `error_feedback`: each worker sums a part of all messages, and sends it quantised again.
 
-It is for a quantiser inside `error_feedback`, such as `int4`, and beats `gather` from three workers on, since its bytes
-hardly grow with their number. The second rounding error of a part goes into the residual of the worker that sums it.
+It takes two latencies, and a worker sends fewer bytes than two messages have. So on slow links it beats `gather` from
+three workers on. The second rounding error of a part goes into the residual of the worker that sums it.
 
 Source: the idea of the compressed all-reduce in DeepSpeed's 1-bit Adam.
 """

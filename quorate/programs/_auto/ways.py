@@ -179,7 +179,7 @@ class Way:
         """Describe the training strategy in words, with the reason for choosing it."""
         reason = f"; {_REASONS[self.reason].format(self.evidence)}" if self.reason else ""
         if self.alone >= 0:
-            return f"rank {self.alone} trains alone, which is faster than together{reason}"
+            return f"rank {self.alone} trains alone, which is forecast to reach the same loss sooner{reason}"
         program = "synchronous_sgd" if self.period == 1 else f"local_sgd, every {self.period} steps"
         overlap = "with overlap" if self.overlap else ""
         if self.streams:

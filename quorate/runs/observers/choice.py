@@ -46,12 +46,14 @@ class _Observer:
 
     def _record_strategy(self, step: int, way: Way) -> None:
         """Append a new strategy to `run.json` and print it, unless a resumed run merely continues its last strategy."""
-        before = [each for each in run_folder.read(self._where)[CHOICE] if each["step"] < step]
+        facts = run_folder.read(self._where)
+        before = [each for each in facts[CHOICE] if each["step"] < step]
         entry = {"step": step, "way": str(way), "speedup": way.gain or None}
         if before and self._last is None and _without_forecast(before[-1]["way"]) == _without_forecast(str(way)):
             return  # a resumed run goes on as it was
         run_folder.update(self._where, {CHOICE: [*before, entry]})
-        print(f"step {step}: {way}", file=sys.stderr, flush=True)
+        if not facts.get(run_folder.WITHOUT_REPORT):  # a rehearsal is shorter than the run, and chooses otherwise
+            print(f"step {step}: {way}", file=sys.stderr, flush=True)
 
 
 def _without_forecast(way: str) -> str:

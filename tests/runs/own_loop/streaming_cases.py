@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import copy
 import io
+import itertools
+import warnings
 from contextlib import contextmanager, redirect_stderr
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -86,14 +89,36 @@ def case_lookahead_equals_longer_steps_and_a_shorter_average(folder):
     torch.testing.assert_close(nn.utils.parameters_to_vector(model.parameters()), expected, rtol=0, atol=1e-9)
 
 
-def case_lookahead_warns_of_other_writes(folder):
+def case_lookahead_warns_of_writes_between_steps(folder):
     join()
-    model, optimizer = create()
-    with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1):
-        train(model, optimizer, range(2))
-        nn.init.zeros_(next(model.parameters()))
-        with pytest.warns(UserWarning, match="shortens to 71%"):
+    for steps in (0, 2):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1) as loop:
             train(model, optimizer, range(2))
+            nn.init.zeros_(next(model.parameters()))
+            with pytest.warns(UserWarning, match="shortens to 71%"):  # noqa: PT031
+                train(model, optimizer, range(steps))
+                loop.synchronize()
+
+
+def case_lookahead_keeps_writes_at_the_start_and_after_a_synchronisation(folder):
+    join()
+    for synchronises, steps in itertools.product((False, True), (0, 5)):
+        model, optimizer = create()
+        weight = next(model.parameters())
+        context = partial(quorate.distributed, model, optimizer, "streaming_sgd", lookahead=1, codec="int2")
+        with warnings.catch_warnings(action="error"), context() as loop:
+            train(model, optimizer, range(3))
+            with loop.checkpoint():  # which is no write
+                pass
+        with context() as loop:
+            if synchronises:
+                train(model, optimizer, range(2))
+                loop.synchronize()
+            weight.data.zero_()
+            optimizer.param_groups[0]["lr"] = 0.0
+            train(model, optimizer, range(steps))
+        assert not weight.any()
 
 
 def case_workers_with_and_without_kernels_get_the_same_bits(folder):
