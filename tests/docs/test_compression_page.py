@@ -27,6 +27,7 @@ BOUNDS = dict(re.findall(r"^## (\w+)\n(?:(?!## ).*\n)*?Bound of the error [^:]*:
 D = 1_000_000
 UPDATE = randn(1, D)[0]
 FORMULAS = {
+    "(b + 3) / (b + 15)": 259 / 271,
     "0": 0.0,
     "1": 1.0,
     "1 - k / d": 1 - 0.001,

@@ -30,7 +30,8 @@ from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same_model
 from quorate.exchange.aggregators import aggregator_name
 from quorate.exchange.codecs import State
-from quorate.exchange.codecs._properties import has_cpu_kernels, keeps_residual, load_cpu_kernels
+from quorate.exchange.codecs._properties import has_cpu_kernels, load_cpu_kernels
+from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.collectives.auto import overlapping
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding._segments import copy_segments
@@ -316,7 +317,7 @@ class Bucket:
     def _has_kernel(self) -> bool:
         """Return whether a compiled kernel is all that reads the update."""
         exchange = self.exchange
-        if not keeps_residual(exchange.codec) or not has_cpu_kernels(exchange.codec.codec):
+        if type(exchange.codec) is not ErrorFeedback or not has_cpu_kernels(exchange.codec.codec):
             return False
         observers = (exchange.adversary, exchange.on_update, exchange.on_coding)
         if exchange.needs_individual_updates or any(each is not None for each in observers):
@@ -342,7 +343,7 @@ class Bucket:
             segments.append((self.layout.places[position][2], self._uncopied.pop(position).detach().view(-1)))
             self.parameters[position].grad = self.views[position]
         if segments:
-            assert keeps_residual(exchange.codec)
+            assert isinstance(exchange.codec, ErrorFeedback)
             require_finite = partial(exchange.require_finite, at=at)
             encoded = exchange.codec.encode_in_one_pass(self.flat, self.state, at, require_finite, segments)
             if encoded is not None:

@@ -41,9 +41,9 @@ class Int2(UniformQuantizer):
         return Int4(self.block)
 
     def bound(self, d: int) -> float:
-        """Return the error bound, which is reached if all but a block's largest entry are a quarter of that."""
-        others = max(0, min(self.block, d) - 1) / 16
-        return (others + 1 / 4) / (others + 1)
+        """Return the error bound (b + 3) / (b + 15), for blocks of b entries."""
+        length = min(self.block, d)
+        return (length + 3) / (length + 15)  # reached if all other entries are a quarter of the largest
 
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
         """Return half of each block's largest absolute value."""

@@ -13,7 +13,6 @@ from dataclasses import replace
 from itertools import pairwise
 
 import torch
-from torch import Tensor
 
 from quorate.core.messages import Message
 from quorate.core.node import Node
@@ -66,7 +65,7 @@ def _divide(length: int, block: int, count: int) -> list[slice]:
     return [slice(*each) for each in pairwise([*starts, length])]
 
 
-def _cut(message: Message, place: slice, block: int, bits: int) -> tuple[Tensor, Tensor]:
+def _cut(message: Message, place: slice, block: int, bits: int) -> Message:
     """Return the codes and the block parameters of a slice of the update."""
     codes, numbers = message
     return (

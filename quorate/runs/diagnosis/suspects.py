@@ -86,6 +86,8 @@ def set_value(recipe: Recipe, table: str, key: str, value: Any) -> Change:
 def _set_table(recipe: Recipe, table: str, part: str | None) -> Change:
     """Return a `Change` that replaces a recipe table with the component named `part`; None removes the table."""
     tables = {name: each for name, each in recipe.tables.items() if name != table}
+    if table == "codec":  # the other sparse collectives need one
+        tables["sparse_collective"] = {"name": "gather"}
     if part is not None:
         return Change(f'name = "{part}" in [{table}]', replace(recipe, tables=tables | {table: {"name": part}}))
     if isinstance(recipe.tables[table], list):
