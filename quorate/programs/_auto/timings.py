@@ -236,7 +236,7 @@ def forecast_stream(
     transfer = Way(codec=STREAMED).exchange(exchange, training.layout).message_bytes(like) / timings.rate * size / 2
     coding = 0.0 if on_gpus else _ONE_PASS * len(like) * (1 + size / 4)
     # The messages go directly, where the all-reduce passes through all workers.
-    return StreamSeconds(timings.latency / (size - 1), transfer, coding, _STREAM_CALLS)
+    return StreamSeconds(timings.latency / max(1, size - 1), transfer, coding, _STREAM_CALLS)
 
 
 async def gather_scalar(node: Node, training: Training, number: float) -> list[float]:
