@@ -7,11 +7,12 @@ shorter run of the first seed. Its time for a step is measured before and after 
 processes at once, so that the processor is equally busy. The GPT's learning rate is tuned on the first seed, for one
 machine and for two at 100 Mbit/s; the other scripts are not tuned. `second_machine_jobs` has the scripts, and
 QUORATE_DATA names the folder of their data. With `--store FILE`, finished runs are kept, so that a series can continue.
-`--torchft` adds the better of two settings of torchft's streaming DiLoCo.
+`--torchft N` adds the best of N settings of torchft's streaming DiLoCo.
 
 Reading: The gain is the time that one machine needs for the same held-out loss, over the time of two; it is the mean
 of the seeds. The ideal gain is that of one process with both machines' batches, if a step took no longer. The emulated
-link shares the cores of the two machines, and slows their steps.
+link shares the cores of the two machines, and slows their steps. The time of a step varies by about 15 % between runs on
+the same machine, and so does a single gain. Gains that need over 1.85 times the steps are extrapolated.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ TITLES = {
 LENGTHS = (1.25, 1.85)  # of one machine's runs, relative to those of two
 RATES = {"gpt": (0.5, 0.71), "resnet": (1.0,), "lora": (1.0,)}
 TIMED = 33  # steps of one machine, before and after each run of two
-TORCHFT = ((3, 2, 0.0), (3, 2, 0.5))  # see `Job.peer`
+TORCHFT = ((3, 2, 0.0), (3, 2, 0.5), (6, 3, 0.0))  # see `Job.peer`
 
 
 def work(job: Job) -> None:
@@ -163,7 +164,7 @@ def compare(series: Series, options: argparse.Namespace) -> None:
         report(script, link, "time in the script's computation", share, 93 if link == "100" else None, unit="%")
     if options.torchft:
         rate *= 1.42  # as `auto` raises it
-        runs = [series.run(Job(script, "torchft", steps, 0, rate, each), link) for each in TORCHFT]
+        runs = [series.run(Job(script, "torchft", steps, 0, rate, each), link) for each in TORCHFT[: options.torchft]]
         best = max(map(one.find_gain, runs))
         report(script, link, "gain of torchft", best, runs=runs)
         figure("time to the loss over torchft's", best / gains[0], 1.0, at_least=False)
@@ -176,7 +177,7 @@ def main() -> None:
     parser.add_argument("--link", choices=LINKS, default="100", help="Mbit/s")
     parser.add_argument("--steps", type=int, default=600, help="of the two machines")
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--torchft", action="store_true", help="also train the GPT by torchft's streaming DiLoCo")
+    parser.add_argument("--torchft", type=int, nargs="?", const=len(TORCHFT), help="settings of torchft to try")
     parser.add_argument("--store", type=Path, help="file that keeps the finished runs of this commit and machine")
     parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
     parser.add_argument("--worker", help=argparse.SUPPRESS)
