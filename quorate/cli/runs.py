@@ -101,11 +101,17 @@ def run(
     threads: TrainingThreads = None,
 ) -> None:
     """Run a recipe in the simulator, on processes of this machine, or on a cluster when started by torchrun."""
+    from quorate.core.torchrun import _describe_unconnected_launch
     from quorate.runs import engines, run_folder, workloads
     from quorate.runs import run as runs
     from quorate.runs.devices import suggest_gpu
     from quorate.runs.recipe.recipe import load
 
+    problem = _describe_unconnected_launch()
+    if problem is not None:  # no error, since each process may have been given a run of its own
+        log(
+            f"warning: {problem}\nhint: for one run on all of them, start `torchrun ... -m quorate run` on each machine"
+        )
     launched = engines.launcher_world_size()
     if simulate is not None and workers is not None:
         raise RecipeError("--simulate and --workers exclude each other", "give one of them")

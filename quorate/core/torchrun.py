@@ -8,11 +8,29 @@ VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 ON_CLUSTER = "torchrun --nnodes N --node-rank R --master-addr IP"
 """The command prefix for each of N machines, with the machine's index from 0 and the first machine's address."""
 _DEFAULT_PORT = "29500"
+_TASK_COUNTS = {
+    "SLURM_STEP_NUM_TASKS": "srun",
+    "OMPI_COMM_WORLD_SIZE": "mpirun",
+    "PMI_SIZE": "mpiexec",
+    "WORLD_SIZE": "a launcher",
+}
 
 
 def under_torchrun() -> bool:
     """Return whether torchrun, or another launcher, has started this process as one of several ranks."""
     return all(name in os.environ for name in VARIABLES)
+
+
+def _describe_unconnected_launch() -> str | None:
+    """Return the problem if a launcher has started several processes that can't find each other."""
+    missing = ", ".join(name for name in VARIABLES if name not in os.environ)
+    for variable, launcher in _TASK_COUNTS.items():
+        count = os.environ.get(variable, "1")
+        if missing and count.isdigit() and int(count) > 1:
+            return (
+                f"{launcher} has started {count} processes ({variable}), but each would train alone: {missing} not set"
+            )
+    return None
 
 
 def find_local_rank(rank: int) -> int:

@@ -39,6 +39,7 @@ import hashlib
 import json
 import math
 import platform
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -278,6 +279,11 @@ def reserve_folder(out: Path | None, name: str, now: datetime.datetime | None = 
     """
     if out is None:
         return _create_unique_folder(name, now or datetime.datetime.now(datetime.UTC))
+    if re.match(r"[A-Za-z][A-Za-z0-9+.-]+:/", str(out)):  # a path keeps only one slash of a URL
+        raise RunError(
+            f"`{str(out).replace(':/', '://', 1)}` is a URL, but a run needs a folder",
+            "mount the bucket and name that folder with --out, or copy the run there afterwards",
+        )
     if (out / "run.json").exists():
         raise RunError(
             f"`{out}` already holds a run", f"name another folder with --out, or `quorate resume {quote_path(out)}`"

@@ -151,6 +151,19 @@ def test_wrong_usage_ends_with_status_2(words, monkeypatch, capsys):
     assert f"hint: `quorate {words[0]} --help`" in err or words == ["walk"]
 
 
+@pytest.mark.parametrize("url", ["s3://bucket/run", "az://bucket"])
+def test_a_url_is_no_run_folder(url, refused, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    assert refused("run", write_recipe(tmp_path), "--out", url).startswith(f"`{url}` is a URL")
+    assert not list(tmp_path.glob("*:"))
+
+
+def test_tasks_of_srun_are_told_that_they_train_alone(monkeypatch, capsys, tmp_path):
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
+    call(monkeypatch, "run", str(tmp_path / "missing.toml"))
+    assert "srun has started 2 processes" in capsys.readouterr().err
+
+
 def test_a_script_is_no_recipe(refused, tmp_path):
     (tmp_path / "train.py").write_text("import torch\n")
     assert refused("run", tmp_path / "train.py") == (

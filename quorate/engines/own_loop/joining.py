@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
@@ -13,7 +12,7 @@ from torch.distributed.distributed_c10d import PrefixStore
 
 from quorate.core._torch_internals import get_default_store, get_default_timeout
 from quorate.core.errors import QuorateError
-from quorate.core.torchrun import VARIABLES, under_torchrun
+from quorate.core.torchrun import _describe_unconnected_launch, under_torchrun
 from quorate.engines.own_loop.random_streams import separate_streams
 from quorate.engines.own_loop.split_batches import ACTIVE
 from quorate.engines.processes import one_machine
@@ -23,7 +22,6 @@ from quorate.engines.processes.process_group import group
 
 _TIMEOUT = 300.0  # seconds, of a new process group
 _VISITS = itertools.count()  # each context has its own part of the store
-_TASK_COUNTS = {"SLURM_STEP_NUM_TASKS": "srun", "OMPI_COMM_WORLD_SIZE": "mpirun", "PMI_SIZE": "mpiexec"}
 
 
 def is_distributed() -> bool:
@@ -34,14 +32,11 @@ def is_distributed() -> bool:
     """
     if dist.is_initialized() or under_torchrun():
         return True
-    for variable, launcher in (_TASK_COUNTS | {"WORLD_SIZE": "a launcher"}).items():
-        count = os.environ.get(variable, "1")
-        if count.isdigit() and int(count) > 1:
-            missing = ", ".join(name for name in VARIABLES if name not in os.environ)
-            raise QuorateError(
-                f"{launcher} has started {count} processes ({variable}), but each would train alone: {missing} not set",
-                "start the script with torchrun, or call `torch.distributed.init_process_group` before the loop",
-            )
+    problem = _describe_unconnected_launch()
+    if problem is not None:
+        raise QuorateError(
+            problem, "start the script with torchrun, or call `torch.distributed.init_process_group` before the loop"
+        )
     return False
 
 

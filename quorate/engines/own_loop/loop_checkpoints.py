@@ -21,7 +21,7 @@ from quorate.engines.own_loop.loop_state import RESUMABLE, SavedState, State, wa
 from quorate.engines.own_loop.optimizer_loop import OptimizerLoop
 from quorate.engines.own_loop.program_adapter import ProgramState
 from quorate.engines.own_loop.replicated_model import ReplicatedModel
-from quorate.engines.own_loop.sharding import reshard
+from quorate.engines.own_loop.sharding import get_local, reshard
 from quorate.exchange.codecs.identity import Identity
 
 KEY = "quorate"
@@ -241,11 +241,24 @@ class LoopCheckpoints:
         state = loop.optimizer.param_groups[0].pop(KEY, None)
         saved = None if state is None else SavedState(state, loop)
         mismatch = "" if saved is None else saved.find_mismatch()
-        present, fitting = zip(*self._everyone.gather_numbers([saved is not None, not mismatch]), strict=True)
+        own = [saved is not None, not mismatch, saved is not None or bool(loop.optimizer.state)]
+        present, fitting, has_trained = zip(*self._everyone.gather_numbers(own), strict=True)
+        if any(has_trained) and not has_trained[0]:
+            self._require_no_lost_progress(loop, has_trained.index(True))
         if any(present) and not (all(present) and all(fitting)):
             self._report_unused(mismatch or "not all processes have loaded it")
             return None
         return saved
+
+    def _require_no_lost_progress(self, loop: OptimizerLoop, trained_rank: int) -> None:
+        """Raise on all processes if the model of rank 0, which has not trained, would replace another one."""
+        different = self._model.replicas.find_different([get_local(each) for each in loop.find_parameters().values()])
+        if any(count for (count,) in self._everyone.gather_numbers([len(different)])):
+            raise QuorateError(
+                f"rank {trained_rank} has the optimizer state of an earlier training, but rank 0 has none, and its"
+                " model would replace the trained one",
+                f"copy the checkpoint of rank {trained_rank} to all machines that lack one; to start anew, load none",
+            )
 
     def _matches_model(self, saved: SavedState) -> bool:
         """Return whether any process has the parameters that its state was saved with; all may have loaded rank 0's."""

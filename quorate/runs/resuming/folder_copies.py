@@ -102,6 +102,9 @@ def receive_run_folder(
     Args:
         where: the local folder; None: the same path as on rank 0.
         check: function that raises an error if rank 0 can't begin the run.
+
+    Raises:
+        RunError: on all ranks, if a machine's folder holds another run, whose checkpoints this one would continue.
     """
 
     def is_published() -> bool:
@@ -113,12 +116,32 @@ def receive_run_folder(
     shown = json.loads(store.get("folder"))
     where = where or Path(shown["folder"])
     mark = where / "lock"
+    is_foreign = False
     if rank and not (mark.exists() and mark.read_text() == shown["mark"]):
-        write_copy(where, Copy(*shown["copy"]), rank)
-    store.set(f"has folder/{rank}", "")  # of the ranks with one copy, the last one to write it holds it
+        copy = Copy(*shown["copy"])
+        is_foreign = _holds_other_run(where, copy)
+        if not is_foreign:
+            write_copy(where, copy, rank)
+    store.set(f"has folder/{rank}", "foreign" if is_foreign else "")  # the last rank to write a copy holds it
     keys = [f"has folder/{each}" for each in range(size)]
     _wait_until(lambda: store.check(keys), timeout, f"rank {rank}: not all ranks have received the run's folder")
+    foreign = [other for other, each in enumerate(store.multi_get(keys)) if each]
+    if foreign:
+        store.add("refusals", 1)
+        if rank == 0:  # whose process may hold the store
+            _wait_until(lambda: store.add("refusals", 0) == size, timeout, "not all ranks have read the refusal")
+        raise RunError(
+            f"on the machine of rank {foreign[0]}, `{where}` already holds another run",
+            "name another folder with --out; to continue that run, move rank 0's folder away and use `quorate resume`",
+        )
     return where
+
+
+def _holds_other_run(where: Path, copy: Copy) -> bool:
+    """Return whether a folder has the record of another run, or checkpoints of an unknown one."""
+    if (where / "run.json").exists():
+        return bool(run_folder.read(where)["started"] != copy.facts["started"])
+    return any(where.glob("checkpoints/*"))
 
 
 def _wait_until(condition: Callable[[], bool], timeout: float, otherwise: str) -> None:

@@ -121,6 +121,20 @@ def case_lookahead_keeps_writes_at_the_start_and_after_a_synchronisation(folder)
         assert not weight.any()
 
 
+def case_an_empty_rank_0_does_not_replace_a_trained_model(folder):
+    rank = join()
+    for program in (STREAMING, "synchronous_sgd"):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, program):
+            train(model, optimizer, range(3))
+        if rank == 0:
+            model, optimizer = create()
+        before = copy.deepcopy(model)
+        with pytest.raises(QuorateError, match="rank 0 has none"), quorate.distributed(model, optimizer, program):
+            pass
+        assert_same(model, before)
+
+
 def case_workers_with_and_without_kernels_get_the_same_bits(folder):
     rank = join()
     found = []

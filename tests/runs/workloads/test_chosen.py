@@ -53,7 +53,10 @@ def test_check_says_what_would_be_chosen_and_a_run_says_what_was(rate, tmp_path,
     result = simulate(found, 2, tmp_path / "run")
     (entry,) = json.loads((tmp_path / "run/run.json").read_text())["choice"]
     assert entry["way"] == told
-    assert entry["speedup"] is None  # the progress of local steps is only guessed
+    if rate == "1 Mbit/s":
+        assert entry["speedup"] is None  # the progress of local steps is only guessed
+    else:
+        assert entry["speedup"] == pytest.approx(200 * 128e-3 / result["clock_seconds"], rel=0.15)
     assert f"step 1: {told}" in capsys.readouterr().err
     expected = forecast(found, 2, found.training(2, None)).seconds
     assert expected == pytest.approx(result["clock_seconds"], rel=0.15)  # which measures first
