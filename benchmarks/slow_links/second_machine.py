@@ -11,8 +11,8 @@ QUORATE_DATA names the folder of their data. With `--store FILE`, finished runs 
 
 Reading: The gain is the time that one machine needs for the same held-out loss, over the time of two; it is the mean
 of the seeds. The ideal gain is that of one process with both machines' batches, if a step took no longer. The emulated
-link shares the cores of the two machines, and slows their steps. The time of a step varies by about 15 % between runs on
-the same machine, and so does a single gain. Gains that need over 1.85 times the steps are extrapolated.
+link shares the cores of the two machines, and slows their steps. The time of a step varies by about 15 % between runs
+on the same machine, and so does a single gain. Gains that need over 1.85 times the steps are extrapolated.
 """
 
 from __future__ import annotations
