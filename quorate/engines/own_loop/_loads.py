@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from quorate.core._torch_internals import count_writes, get_storage_id
@@ -35,6 +36,18 @@ class _Record:
     has_changed_values: bool = False
 
 
+def _take_fingerprint(loop: OptimizerLoop, parameter: Tensor) -> tuple[int, bytes]:
+    """Return a parameter's count of writes, and under a lookahead some entries, since `.data` counts no writes.
+
+    Entries on a GPU are not read, because the host would wait for them.
+    """
+    values = get_local(parameter).detach()
+    if loop.training.stretch == 1 or not values.is_cpu or not values.numel():
+        return count_writes(parameter), b""
+    places = torch.arange(0, values.numel(), values.numel() // 61 + 1, device="cpu")
+    return count_writes(parameter), values.take(places).view(torch.uint8).numpy().tobytes()
+
+
 class Loads:
     """Records the calls of `load_state_dict` on a model and its submodules, without communication."""
 
@@ -48,7 +61,7 @@ class Loads:
         self._records: dict[OptimizerLoop, _Record] = {}
         self._loading: dict[nn.Module, list[Slot]] = {}
         self._when_saved: dict[int, tuple[int, int]] = {}
-        self._writes: dict[OptimizerLoop, dict[str, int]] = {}  # as counted at the end of the last step
+        self._writes: dict[OptimizerLoop, dict[str, tuple[int, bytes]]] = {}  # as counted at the end of the last step
         self._has_warned = False
         for loop in loops:
             loop.after_step.append(partial(self._count_writes, loop))
@@ -110,14 +123,14 @@ class Loads:
 
     def _count_writes(self, loop: OptimizerLoop, _: bool) -> None:
         if loop.traits.has_outer_state or loop.training.stretch != 1:
-            self._writes[loop] = {name: count_writes(each) for name, each in loop.trained.items()}
+            self._writes[loop] = {name: _take_fingerprint(loop, each) for name, each in loop.trained.items()}
 
     def warn_of_other_writes(self, loop: OptimizerLoop) -> None:
         """Warn once if the script has written to a parameter since the last step, other than by a load."""
         if self._has_warned or loop in self._records:
             return
-        for name, count in self._writes.get(loop, {}).items():
-            if count_writes(loop.trained[name]) != count:
+        for name, fingerprint in self._writes.get(loop, {}).items():
+            if _take_fingerprint(loop, loop.trained[name]) != fingerprint:
                 self._has_warned = True
                 effect = "the outer optimizer takes for progress and extrapolates"
                 if not loop.traits.has_outer_state:

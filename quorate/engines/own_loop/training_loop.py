@@ -307,7 +307,7 @@ class DistributedLoop:
     def _average(self) -> None:
         """Give all workers the same model."""
         for loop in self._loops:
-            if loop.training.stretch != 1:
+            if loop.training.stretch != 1 and not self._model.shows_average:
                 self._loads.warn_of_other_writes(loop)
             self._adopt_loads(loop, warns=False)
             if not self._model.shows_average:

@@ -91,11 +91,11 @@ def case_lookahead_equals_longer_steps_and_a_shorter_average(folder):
 
 def case_lookahead_warns_of_writes_between_steps(folder):
     join()
-    for steps in (0, 2):
+    for steps, write in itertools.product((0, 2), (nn.init.zeros_, lambda each: each.data.zero_())):
         model, optimizer = create()
         with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1) as loop:
             train(model, optimizer, range(2))
-            nn.init.zeros_(next(model.parameters()))
+            write(next(model.parameters()))
             with pytest.warns(UserWarning, match="shortens to 71%"):  # noqa: PT031
                 train(model, optimizer, range(steps))
                 loop.synchronize()
