@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from quorate.core._torch_internals import count_writes, get_storage_id
@@ -17,6 +16,7 @@ from quorate.core.errors import QuorateWarning
 from quorate.engines.own_loop._checksums import compute_checksums
 from quorate.engines.own_loop._hooks import LoadHook
 from quorate.engines.own_loop._outside_state import BufferSync, Slot, is_statistic
+from quorate.engines.own_loop._shortened_writes import ShortenedWrites
 from quorate.engines.own_loop.optimizer_loop import OptimizerLoop
 from quorate.engines.own_loop.replicas import compute_checksum
 from quorate.engines.own_loop.replicated_model import ReplicatedModel
@@ -36,18 +36,6 @@ class _Record:
     has_changed_values: bool = False
 
 
-def _take_fingerprint(loop: OptimizerLoop, parameter: Tensor) -> tuple[int, bytes]:
-    """Return a parameter's count of writes, and under a lookahead some entries, since `.data` counts no writes.
-
-    Entries on a GPU are not read, because the host would wait for them.
-    """
-    values = get_local(parameter).detach()
-    if loop.training.stretch == 1 or not values.is_cpu or not values.numel():
-        return count_writes(parameter), b""
-    places = torch.arange(0, values.numel(), values.numel() // 61 + 1, device="cpu")
-    return count_writes(parameter), values.take(places).view(torch.uint8).numpy().tobytes()
-
-
 class Loads:
     """Records the calls of `load_state_dict` on a model and its submodules, without communication."""
 
@@ -61,9 +49,11 @@ class Loads:
         self._records: dict[OptimizerLoop, _Record] = {}
         self._loading: dict[nn.Module, list[Slot]] = {}
         self._when_saved: dict[int, tuple[int, int]] = {}
-        self._writes: dict[OptimizerLoop, dict[str, tuple[int, bytes]]] = {}  # as counted at the end of the last step
+        self._writes: dict[OptimizerLoop, dict[str, int]] = {}  # as counted at the end of the last step
         self._has_warned = False
+        self._shortened = {loop: ShortenedWrites(loop) for loop in loops}
         for loop in loops:
+            loop._before_update = partial(self.warn_of_shortened_writes, loop)
             loop.after_step.append(partial(self._count_writes, loop))
         self._hooks = ExitStack()
         before_saving = LoadHook(self._before_saving)
@@ -103,8 +93,15 @@ class Loads:
         """Forget the loads into a loop's parameters, or replace them by a saved result of `find_changed`."""
         self._records.pop(loop, None)
         self._writes.pop(loop, None)
+        self._shortened[loop].forget()
         if changed is not None:
             self._records[loop] = _Record(dict.fromkeys(changed))
+
+    def begin_step(self, loop: OptimizerLoop) -> None:
+        """Forget the loads before this step, which have been dealt with."""
+        if loop in self._records or loop.has_new_parameters():
+            self.reset(loop)
+        self._writes.pop(loop, None)
 
     def find_changed(self, loop: OptimizerLoop) -> list[str] | None:
         """Return the names of the trained parameters that loads have changed.
@@ -122,22 +119,26 @@ class Loads:
         return changed
 
     def _count_writes(self, loop: OptimizerLoop, _: bool) -> None:
-        if loop.traits.has_outer_state or loop.training.stretch != 1:
-            self._writes[loop] = {name: _take_fingerprint(loop, each) for name, each in loop.trained.items()}
+        self._shortened[loop].remember()
+        if loop.traits.has_outer_state:
+            self._writes[loop] = {name: count_writes(each) for name, each in loop.trained.items()}
+
+    def warn_of_shortened_writes(self, loop: OptimizerLoop, is_last: bool = False) -> None:
+        """Warn once of writes that a lookahead shortens; called before an update, or before the `is_last` average."""
+        if loop in self._records:
+            self._shortened[loop].forget()
+        self._shortened[loop].compare(loop.steps if is_last else loop.steps - 1, is_last)
 
     def warn_of_other_writes(self, loop: OptimizerLoop) -> None:
         """Warn once if the script has written to a parameter since the last step, other than by a load."""
         if self._has_warned or loop in self._records:
             return
-        for name, fingerprint in self._writes.get(loop, {}).items():
-            if _take_fingerprint(loop, loop.trained[name]) != fingerprint:
+        for name, writes in self._writes.get(loop, {}).items():
+            if count_writes(loop.trained[name]) != writes:
                 self._has_warned = True
-                effect = "the outer optimizer takes for progress and extrapolates"
-                if not loop.traits.has_outer_state:
-                    effect = f"`lookahead` takes for progress and shortens to {1 / loop.training.stretch:.0%}"
                 warnings.warn(
-                    f"`{name}` was changed outside the optimizer after step {loop.steps}, which {effect};"
-                    " to continue from other weights, use `load_state_dict`",
+                    f"`{name}` was changed outside the optimizer after step {loop.steps}, which the outer optimizer"
+                    " takes for progress and extrapolates; to continue from other weights, use `load_state_dict`",
                     QuorateWarning,
                     stacklevel=2,
                 )

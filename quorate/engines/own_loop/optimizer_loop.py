@@ -102,6 +102,7 @@ class OptimizerLoop:
         """Called at the end of each step, with whether the workers have synchronised in it."""
         self.announce: Callable[[bool, bool], None] = lambda is_update, is_scaled: None
         """Called before the program gets gradients or an update, after which it may communicate."""
+        self._before_update: Callable[[], None] = lambda: None
         self._coroutine: Coroutine[Any, Any, Tensor] | None = None
         self._exchanged = False  # the gradients are those of the next update
         self._is_scaled = False  # a `GradScaler` reads the gradients that are being exchanged
@@ -378,6 +379,7 @@ class OptimizerLoop:
         if not self._request.is_update:
             for parameter in self._parameters:
                 parameter.grad = None
+        self._before_update()
         self._boost.apply(self.training.boost, self.training.stretch)
         if closure is None:
             return None

@@ -307,8 +307,8 @@ class DistributedLoop:
     def _average(self) -> None:
         """Give all workers the same model."""
         for loop in self._loops:
-            if loop.training.stretch != 1 and not self._model.shows_average:
-                self._loads.warn_of_other_writes(loop)
+            if not self._model.shows_average:
+                self._loads.warn_of_shortened_writes(loop, is_last=True)
             self._adopt_loads(loop, warns=False)
             if not self._model.shows_average:
                 loop.average_by_program()
@@ -329,7 +329,7 @@ class DistributedLoop:
         self._loads.warn_of_other_writes(loop)
         if _remembers_parameters(loop) and self._have_all_loaded(loop):
             self._adopt_loads(loop)
-        self._loads.reset(loop)
+        self._loads.begin_step(loop)
         if loop.has_new_parameters():
             self._warn_of_restart(loop, f"more parameters are trained from step {loop.steps + 1} on")
             self._restart(loop)

@@ -91,7 +91,7 @@ def case_lookahead_equals_longer_steps_and_a_shorter_average(folder):
 
 def case_lookahead_warns_of_writes_between_steps(folder):
     join()
-    for steps, write in itertools.product((0, 2), (nn.init.zeros_, lambda each: each.data.zero_())):
+    for steps, write in itertools.product((0, 2), (nn.init.zeros_, lambda each: each.data[1, 1].zero_())):
         model, optimizer = create()
         with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1) as loop:
             train(model, optimizer, range(2))
@@ -99,6 +99,19 @@ def case_lookahead_warns_of_writes_between_steps(folder):
             with pytest.warns(UserWarning, match="shortens to 71%"):  # noqa: PT031
                 train(model, optimizer, range(steps))
                 loop.synchronize()
+
+
+def case_lookahead_warns_of_a_write_just_before_the_update(folder):
+    join()
+    model, optimizer = create()
+    weight = next(model.parameters())
+    with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1):
+        train(model, optimizer, range(2))
+        weight.sum().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        weight.data.mul_(0.5)
+        with pytest.warns(UserWarning, match="after step 2, which `lookahead`"):
+            optimizer.step()
 
 
 def case_lookahead_keeps_writes_at_the_start_and_after_a_synchronisation(folder):
