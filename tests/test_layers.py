@@ -25,6 +25,9 @@ MAY_LOOP = (
     "runs/federation/operators.py",
     "runs/federation/relayed/relayed_server.py",
     "runs/federation/server.py",
+    "runs/own_loop/_federation/link.py",
+    "runs/own_loop/_federation/rounds.py",
+    "runs/own_loop/_federation/server.py",
     "sites/protocol.py",
     "sites/queue/",
     "sites/site/",
@@ -61,6 +64,7 @@ MAY_SEED = (
     "tasks/data/samples.py",
     "tasks/units/__init__.py",
     "engines/own_loop/random_streams.py",
+    "runs/own_loop/_federation/draws.py",
 )
 
 

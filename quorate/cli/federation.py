@@ -52,6 +52,7 @@ from quorate.cli.options import (
 from quorate.core.devices import describe_unused_gpu
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.extras import require
+from quorate.core.files import to_json
 from quorate.core.log import format_log_line
 
 if TYPE_CHECKING:
@@ -85,10 +86,13 @@ ControlAddress = Annotated[
 
 @app.command(rich_help_panel=_TRAIN)
 def serve(
-    recipe: RecipeFile,
+    recipe: Annotated[
+        Path | None,
+        typer.Argument(help="A recipe or a queue folder; none if the clients run their own loops.", show_default=False),
+    ] = None,
     identity: Annotated[
         Path, typer.Option(help="The federation's folder, created by `quorate federation init`.", show_default=False)
-    ],
+    ] = ...,  # type: ignore[assignment]  # typer's mark of a required option
     out: Annotated[
         Path | None,
         typer.Option(
@@ -117,6 +121,7 @@ def serve(
     """Run a federation's server, which trains with its clients according to the recipe and relays their messages.
 
     Given a queue folder instead of a recipe, the server runs all recipes that are put there, one after another.
+    Given neither, it serves scripts that call `quorate.distributed(..., federation=BUNDLE)`.
     """
     require_installed()
     from quorate.network.identity.credentials import ServerIdentity
@@ -126,7 +131,7 @@ def serve(
     from quorate.runs.federation.operators import Ports
 
     hosts = check_allowed_hosts(allow_host, page, metrics)
-    if recipe.is_dir():
+    if recipe is not None and recipe.is_dir():
         from quorate.sites.queue.serve import serve as serve_queue
 
         if out is not None or seed is not None or as_json:
@@ -149,11 +154,31 @@ def serve(
             "--page and --metrics are for a queue, but this is a single training run",
             "give a queue folder instead of a recipe",
         )
+    if recipe is None:
+        if seed is not None or track:
+            raise RecipeError("--seed and --track need a recipe", "set both in the workers' scripts")
+        _serve_loops(identity, out or run_folder.unused_folder_path("loops"), address, control, as_json)
+        return
     chosen = runs.load_recipe(recipe, seed, None)
     own, where = ServerIdentity.load(identity), out or run_folder.unused_folder_path(chosen.name)
     with stoppable(), workloads.progress(chosen, is_interactive(), _log) as progress:
         result = roles.serve(chosen, own, where, data, Ports(address, control), progress, _log)
         print_result(result, run_folder.read(where), as_json)
+
+
+def _serve_loops(identity: Path, where: Path, address: str | None, control: str | None, as_json: bool) -> None:
+    """Serve workers that run their own loops, and print the result."""
+    require_installed()
+    from quorate.network.identity.credentials import ServerIdentity
+    from quorate.runs.federation.operators import Ports
+    from quorate.runs.own_loop._federation import server
+
+    with stoppable():
+        result = server.serve(ServerIdentity.load(identity), where, Ports(address, control), _log)
+        if as_json:
+            print(to_json(result))
+        else:
+            write_output(f"the run is finished after {result['steps']} steps: {where / 'parameters.safetensors'}")
 
 
 def _serve_metrics(address: str, queue: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:

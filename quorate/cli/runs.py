@@ -252,6 +252,13 @@ def resume(
         print_result(result, run_folder.read(run), as_json)
         return
     facts = run_folder.read(run)
+    if facts["recipe"] is None and "ports" in facts:
+        from quorate.cli.federation import _serve_loops
+
+        if workers or device or threads or track:
+            raise RecipeError("this run's workers have their own scripts", "leave out all options but --json")
+        _serve_loops(Path(facts["identity"]), run, as_json=as_json, **facts["ports"])
+        return
     engine = engines.create_engine(facts["engine"])
     if run_folder.is_over(run):
         result = runs.resume(run)  # sends any missing records to the trackers

@@ -7,6 +7,7 @@ Launchers, samplers, logging and precision plugins are those of Lightning's `DDP
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -18,14 +19,13 @@ import torch
 import torch.distributed as dist
 
 from quorate.core._library_versions import is_older, require_attributes
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.extras import require
 from quorate.engines.own_loop.joining import join_processes
 from quorate.engines.own_loop.loop_checkpoints import KEY
 from quorate.engines.own_loop.replicated_model import ReplicatedModel
 from quorate.engines.own_loop.training_loop import DistributedLoop
-from quorate.runs.own_loop.distributed import distributed
-from quorate.runs.own_loop.settings import LoopSettings
+from quorate.runs.own_loop.distributed import _read_settings, distributed
 
 require("Lightning strategies", "lightning")
 
@@ -51,6 +51,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         start_method: Lightning's way to start processes: "popen", "spawn", "fork" or "forkserver".
         process_group_backend: The backend of `torch.distributed`; None for the default of the accelerator.
         cluster_environment: Lightning's description of the cluster; None to detect it.
+        federation: The path of an invitation, as `quorate.distributed` takes it; `steps` defaults to the trainer's.
         settings: The settings of the program, such as `period`, as `quorate.distributed` takes them.
 
     Raises:
@@ -68,9 +69,10 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         start_method: str = "popen",
         process_group_backend: str | None = None,
         cluster_environment: Any = None,
+        federation: str | os.PathLike[str] | None = None,
         **settings: Any,
     ) -> None:
-        LoopSettings(program, codec, settings)  # refuses wrong settings before processes are started
+        _read_settings(program, codec, federation, settings)  # refuses wrong settings before processes are started
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         super().__init__(
             cluster_environment=cluster_environment,
@@ -79,8 +81,10 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
             start_method=start_method,
         )
         self._distributed: Callable[..., AbstractContextManager[DistributedLoop | None]] = partial(
-            distributed, program=program, codec=codec, timeout=seconds, **settings
+            distributed, program=program, codec=codec, timeout=seconds, federation=federation, **settings
         )
+        self._is_federated = federation is not None
+        self._steps = settings.get("steps")
         self.loop: DistributedLoop | None = None
         """The loop of `quorate.distributed` during training, and None at other times."""
         self._training = ExitStack()
@@ -103,6 +107,11 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         for each in trainer.callbacks:
             if isinstance(each, _AVERAGING_CALLBACKS):
                 require_attributes("lightning", each, "_average_model")
+                if self._is_federated:
+                    raise QuorateError(
+                        f"with `{type(each).__name__}`, the workers of a federation would end with different models",
+                        "leave out this callback",
+                    )
         super().setup(trainer)
         trainer.callbacks = [_EarlyHooks(), *(each for each in trainer.callbacks if not isinstance(each, _EarlyHooks))]
         # No hook of a strategy encloses both the collection of a checkpoint and the user's `on_save_checkpoint`.
@@ -111,9 +120,26 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
 
     def on_train_start(self) -> None:
         """Start the program. Lightning has restored the model and the optimizers by now."""
-        if self.optimizers:
+        if self._is_federated:
+            self._join_federation(self.lightning_module.trainer)
+        elif self.optimizers:
             self.loop = self._training.enter_context(self._distributed(self.lightning_module, self.optimizers))
             self._has_trained = True
+
+    def _join_federation(self, trainer: Trainer) -> None:
+        require_attributes("lightning", trainer, "fit_loop._data_fetcher")
+        steps = self._steps or trainer.estimated_stepping_batches
+        if not self._steps and (not 0 < steps < float("inf") or not self.lightning_module.automatic_optimization):
+            raise QuorateError(
+                "the length of the run is unknown, since this trainer has no end, or its module optimizes manually",
+                "give `QuorateStrategy` the number of the first optimizer's steps, as in `steps=1000`",
+            )
+        context = self._distributed(self.lightning_module, self.optimizers, steps=int(steps))
+        loop: Any = self._training.enter_context(context)
+        loop._interrupts = False
+        self.loop = loop
+        if loop._has_new_seeds:  # the first epoch's order may have been drawn already
+            iter(trainer.fit_loop._data_fetcher)
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Broadcast changed buffers, and change to synchronous SGD for the last epoch of `StochasticWeightAveraging`.
@@ -211,9 +237,16 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
         """Call the strategy's `on_validation_start` before the user's hooks run."""
         trainer.strategy.on_validation_start()
 
+    def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
+        """Stop with a federation's run, which may end before the trainer has made all its steps."""
+        if trainer.strategy._is_federated and trainer.strategy.loop.is_over:
+            trainer.fit_loop.epoch_loop.max_steps = trainer.global_step
+
     def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
         """Synchronise the workers' models, and weight-averaging callbacks' copies, before the user's hooks."""
-        if trainer.strategy.loop is not None:
+        if trainer.strategy._is_federated:
+            trainer.strategy.on_train_end()
+        elif trainer.strategy.loop is not None:
             trainer.strategy.loop.synchronize()
             _average_copies(trainer.strategy.loop, trainer)
 

@@ -20,8 +20,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.engines.own_loop._hooks import replace_attributes
 from quorate.engines.own_loop.training_loop import DistributedLoop
-from quorate.runs.own_loop.distributed import distributed
-from quorate.runs.own_loop.settings import LoopSettings
+from quorate.runs.own_loop.distributed import _read_settings, distributed
 
 for _package, _version in OLDEST_FOR_TRAINER.items():
     require("Integrations with `Trainer`", _package, version=_version)
@@ -38,7 +37,12 @@ _UNSUPPORTED_OPTIMIZERS = {
 
 
 def distribute(
-    trainer: _Trainer, program: str | Callable[..., Any] = "synchronous_sgd", *, codec: Any = None, **settings: Any
+    trainer: _Trainer,
+    program: str | Callable[..., Any] = "synchronous_sgd",
+    *,
+    codec: Any = None,
+    federation: str | os.PathLike[str] | None = None,
+    **settings: Any,
 ) -> _Trainer:
     """Make `trainer.train()` train by a Quorate program instead of DDP. A single process trains as before.
 
@@ -51,6 +55,7 @@ def distribute(
             place. A second call replaces the program of the first.
         program: The name of a program in recipes, or a function like one.
         codec: The codec, as `quorate.distributed` takes it; None for no compression.
+        federation: The path of an invitation, as `quorate.distributed` takes it; `steps` defaults to the trainer's.
         settings: The settings of the program, such as `period`, as `quorate.distributed` takes them.
 
     Returns:
@@ -61,9 +66,17 @@ def distribute(
             FSDP, tensor parallelism), ignores the other processes, or has an unsupported optimizer or checkpoint mode.
     """
     _require_supported(trainer)
-    LoopSettings(program, codec, settings)  # refuses wrong settings here, not in `train`
+    _read_settings(program, codec, federation, settings)  # refuses wrong settings here, not in `train`
     timeout = float(trainer.args.ddp_timeout)
-    _attach(trainer).start = partial(distributed, program=program, codec=codec, timeout=timeout, **settings)
+    if federation is not None and trainer.args.load_best_model_at_end:
+        raise QuorateError(
+            "with `load_best_model_at_end`, the workers of a federation would end with different models", "leave it out"
+        )
+    callback = _attach(trainer)
+    arguments = {"program": program, "codec": codec, "timeout": timeout, "federation": federation} | settings
+    callback.start = partial(distributed, **arguments)
+    callback._is_federated = federation is not None
+    callback._steps = settings.get("steps")
     return trainer
 
 
@@ -196,13 +209,27 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer, self._stack = trainer, ExitStack()
+        self._is_federated = False
+        self._steps: int | None = None
         self.loop: DistributedLoop | None = None
         """The loop of `quorate.distributed` during training on several processes, and None at other times."""
 
     def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
         """Start the program. The trainer has restored the model and the optimizer by now."""
         self._abort(RuntimeError("training restarts"))  # `auto_find_batch_size` begins again after an error
-        self.loop = self._stack.enter_context(self.start(self._trainer.model_wrapped, self._trainer.optimizer))
+        trainer = self._trainer
+        length = {"steps": self._steps or trainer.state.max_steps} if self._is_federated else {}
+        loop: Any = self._stack.enter_context(self.start(trainer.model_wrapped, trainer.optimizer, **length))
+        self.loop = loop
+        if self._is_federated:
+            loop._interrupts = False
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Stop with a federation's run, which may end before the trainer has made all its steps."""
+        loop: Any = self.loop
+        if self._is_federated and loop is not None and loop.is_over:
+            control.should_training_stop = True
+            control.should_save |= args.save_strategy == "steps"
 
     def on_train_end(self, *args: Any, **kwargs: Any) -> None:
         """End the program, which leaves the same model on all workers."""

@@ -91,7 +91,7 @@ def create(
 
     Keys:
         quorate, torch, python: the versions with which the run was started.
-        recipe: the recipe's name.
+        recipe: the recipe's name; null on the server of workers that run their own loops.
         recipe_folder: the folder of the files that the recipe names.
         data: the folder of data sets; null if none was given.
         engine: "simulator", "processes", "elastic", "federation" or "flower".
@@ -359,6 +359,11 @@ def read_run_recipe(folder: Path) -> Recipe:
         QuorateError: if it is not a run folder, or its recipe can't be read any more.
     """
     facts = read(folder)
+    if facts["recipe"] is None:
+        raise RunError(
+            f"`{folder}` has no recipe, since its workers have trained with their own scripts",
+            "load its `parameters.safetensors` into your model; `quorate federation serve` continues the run",
+        )
     try:
         text = (folder / "recipe.toml").read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:

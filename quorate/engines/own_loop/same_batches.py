@@ -46,13 +46,19 @@ class FirstBatch:
         if self._handle is not None:
             self._handle.remove()
 
+    def _compute_checksum(self, parameters: Iterable[Tensor]) -> int:
+        """Stop recording, and return a checksum of the first batch; 0 if nothing is known of it."""
+        self.close()
+        if self._inputs:
+            return compute_checksum([torch.tensor(self._inputs)])
+        gradients = [get_local(each.grad) for each in parameters if each.grad is not None]
+        if not any(each.to_dense().any() for each in gradients):
+            return 0
+        return compute_checksum(gradients)
+
     def compare(self, parameters: Iterable[Tensor], everyone: Replicas) -> None:
         """Warn if all processes had the same batch; all must call this after their first `backward()`."""
-        self.close()
-        gradients = [get_local(each.grad) for each in parameters if each.grad is not None]
-        has_gradient = any(each.to_dense().any() for each in gradients)
-        inputs = compute_checksum([torch.tensor(self._inputs)]) if self._inputs else 0
-        found = everyone.gather_numbers([inputs or (compute_checksum(gradients) if has_gradient else 0)])
+        found = everyone.gather_numbers([self._compute_checksum(parameters)])
         if len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found):
             warn(
                 everyone,

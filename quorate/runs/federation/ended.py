@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
 from quorate.core.jsonl import read_lines
 from quorate.engines.grpc.control_plane import Status
 from quorate.federated.validation.comparison import participation_counts
+from quorate.network.identity import client_registry
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
@@ -24,13 +26,20 @@ def status(where: Path) -> Status | None:
     facts = run_folder.read(where)
     if facts["status"] not in _STATES:
         return None
-    recipe, result = run_folder.read_run_recipe(where), facts["result"] or {}
+    result = facts["result"] or {}
     last = (read_lines(where / "metrics.jsonl") or [{}])[-1]
+    if facts["recipe"] is None:
+        done = last.get("round", 0)
+        total = result.get("rounds")
+    else:
+        recipe = run_folder.read_run_recipe(where)
+        done = result.get("steps", last.get("step", 0))
+        total = recipe.program.keywords.get("rounds", recipe.steps)
     return Status(
         str(where.resolve()),
         _STATES[facts["status"]],
-        result.get("steps", last.get("step", 0)),
-        recipe.program.keywords.get("rounds", recipe.steps),
+        done,
+        total,
         result.get("clock_seconds", last.get("clock_seconds", 0.0)),
         0.0 if result else None,
         result.get("accuracy", last.get("accuracy")),
@@ -55,6 +64,11 @@ def list_participations(runs: Path, identity: Path) -> list[dict[str, Any]]:
         counts = (
             participation_counts(path.parent, facts["workers"])[1] if facts.get("federated") else [1] * facts["workers"]
         )
+        if facts["recipe"] is None:
+            names = Counter(
+                name for line in read_lines(path.with_name("metrics.jsonl")) for name in line["worker_steps"]
+            )
+            counts = [names[each.name] for each in client_registry.read(identity).clients]
         rounds = {str(client): count for client, count in enumerate(counts) if count}
         found.append({"run": str(path.parent), "id": facts["id"], "rounds": rounds})
     return found

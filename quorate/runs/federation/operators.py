@@ -13,6 +13,8 @@ from typing import Any
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import quote_path
 from quorate.engines.grpc.control_plane import ControlHandlers, Status, control_server
+from quorate.engines.grpc.protocol import Refusal
+from quorate.engines.grpc.sessions import ClientSessions
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.background import start_task
 from quorate.network.identity.credentials import ServerIdentity
@@ -124,6 +126,19 @@ async def control_port(
     finally:
         for task in repeated:
             task.cancel()
+
+
+def _disconnect_revoked(sessions: ClientSessions, identity: ServerIdentity) -> None:
+    """Disconnect revoked clients, and stop waiting for their replies."""
+    clients = identity.registry.clients
+    for session in sessions.clients[: len(clients)]:
+        if clients[session.number].state == "revoked" and (session.stream is not None or not session.refused):
+            name = clients[session.number].name
+            reason = f"client `{name}` ({session.number}) is revoked"
+            session.name, session.refused = name, "it is revoked"
+            sessions.fail_request(session, reason)
+            if session.stream is not None:
+                session.stream.close(Refusal(why=reason, final=True))
 
 
 def _status_with_registry(status: Callable[[], Status], where: Path, identity: ServerIdentity) -> Status:

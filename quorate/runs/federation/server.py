@@ -19,7 +19,7 @@ from quorate.core.memory import release_freed_memory
 from quorate.engines.grpc.auditor_protocol import METHOD as AUDIT
 from quorate.engines.grpc.auditor_sessions import AuditorSessions
 from quorate.engines.grpc.control_plane import ControlHandlers
-from quorate.engines.grpc.protocol import Refusal, differing_keys
+from quorate.engines.grpc.protocol import differing_keys
 from quorate.engines.grpc.questions import Answer
 from quorate.engines.grpc.server import FederationServer, Stopped, inform_absent_clients
 from quorate.engines.grpc.server_storage import ServerStore
@@ -60,7 +60,7 @@ from quorate.runs.federation.handshake import (
     reply_limits,
     require_federated,
 )
-from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
+from quorate.runs.federation.operators import ENGINE, Ports, _disconnect_revoked, control_port, listening_log
 from quorate.runs.federation.rounds import open_round_records
 from quorate.runs.federation.site_names import name_sites_in_errors
 from quorate.runs.federation.study import conduct_study, has_study, record_study
@@ -134,7 +134,8 @@ async def serve_with_control_port(
     async def open_control_port(server: FederationServer) -> AsyncIterator[None]:
         """Serve the operators' control port, and run the optional companion, while the context is open."""
         running.append(server)
-        handlers, end_revoked = ControlHandlers(server.status, stop), partial(_disconnect_revoked, server, identity)
+        handlers = ControlHandlers(server.status, stop)
+        end_revoked = partial(_disconnect_revoked, server.sessions, identity)
         async with (
             control_port(where, identity, ports, handlers, end_revoked, log, {"federated": True}, companion is None),
             companion(server) if companion is not None else nullcontext(),
@@ -162,19 +163,6 @@ async def serve_with_control_port(
         )
     except Stopped as error:
         raise Stopped(error.problem, f"quorate resume {quote_path(where)}") from error
-
-
-def _disconnect_revoked(server: FederationServer, identity: ServerIdentity) -> None:
-    """Disconnect revoked clients, and stop waiting for their replies."""
-    clients = identity.registry.clients
-    for session in server.sessions.clients[: len(clients)]:
-        if clients[session.number].state == "revoked" and (session.stream is not None or not session.refused):
-            name = clients[session.number].name
-            reason = f"client `{name}` ({session.number}) is revoked"
-            session.name, session.refused = name, "it is revoked"
-            server.sessions.fail_request(session, reason)
-            if session.stream is not None:
-                session.stream.close(Refusal(why=reason, final=True))
 
 
 async def run_server(

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import inspect
+import os
 import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar, cast
 
 import torch
 from torch import nn
 
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.engines.own_loop.joining import is_distributed, join_processes
+from quorate.core.extras import require
+from quorate.engines.own_loop.joining import _TIMEOUT, is_distributed, join_processes
 from quorate.engines.own_loop.split_batches import ACTIVE
 from quorate.engines.own_loop.split_batches import split_batches as split_batches
 from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.engines.own_loop.wrappers import unwrap_model, wrap_saving
 from quorate.engines.processes.same_on_all import require_same
 from quorate.exchange.codecs import Codec
-from quorate.runs.own_loop.settings import LoopSettings
+from quorate.runs.own_loop.settings import LoopSettings, _count_processes
 
 _P = ParamSpec("_P")
 _C = TypeVar("_C")
@@ -48,6 +51,20 @@ def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
     return create
 
 
+def _read_settings(program: Any, codec: Any, federation: object, settings: Mapping[str, Any]) -> Any:
+    """Return the settings of a loop in a process group or in a federation, or raise if one is wrong."""
+    if federation is None:
+        return LoopSettings(program, codec, settings)
+    if not isinstance(federation, str | os.PathLike):
+        raise QuorateError(f"`federation` must be a path, got {federation!r}", 'federation="invitation.json"')
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # a loader's processes don't use the connection
+    require("federations over a network", "grpc", "cryptography")
+    from quorate.runs.own_loop._federation.setup import Settings
+
+    return Settings.from_arguments(program, codec, settings)
+
+
 @_warn_unless_entered
 @contextmanager
 def distributed(
@@ -59,6 +76,7 @@ def distributed(
     device: str | None = None,
     timeout: float | None = None,
     accelerator: Any = None,
+    federation: str | os.PathLike[str] | None = None,
     **settings: Any,
 ) -> Iterator[DistributedLoop | None]:
     """Distribute the enclosed training loop over all processes that torchrun or a framework has started.
@@ -84,22 +102,38 @@ def distributed(
             of an existing process group, or else 300.
         accelerator: An `accelerate.Accelerator`, whose `save_state` and `save_model` then run within
             `DistributedLoop.checkpoint`.
+        federation: The path of an invitation from `quorate federation invite`. This script, with all processes of its
+            process group, is then one worker of "diloco", which connects only to the federation's server, and may join
+            or leave at any time. The default codec is then "int8", and `timeout` also limits the wait for a server.
         settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,
             `aggregator="median"`, `seed=1`. `period` may be a number of steps.
 
     Yields:
-        The loop; None in a single process without a process group, where the loop runs as it is.
+        The loop; None in a single process without a process group or a federation, where the loop runs as it is.
 
     Raises:
         QuorateError: If a setting is wrong, also in a single process; see `DistributedLoop` for other causes.
     """
-    chosen = LoopSettings(program, codec, settings)
+    chosen = _read_settings(program, codec, federation, settings)
     if device not in (None, "cpu", "cuda", "auto"):
         raise QuorateError(
             f'`device` must be "cpu" or "cuda", got {device!r}', "leave it out to use the model's device"
         )
     if accelerator is not None and not hasattr(accelerator, "save_state"):
         raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
+    if federation is not None:
+        from quorate.runs.own_loop._federation.loop import FederatedLoop
+
+        with ExitStack() as stack:
+            group = None
+            if _count_processes() > 1:
+                group = stack.enter_context(distributed(model, optimizer, device=device, timeout=timeout))
+            worker = FederatedLoop(model, optimizer, chosen, Path(federation), group, timeout or _TIMEOUT)
+            stack.enter_context(worker)
+            if accelerator is not None:
+                stack.enter_context(wrap_saving(accelerator, worker.checkpoint))
+            yield cast(DistributedLoop, worker)
+        return
     if not is_distributed():
         yield None
         return

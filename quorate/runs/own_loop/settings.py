@@ -56,7 +56,7 @@ class LoopSettings:
             settings = {key: value for key, value in program.items() if key != "name"} | settings
             program = str(program.get("name"))
         for name in _OF_LOOP.keys() & settings.keys():
-            warnings.warn(f"`{name}` has no effect in your own loop: {_OF_LOOP[name]}", QuorateWarning, stacklevel=4)
+            warnings.warn(f"`{name}` has no effect in your own loop: {_OF_LOOP[name]}", QuorateWarning, stacklevel=5)
             del settings[name]
         self._facts = {
             "the program": _canonical_text(program),
@@ -167,10 +167,14 @@ def _add_largest_f(table: Mapping[str, Any]) -> Mapping[str, Any]:
     setting = registry.settings(aggregator).get("f")
     if setting is None or setting.default is not setting.empty or not hasattr(aggregator, "max_f"):
         return table
-    size = int(os.environ.get("WORLD_SIZE", "1"))
+    return {"f": max(0, aggregator.max_f(_count_processes())), **table}
+
+
+def _count_processes() -> int:
+    """Return the size of the script's process group, which may not exist yet."""
     if dist.is_initialized():
-        size = dist.get_world_size()
-    return {"f": max(0, aggregator.max_f(size)), **table}
+        return dist.get_world_size()
+    return int(os.environ.get("WORLD_SIZE", "1"))
 
 
 def _build_part(kind: str, value: Any) -> Any:

@@ -1,0 +1,117 @@
+"""The server of loops: its run folder, its ports, and its result."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import math
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from quorate.core.errors import RunError, Stopped
+from quorate.core.files import quote_path, write_json
+from quorate.core.tensor_files import write_tensors
+from quorate.core.version import VERSION
+from quorate.engines.grpc.control_plane import ControlHandlers, Status
+from quorate.engines.grpc.listener import listening
+from quorate.engines.grpc.server_storage import ServerStore
+from quorate.engines.grpc.servicer import Servicer
+from quorate.network.background import start_task
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.signals import run_until_signal
+from quorate.runs import run_folder
+from quorate.runs.federation.handshake import Log
+from quorate.runs.federation.operators import ENGINE, Ports, _disconnect_revoked, control_port, listening_log
+from quorate.runs.own_loop._federation.messages import TIMEOUTS
+from quorate.runs.own_loop._federation.rounds import Rounds
+
+_LATER_WORKERS = 16  # that the port has room for, besides those that are invited at the start
+
+
+def serve(identity: ServerIdentity, where: Path, ports: Ports, log: Log) -> dict[str, Any]:
+    """Serve workers until their training ends, and return the result; a run in the folder is continued.
+
+    Raises:
+        Stopped: If an operator has stopped the server.
+        RunError: If the folder holds another kind of run.
+    """
+    if not (where / "run.json").exists():
+        _create_folder(where)
+    if run_folder.read(where)["recipe"] is not None:
+        raise RunError(f"`{where}` holds the run of a recipe", "give that recipe, or name another folder with --out")
+    with run_folder.lock_folder(where), closing(ServerStore(where / "federation")) as store:
+        run_folder.update(where, {"id": store.run, "status": "running", "error": None})
+        try:
+            run_until_signal(_serve(Rounds(where, store, identity, log), identity, where, ports, log))
+        except (Stopped, KeyboardInterrupt) as error:
+            if not run_folder.is_over(where):
+                run_folder.record_stopped(where, error)
+                raise
+        except Exception as error:
+            run_folder.record_failed(where, error)
+            raise
+    return run_folder.recorded_result(where)
+
+
+def _create_folder(where: Path) -> None:
+    run_folder.reserve_folder(where, "")
+    started = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
+    facts = {"quorate": VERSION, "engine": ENGINE, "workers": 0, "started": started, "status": "running"}
+    write_json(where / "run.json", facts | dict.fromkeys(("recipe", "recipe_folder", "data", "result")))
+
+
+async def _serve(rounds: Rounds, identity: ServerIdentity, where: Path, ports: Ports, log: Log) -> None:
+    def stop() -> None:
+        rounds.stopped = Stopped("an operator has stopped the server", f"quorate resume {quote_path(where)}")
+
+    sessions = rounds.sessions
+    address, _ = ports.resolve_addresses(identity)
+    servicer = Servicer(sessions, identity, rounds.rules)
+    size = len(sessions.clients) + _LATER_WORKERS
+    handlers = ControlHandlers(partial(_describe_status, rounds), stop)
+    async with (
+        listening(servicer.serve, size, identity, TIMEOUTS, address, rounds.members.answer) as port,
+        control_port(where, identity, ports, handlers, partial(_disconnect_revoked, sessions, identity), log),
+    ):
+        listening_log(identity, address, log)(port)
+        timeouts = start_task(sessions.enforce_timeouts(), "client timeouts", log)
+        try:
+            await rounds.train()
+            await asyncio.to_thread(_write_result, rounds, where)
+            log(f"the training has ended; absent workers have {TIMEOUTS.reconnect_grace:g} seconds to get the model")
+            await rounds.deliver_last_model()
+        finally:
+            timeouts.cancel()
+
+
+def _describe_status(rounds: Rounds) -> Status:
+    clients = rounds.sessions.status()
+    state = "running" if rounds.stopped is None else "stopping"
+    if not rounds.members.has_begun:
+        return Status(rounds.rules.run, state, 0, None, 0.0, None, None, clients)
+    record = rounds.record
+    settings = record.setup.settings
+    total = None
+    seconds_left = None
+    if settings.steps is not None and record.step:
+        total = rounds.model.version + math.ceil((settings.steps - record.step) / settings.period)
+        seconds_left = record.seconds * (settings.steps / record.step - 1)
+    if record.is_over:
+        state = "over"
+    return Status(rounds.rules.run, state, rounds.model.version, total, record.seconds, seconds_left, None, clients)
+
+
+def _write_result(rounds: Rounds, where: Path) -> None:
+    record = rounds.record
+    tensors = rounds.model.tensors
+    write_tensors(where / run_folder.parameters_name(0), record.setup.split_by_name(tensors))
+    result = {
+        "steps": record.step,
+        "rounds": rounds.model.version,
+        "clock_seconds": record.seconds,
+        "parameters_sha256": run_folder.sha256(tensors["parameters"]),
+        "run": str(where),
+    }
+    run_folder.update(where, {"status": "finished", "result": result})

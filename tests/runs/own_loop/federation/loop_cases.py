@@ -1,0 +1,223 @@
+"""Plain loops as workers of a federation."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+import quorate
+from tests.commands import until
+from tests.integrations.launch import run_cases
+from tests.runs.own_loop.federation.machines import (
+    Federation,
+    compute_loss,
+    create,
+    find_port,
+    make_batch,
+    require_same,
+    take_step,
+    train_by_hand,
+)
+
+EXACT = {"period": 4, "overlap": 0, "codec": "identity"}
+ENDLESS = {"count": 10**6, "steps": 10**6, "period": 5, "pause": 0.02}
+
+
+def train(number, count=10, pause=0.0, width=8, dtype=torch.float64, lr=0.01, **settings):
+    model, optimizer = create(dtype, width)
+    optimizer.param_groups[0]["lr"] = lr
+    with quorate.distributed(model, optimizer, "diloco", **settings) as loop:
+        for step in range(count):
+            take_step(model, optimizer, make_batch(number, step), pause)
+            if step == 5:
+                with loop.averaged():  # which changes nothing
+                    pass
+    return model.state_dict()
+
+
+def case_three_workers_equal_diloco_by_hand(folder):
+    for count, steps in ((10, None), (8, None), (100, 10)):
+        with Federation(folder / f"{count}") as net:
+            workers = [net.join(train, each, count=count, steps=steps, workers=3, **EXACT) for each in range(3)]
+            expected = train_by_hand(3, steps or count, 4)
+            require_same([each.result() for each in workers], expected)
+            assert "Warning" not in workers[1].log
+            assert f"finished after {steps or count} steps" in net.server.wait()
+            torch.testing.assert_close(load_file(net.run / "parameters.safetensors"), dict(expected), check_dtype=False)
+
+
+def case_the_median_withstands_a_worker_that_climbs(folder):
+    def step_of(model, optimizer, worker, step):
+        optimizer.param_groups[0]["lr"] = rates[worker]
+        take_step(model, optimizer, make_batch(worker, step))
+
+    rates = (0.01, -1.0, 0.01)
+    with Federation(folder) as net:
+        workers = [net.join(train, each, lr=rates[each], aggregator="median", **EXACT) for each in range(3)]
+        expected = train_by_hand(3, 10, 4, lambda changes: changes.median(0).values, step_of)
+        require_same([each.result() for each in workers], expected)
+
+
+def case_overlap_loses_no_step_and_counts_none_twice(folder):
+    def descend(number, **settings):
+        model = nn.Linear(1, 1, bias=False)
+        nn.init.zeros_(model.weight)
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        with quorate.distributed(model, optimizer, "diloco", outer_optimizer="sgd", workers=2, **settings):
+            for _ in range(13):
+                model.weight.grad = torch.full((1, 1), 1.0 + 2 * number)
+                optimizer.step()
+        return model.weight.item()
+
+    with Federation(folder) as net:
+        workers = [net.join(descend, each, **EXACT | {"overlap": 3}) for each in range(2)]
+        assert [each.result() for each in workers] == [-26, -26]
+
+
+def case_codecs_leave_the_same_model_everywhere(folder):
+    for codec, dtype in (("int4", torch.bfloat16), ({"name": "random_k", "ratio": 0.5}, torch.float32)):
+        with Federation(folder / str(dtype)) as net:
+            settings = {"count": 60, "steps": 60, "period": 5, "overlap": 2, "workers": 2, "outer_optimizer": "sgd"}
+            workers = [net.join(train, each, codec=codec, dtype=dtype, **settings) for each in range(2)]
+            require_same([each.result() for each in workers])
+            assert "whole model" not in workers[0].log
+            model, _ = create()
+            x = torch.cat([make_batch(9, step) for step in range(20)])
+            before = compute_loss(model, x)
+            model.load_state_dict(workers[0].result())
+            assert compute_loss(model, x) < before
+
+
+def train_with_schedule(number, stop, pause=0.02, **settings):
+    """Train until the file `stop` exists, and then quickly to the end."""
+    model, optimizer = create()
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 1000)
+    data = torch.randn(16000, 4)
+    loader = DataLoader(data, 16, sampler=DistributedSampler(data, 1, 0))
+    rates = {}
+    draws = []
+    with quorate.distributed(model, optimizer, "diloco", steps=1000, period=20, **settings) as loop:
+        optimizer.register_step_pre_hook(lambda *_: rates.update({loop.steps: optimizer.param_groups[0]["lr"]}))
+        for x in loader:
+            draws = draws or [x.sum().item(), torch.rand(1).item()]
+            take_step(model, optimizer, x, 0.0 if stop.exists() else pause)
+            schedule.step()
+    return model.state_dict(), rates, draws
+
+
+def case_a_run_survives_the_loss_of_every_process(folder):
+    with Federation(folder) as net:
+        stop = folder / "stop"
+        workers = [net.join(train_with_schedule, each, stop=stop) for each in range(2)]
+        for number in range(2):
+            net.await_rounds(1, f"w{number}")
+            workers[number].kill()
+            workers[number] = net.join(train_with_schedule, number, stop=stop)
+        net.await_rounds(2, "w1")
+        assert "`w1` has left" in net.server.log
+        net.server.kill()
+        net.serve()
+        net.await_rounds(1)
+        stop.touch()
+        states, rates, draws = zip(*(each.result() for each in workers), strict=True)
+        require_same(states)
+        for own in rates:
+            assert min(own) >= 20
+            assert own == pytest.approx({step: 0.01 * (1 - step / 1000) for step in own})
+        assert not set(draws[0]) & set(draws[1])
+        assert "Warning" not in workers[0].log + workers[1].log
+        steps = [each["step"] for each in net.rounds()]
+        assert steps == sorted(steps)
+        net.server.wait()
+        assert net.status()["state"] == "over"
+
+
+def case_nobody_waits_for_a_slow_frozen_or_refused_worker(folder):
+    with Federation(folder) as net:
+        net.join(train, 0, **ENDLESS)
+        slow = net.join(train, 1, **ENDLESS | {"pause": 0.3})
+        net.await_rounds(3, "w1")
+        assert min(each["worker_steps"].get("w1", 5) for each in net.rounds()) < 3
+        os.kill(slow.pid, signal.SIGSTOP)
+        net.await_rounds(3)
+        assert "`w1` is late" in net.server.log
+        os.kill(slow.pid, signal.SIGCONT)
+        net.await_rounds(1, "w1")
+        refusal = "refuses `w2`: it has another model: `0.weight` of shape [9, 4]"
+        assert refusal in net.join(train, 2, width=9, **ENDLESS).wait()
+        assert "its `period` is 6" in net.join(train, 2, **ENDLESS | {"period": 6}).wait()
+        assert net.status()["clients"][2]["state"] == "refused"
+        assert "the run continues without it" in net.join(train, 2, **ENDLESS | {"count": 3}).wait()
+        assert "finite" in net.join(train, 2, lr=float("nan"), **ENDLESS).wait()
+        net.command("federation", "stop", net.run)
+        assert "quorate resume" in net.server.wait()
+        net.command("resume", net.run)
+        net.await_rounds(1)
+
+
+def case_an_empty_or_stale_folder_of_the_server_replaces_no_progress(folder):
+    with Federation(folder) as net:
+        worker = net.join(train, 0, **ENDLESS)
+        net.await_rounds(3)
+        net.server.kill()
+        reached = net.rounds()[-1]["step"]
+        net.run.rename(folder / "backup")
+        net.serve()
+        net.await_rounds(4)
+        assert net.rounds()[0]["step"] >= reached
+        assert "outer optimizer's state was lost" in net.server.log
+        net.server.kill()
+        shutil.rmtree(net.run)
+        (folder / "backup").rename(net.run)
+        net.serve()
+        assert "an older state of this run" in worker.wait()
+        (saved,) = worker.folder.glob("*.safetensors")
+        create()[0].load_state_dict(load_file(saved))
+
+
+def case_a_worker_may_be_two_processes_under_ddp(folder):
+    def create_plain():
+        model, _ = create()
+        del model[1]
+        return model, torch.optim.Adam(model.parameters(), 0.01)
+
+    def train_part(number, rank, size, **settings):
+        torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{ports[number]}", rank=rank, world_size=size)
+        model, optimizer = create_plain()
+        wrapped = nn.parallel.DistributedDataParallel(model)
+        with quorate.distributed(wrapped, optimizer, "diloco", steps=10, workers=2, **EXACT, **settings):
+            for step in range(12):
+                take_step(wrapped, optimizer, make_batch(number, step)[rank::size])
+        return model.state_dict()
+
+    ports = [find_port(), find_port()]
+    with Federation(folder) as net:
+        workers = [net.join(train_part, 0, rank=rank, size=2) for rank in range(2)]
+        workers.append(net.join(train_part, 1, rank=0, size=1))
+        require_same([each.result() for each in workers], train_by_hand(2, 10, 4, create=create_plain))
+
+
+def case_loads_are_refused_and_equal_batches_are_reported(folder):
+    def load(number, **settings):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, "diloco", steps=10**6, period=5, **settings):
+            model.load_state_dict(create()[0].state_dict())
+            take_step(model, optimizer, make_batch(0, 0))
+
+    with Federation(folder) as net:
+        net.join(train, 0, **ENDLESS)
+        net.await_rounds(2)
+        assert "weights were loaded" in net.join(load, 1).wait()
+        twin = net.join(lambda _, **settings: train(0, **settings), 1, **ENDLESS)
+        until(lambda: "the same batch" in twin.log, 60)
+
+
+if __name__ == "__main__":
+    run_cases(globals())
