@@ -24,6 +24,7 @@ NAVIGATION = {
         "machines",
         "frameworks",
         "own-loop",
+        "rented-machines",
         "tools",
         "memory",
         "troubleshooting",

@@ -99,6 +99,10 @@ def run(
     track: Track = None,
     device: TrainingDevice = None,
     threads: TrainingThreads = None,
+    continues: Annotated[
+        bool,
+        typer.Option("--resume", help="Continue the run in --out if there is one, so a scheduler can repeat this."),
+    ] = False,
 ) -> None:
     """Run a recipe in the simulator, on processes of this machine, or on a cluster when started by torchrun."""
     from quorate.core.torchrun import _describe_unconnected_launch
@@ -106,6 +110,7 @@ def run(
     from quorate.runs import run as runs
     from quorate.runs.devices import suggest_gpu
     from quorate.runs.recipe.recipe import load
+    from quorate.runs.resuming._repeated_command import has_begun
 
     problem = _describe_unconnected_launch()
     if problem is not None:  # no error, since each process may have been given a run of its own
@@ -137,6 +142,14 @@ def run(
     workloads.workload_for_recipe(loaded, loaded.workers).engine(loaded, engine)
     chosen = runs.apply_overrides(loaded, seed, launched or size, cluster)
     asked = engines.create_engine(engine).with_options(minimum=minimum, respawn=respawn or None, host=host, hosts=hosts)
+    if continues:
+        if out is None:
+            raise RecipeError("--resume needs the run's folder", "--out run")
+        if has_begun(chosen, out):
+            if launched is not None or hosts is not None:  # these keep their devices, and count their workers
+                size = device = threads = None
+            _resume(out, data, size, as_json, hosts, device, threads)
+            return
     if hosts is None and asked.on_gpus:
         for hint in suggest_gpu(chosen, device):
             log(hint)
@@ -236,6 +249,18 @@ def resume(
     threads: TrainingThreads = None,
 ) -> None:
     """Resume a stopped run from its last checkpoint. The result is the same as without the interruption."""
+    _resume(run, data, workers, as_json, hosts, device, threads)
+
+
+def _resume(
+    run: Path,
+    data: Path | None,
+    workers: int | None,
+    as_json: bool,
+    hosts: str | None,
+    device: str | None,
+    threads: int | None,
+) -> None:
     from quorate.runs import engines, run_folder, workloads
     from quorate.runs import run as runs
 
@@ -255,7 +280,7 @@ def resume(
     if facts["recipe"] is None and "ports" in facts:
         from quorate.cli.federation import _serve_loops
 
-        if workers or device or threads or track:
+        if workers or device or threads:
             raise RecipeError("this run's workers have their own scripts", "leave out all options but --json")
         _serve_loops(Path(facts["identity"]), run, as_json=as_json, **facts["ports"])
         return

@@ -14,6 +14,8 @@ class RunFacts(TypedDict, total=False):
     torch: str
     python: str
     started: str
+    identifier: str
+    recipe_sha256: str
     recipe: Required[str]
     recipe_folder: Required[str]
     data: Required[str | None]

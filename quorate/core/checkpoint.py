@@ -7,8 +7,9 @@ Keys:
     shared/NAME: a tensor that is equal on all workers; in the first writer's file and, on a cluster without a common
         file system, in one file on each machine.
     own/RANK/NAME: a tensor of one worker.
-    quorate: in the file's metadata, JSON: `step`, `writer`, `writers`, `same`, the tensors that equal another one, and
-        `facts`, such as clocks and traffic.
+    quorate: in the file's metadata, JSON: `step`, `writer`, `writers`, `same`, the tensors that equal another one,
+        `facts`, such as clocks and traffic, `run`, the `identifier` of the run whose folder holds the checkpoints, and
+        `shares_nothing`, which is true if no file has a shared tensor.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
@@ -79,6 +80,7 @@ def write(
     same: dict[str, str] = {}
     places: dict[tuple[Any, ...], str] = {}
     named = [(f"shared/{name}", tensor) for name, tensor in leaves(shared)]
+    shares_nothing = not named
     if not (writer == 0 if with_shared is None else with_shared):
         named = []
     for rank, tree in own.items():
@@ -91,6 +93,7 @@ def write(
             places[place] = name
             tensors[name] = tensor
     metadata = {"step": step, "writer": writer, "writers": writers, "same": same, "facts": dict(facts)}
+    metadata |= {"run": _identify_run(folder), "shares_nothing": shares_nothing}
     folder.mkdir(parents=True, exist_ok=True)
     write_tensors(checkpoint_path(folder, step, writer, writers), tensors, {"quorate": json.dumps(metadata)})
     if complete is None:
@@ -100,6 +103,14 @@ def write(
         _remove_old(
             folder, writer, writers, [each for each in list_writer_steps(folder, writer, writers) if each <= last]
         )
+
+
+def _identify_run(folder: Path) -> str | None:
+    """Return the identifier of the run that a folder of checkpoints belongs to; None before release 0.5."""
+    try:
+        return str(json.loads((folder.parent / "run.json").read_bytes())["identifier"])
+    except (OSError, *_MISSHAPEN):
+        return None
 
 
 def _remove_old(folder: Path, writer: int, writers: int, complete: Sequence[int]) -> None:
@@ -157,12 +168,21 @@ def available(folder: Path, writers: int) -> Checkpoint | None:
         return complete
     held = files(folder, writers)
     for step in sorted({step for step, _ in held}, reverse=True):
-        parts = [read(folder, step, writers, only=writer) for at, writer in sorted(held) if at == step]
+        present = [writer for at, writer in sorted(held) if at == step]
+        parts = [read(folder, step, writers, only=writer) for writer in present]
         shared = next((part.shared for part in parts if part.shared), None)
+        if shared is None and _shares_nothing(checkpoint_path(folder, step, present[0], writers)):
+            shared = {}
         if shared is not None:
             own = {rank: tree for part in parts for rank, tree in part.own.items()}
             return Checkpoint(step, shared, own, [facts for part in parts for facts in part.facts])
     return None
+
+
+def _shares_nothing(path: Path) -> bool:
+    """Return whether a file says that its program has no shared state."""
+    with safe_open(path, framework="pt") as file:
+        return bool(json.loads(file.metadata()["quorate"]).get("shares_nothing"))
 
 
 def read(folder: Path, step: int, writers: int, only: int | None = None) -> Checkpoint:
@@ -192,6 +212,12 @@ def read(folder: Path, step: int, writers: int, only: int | None = None) -> Chec
                 f"checkpoint {path} is cut short or damaged ({type(error).__name__}: {error})",
                 "remove this file to go back to the checkpoint before it, then `quorate resume` again",
             ) from error
+        run = _identify_run(folder)
+        if run is not None and metadata.get("run") not in (None, run):
+            raise QuorateError(
+                f"checkpoint {path} belongs to another run",
+                "move it away; to begin with another run's model, set `weights` in [task]",
+            )
     return Checkpoint(step, shared, own, facts)
 
 

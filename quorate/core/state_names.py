@@ -66,16 +66,18 @@ def copy_codec_state(own: Tree) -> Tree:
 def new_worker_state(own: Tree) -> Tree:
     """Return a new worker's initial state: another worker's, with residuals zeroed so that they aren't sent twice."""
 
-    def clone_without_residuals(tree: Tree) -> Tree:
-        """Clone a state tree recursively, replacing the residual tensors with zeros."""
-        return {
-            name: clone_without_residuals(each)
-            if not isinstance(each, Tensor)
-            else torch.zeros_like(each)
-            if name in RESIDUALS
-            else each.clone()
-            for name, each in tree.items()
-        }
+    def clone_without_residuals(tree: Tree, is_residual: bool = False) -> Tree:
+        """Clone a state, with zeros for residuals; a checkpoint has split these into a tensor for each parameter."""
+        cloned: dict[str, Tensor | Tree] = {}
+        for name, each in tree.items():
+            is_unsent = is_residual or name in RESIDUALS
+            if not isinstance(each, Tensor):
+                cloned[name] = clone_without_residuals(each, is_unsent)
+            elif is_unsent:
+                cloned[name] = torch.zeros_like(each)
+            else:
+                cloned[name] = each.clone()
+        return cloned
 
     return _map_codec_state(own, clone_without_residuals)
 

@@ -245,7 +245,7 @@ class ClientEvaluator:
             return None
         training, name = self._training, self.name if self.rises else LOSS
         if training.own_code is not None and not training.task.has_loss:
-            return training.own_code.evaluate(parameters, data, positions)[name]
+            return training.own_code.evaluate(parameters, data, positions).get(name)
         parts = positions.split(min(_READ, training.evaluation_batch))
         batches = (batch for part in parts for batch in data.take_for_evaluation(part))
         training.gradient.adopt(parameters)

@@ -202,6 +202,10 @@ class _Rounds:
         epochs = {} if "max_steps" in self.options else {"max_epochs": 1}
         options: dict[str, Any] = _DEFAULTS | epochs | copy.deepcopy(dict(self.options))
         options["callbacks"] = [*_as_list(options.get("callbacks")), lightning.callbacks.LambdaCallback(**hooks)]
+        kinds = lightning.callbacks
+        for option, kind in (("enable_checkpointing", kinds.Checkpoint), ("enable_progress_bar", kinds.ProgressBar)):
+            if option not in self.options:
+                options[option] = any(isinstance(each, kind) for each in options["callbacks"])
         # Without it, Lightning would join the other tasks of a SLURM or MPI job.
         alone = import_module(f"{lightning.__name__}.plugins.environments").LightningEnvironment()
         options["plugins"] = [*_as_list(options.get("plugins")), alone]

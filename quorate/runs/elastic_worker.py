@@ -183,8 +183,7 @@ class ElasticMember:
         if epoch.rank != 0:
             yield NullRecorder()
             return
-        if not self.writes:
-            self._make_folder()
+        self._make_folder()
         step = committed.version.step
         resumed = (
             Checkpoint(step, committed.shared, {0: committed.own}, [self._checkpoint_metadata()]) if step else None
@@ -197,7 +196,13 @@ class ElasticMember:
 
     def _make_folder(self) -> None:
         """Create the run's folder on this machine, because no worker on the first machine is left."""
-        self.where.mkdir(parents=True, exist_ok=True)
+        if self.writes or self._can_access_folder():
+            return
+        try:
+            run_folder.reserve_folder(self.where, self.recipe.name)
+        except RunError:  # it holds something else, or can't be created here
+            self.where = run_folder.reserve_folder(None, self.recipe.name)
+        self.log(f"this machine now keeps the run, in {self.where}")
         write_atomically(self.where / "recipe.toml", self._text.encode())
         write_atomically(self.where / "run.json", json.dumps(self._facts).encode())
 
@@ -216,7 +221,8 @@ class ElasticMember:
     def save(self, committed: CommittedState) -> None:
         """Write a checkpoint, because the run stops."""
         step = committed.version.step
-        if self.writes and step:
+        if step:
+            self._make_folder()  # the first machine may be lost
             shared: Tree = {**committed.shared, "cursor": torch.tensor([committed.position])}
             own = split(committed.own, self.training.layout)
             checkpoint.write(self.where / "checkpoints", step, 0, 1, shared, {0: own}, self._checkpoint_metadata())

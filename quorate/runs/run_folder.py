@@ -40,6 +40,7 @@ import json
 import math
 import platform
 import re
+import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -108,6 +109,8 @@ def create(
         objective: how workers are weighted: "samples" by their numbers of samples, "workers" equally; since version
             0.3.
         started: date and time, UTC.
+        identifier: a random name of the run, which its checkpoints and the copies of its folder share.
+        recipe_sha256: a digest of the recipe as it was given, by which `quorate run --resume` recognises the run.
         status: "running", "finished", "failed" or "stopped".
         error: why the run has failed or was stopped; null otherwise.
         ended_early: why a finished run has ended before its last step.
@@ -179,6 +182,7 @@ def create(
                 "workload": recipe.plan(size).workload,
                 "objective": recipe.objective,
                 "started": now.isoformat(timespec="seconds"),
+                "identifier": secrets.token_hex(16),
                 "status": "running",
                 "error": None,
                 "result": None,

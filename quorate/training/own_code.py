@@ -40,6 +40,14 @@ _UNCHANGED = (
     "the training function has left the model as it was; it must train the model that it receives, with an optimizer"
     " that it builds from this model's parameters"
 )
+_TIMINGS = (
+    *("epoch", "eval_runtime", "eval_samples_per_second", "eval_steps_per_second"),
+    "eval_model_preparation_time",
+)
+_FIXED_SEED = (
+    "the training function sets the same seed in each round, as `Trainer` does by default, so it draws the same batches"
+    " again; give it the argument `seed`, and pass that on, as in `TrainingArguments(seed=seed)`"
+)
 _NO_LOSS = "the training function returns no loss, so the run records a training loss of 0"
 
 
@@ -105,6 +113,7 @@ class OwnCodeRunner:
         self._task, self._code, self._gradient, self._rand = task, task.code, gradient, rand
         self._warned = set[str]()
         self._is_secret = False
+        self._own_seed: tuple[int, int] | None = None  # the first that the training function has set, and its round
 
     def use_secret_randomness(self, log: Callable[[str], None]) -> None:
         """Ignore all seeds from now on, unless this process's environment asks for repeatable runs.
@@ -136,7 +145,13 @@ class OwnCodeRunner:
             if "test" in names and len(test):
                 offered["test"] = code.test_form.select(test, torch.arange(len(test)))
             data = code.train_form.select(self._gradient.data, positions)
+            given_seed = torch.initial_seed()
             returned = code.fit(model, data, **{name: offered[name] for name in names})
+            used_seed = torch.initial_seed()
+        if used_seed != given_seed:
+            self._own_seed = self._own_seed or (used_seed, round)
+            if self._own_seed[0] == used_seed and self._own_seed[1] != round:
+                self._warn_once(_FIXED_SEED)
         loss, parameters = self._read_loss(returned, model), self._read_parameters(model)
         if self._task.buffers.name == "frozen" and (count := self._gradient.layout.buffers):
             parameters[-count:] = start[-count:]
@@ -162,16 +177,20 @@ class OwnCodeRunner:
         with _guard_user_code("the evaluation function failed", seed, self._is_secret):
             chosen = code.test_form.select(data, torch.arange(len(data)) if positions is None else positions)
             returned = code.evaluate(model, chosen)
+        if isinstance(returned, Mapping) and "eval_runtime" in returned and "loss" not in returned:  # of a `Trainer`
+            returned = {name.removeprefix("eval_"): each for name, each in returned.items() if name not in _TIMINGS}
         values = dict[str, float]()
         for name, value in (returned if isinstance(returned, Mapping) else {"loss": returned}).items():
             if not isinstance(name, str) or name in RECORDED - {LOSS}:
                 raise TaskError(f"the evaluation function can't name a metric {name!r}", f'"own_{name}"')
             values[LOSS if name == "loss" else name] = _read_number(value, f"`{name}` of the evaluation function")
-        if (needed := "accuracy" if "accuracy" in self._task.metrics else LOSS) not in values:
-            raise TaskError(
-                f"the evaluation has no `{needed.removeprefix('test_')}`, only: {', '.join(values) or 'nothing'}",
-                'return or log it; `client_metric` chooses between "loss" and "accuracy"',
-            )
+        needed = "accuracy" if "accuracy" in self._task.metrics else LOSS
+        if needed not in values:
+            problem = f"the evaluation has no `{needed.removeprefix('test_')}`, only: {', '.join(values) or 'nothing'}"
+            hint = 'return or log it; `client_metric` chooses between "loss" and "accuracy"'
+            if needed != LOSS or not values or data is self._task.validation:
+                raise TaskError(problem, hint)
+            self._warn_once(f"{problem}; so clients can neither compare models nor stop early. For that, {hint}")
         return values
 
     def _copy_model(self, parameters: Tensor) -> nn.Module:
@@ -191,6 +210,8 @@ class OwnCodeRunner:
 
     def _read_loss(self, returned: Any, model: nn.Module) -> float:
         """Extract the loss from the training function's return value; warn and use 0 if there is none."""
+        if isinstance(returned, tuple):
+            returned = getattr(returned, "training_loss", returned)  # of `Trainer.train`
         if isinstance(returned, Mapping):
             returned = returned.get("loss", returned.get("train_loss"))
         if returned is None or returned is model:

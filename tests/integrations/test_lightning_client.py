@@ -234,6 +234,13 @@ def test_a_kept_schedule_that_ends_with_the_first_round_is_reported(lightning):
         run_round(lambda optimizer, steps: schedulers.LambdaLR(optimizer, lambda step: max(0, 1 - step / steps)))
 
 
+def test_a_checkpoint_callback_turns_checkpoints_on(lightning, tmp_path):
+    callbacks = [lightning.pytorch.callbacks.ModelCheckpoint(tmp_path / "saved")]
+    training, _ = prepare(define(lightning, alone), DataLoader(DATA, 8), callbacks=callbacks)
+    training.own_code.fit(training.initial(), torch.arange(24), {}, 0, 0, 7)
+    assert list(tmp_path.glob("saved/*.ckpt"))
+
+
 def test_several_devices_and_missing_data_are_refused(lightning):
     with pytest.raises(QuorateError, match="one process"):
         lightning_task(define(lightning, alone), DataLoader(DATA), devices=2)

@@ -206,3 +206,53 @@ def test_a_real_client_draws_new_random_numbers_unless_it_chooses_the_simulation
     assert (drawn[1][0] == drawn[1][-1]) == bool(repeatable)
     for values in zip(*drawn[1:], strict=True):
         assert (values.count(values[0]) == 4) == bool(repeatable)
+
+
+def test_an_evaluation_needs_no_loss():
+    task = own_training(Adapted, lambda model, data: 1.0, (X, Y), (X, Y), evaluate=lambda model, data: {"dice": 0.5})
+    training = Training(task, iid, 1, Rand(0))
+    with pytest.warns(QuorateWarning, match="neither compare models nor stop early"):
+        assert training.own_code.evaluate(training.initial(), task.test) == {"dice": 0.5}
+
+
+def test_the_same_seed_in_each_round_is_reported():
+    def fit(model, data):
+        torch.manual_seed(42)
+        model.adapter.weight.data += 1
+        return 1.0
+
+    training = Training(own_training(Adapted, fit, (X, Y)), iid, 1, Rand(0))
+    training.own_code.fit(training.initial(), Y, {}, 0, 0, 7)
+    with pytest.warns(QuorateWarning, match="the same seed in each round"):
+        training.own_code.fit(training.initial(), Y, {}, 0, 1, 8)
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore")
+def test_a_trainer_gets_its_own_kind_of_data_and_its_results_are_read(tmp_path):
+    from datasets import Dataset
+    from transformers import Trainer, TrainingArguments
+
+    class Model(nn.Linear):
+        def forward(self, x, labels):
+            return {"loss": (super().forward(x)[:, 0] - labels).square().mean()}
+
+    def make_trainer(model, data):
+        assert isinstance(data, Dataset)
+        arguments = TrainingArguments(tmp_path, max_steps=1, use_cpu=True, report_to=[], save_strategy="no")
+        return Trainer(model, arguments, train_dataset=data, eval_dataset=data)
+
+    rows = Dataset.from_dict({"x": X.tolist(), "labels": Y.tolist()})
+    model = Model(2, 1)
+    task = own_training(
+        model,
+        lambda *given: make_trainer(*given).train(),
+        rows,
+        rows,
+        evaluate=lambda *given: make_trainer(*given).evaluate(),
+    )
+    training = Training(task, iid, 1, Rand(0))
+    own = torch.tensor([1, 3, 5])
+    expected = pytest.approx(model(X[own], Y[own])["loss"].item(), rel=1e-5)
+    assert training.own_code.fit(training.initial(), own, {}, 0, 0, 7)[1] == expected
+    assert training.own_code.evaluate(training.initial(), task.test, own) == {"test_loss": expected}

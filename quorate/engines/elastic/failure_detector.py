@@ -18,7 +18,7 @@ from typing import Any
 
 from torch.distributed.distributed_c10d import Store
 
-from quorate.engines.elastic.membership import FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, Epoch
+from quorate.engines.elastic.membership import _POLL_TRIPS, FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, Epoch
 
 _ATTEMPT = 1.0  # seconds after a first request to join until the next one
 _SUSPICIOUS = 5.0  # seconds that all members wait, after which their connections are tested; twice as long each time
@@ -71,8 +71,11 @@ class MembershipView:
         return [name for name in members if not self.has_failed(name)]
 
     def has_failed(self, name: str) -> bool:
-        """Return whether a member's heartbeats have stopped for too long."""
-        return self.unchanged.get(name, 0) * HEARTBEAT_INTERVAL >= self.failure_timeout
+        """Return whether a member's heartbeats have stopped for too long, given its distance and this worker's."""
+        members = self.epoch.members
+        interval = HEARTBEAT_INTERVAL + 3 * members[self.epoch.rank].round_trip  # a poll takes at least three
+        trip = max((each.round_trip for each in members if each.name == name), default=0.0)
+        return self.unchanged.get(name, 0) * interval >= self.failure_timeout + _POLL_TRIPS * trip
 
 
 def find_live_workers(store: Store, names: Iterable[str]) -> set[str]:
@@ -160,7 +163,8 @@ class FailureDetector:
         """Flush the pending writes, and stop the polling thread."""
         self._stop.set()
         self._wake.set()
-        self._thread.join(timeout=3.0)
+        members = () if self._last_view is None else self._last_view.epoch.members
+        self._thread.join(timeout=3.0 + _POLL_TRIPS * max((each.round_trip for each in members), default=0.0))
 
     def _run(self) -> None:
         """Poll the store until closed, aborting communication calls that can't succeed.

@@ -16,7 +16,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
@@ -33,6 +33,8 @@ LEASE = 0.5  # seconds after an acknowledged heartbeat in which a member may con
 FAILURE_TIMEOUT = 0.8  # seconds without a heartbeat after which a member counts as failed; longer than the lease
 _BLIND_LIMIT = 2.0  # seconds without observing the others after which a worker stops its heartbeats
 _RENDEZVOUS_RETRY = 1.0  # seconds after which a worker repeats its request to take part
+_POLL_TRIPS = 16  # round trips that a worker's failure detector may need for one look at the store, at most
+_LONGEST_TRIP = 0.6  # seconds; the lighthouse must get a heartbeat within `FAILURE_TIMEOUT`, one in each round trip
 _STRAGGLER_TIMEOUT = 300.0  # seconds that a rendezvous waits for a member that sends heartbeats but is busy
 
 
@@ -50,6 +52,7 @@ class Member:
         batch: the worker's own batch size; 0 for the program's.
         step: number of steps done in the state that it holds.
         address: IP:PORT at which it listens for tests of connections; empty for a worker of release 0.2.
+        round_trip: the seconds in which it reaches the coordinator and gets a reply.
     """
 
     name: str
@@ -57,6 +60,7 @@ class Member:
     batch: int
     step: int
     address: str = ""
+    round_trip: float = field(default=0.0, compare=False)
 
     @property
     def endpoint(self) -> Endpoint:
@@ -163,6 +167,7 @@ class Membership:
         self.address, self.batch, self.host = address, batch, socket.gethostname()
         self.store, self.detector_store = connect(address), connect(address)
         try:
+            self._round_trip = _measure_round_trip(self.store, address)
             self.minimum = int(self.store.get("minimum"))
             number = self.store.add("born", 1)
             lighthouse = self.store.get("lighthouse").decode()
@@ -187,7 +192,8 @@ class Membership:
         while not self._stop.is_set():
             sent = time.monotonic()
             # A worker that can't observe that the others continue without it must not delay them by its heartbeats.
-            if self._present and (self._observed is None or sent - self._observed < _BLIND_LIMIT):
+            blind_limit = _BLIND_LIMIT + _POLL_TRIPS * self._round_trip
+            if self._present and (self._observed is None or sent - self._observed < blind_limit):
                 try:
                     self._client.heartbeat(self.name, timeout=duration(REPLY_TIMEOUT))
                     self._acknowledged, self._refused = sent, False
@@ -219,7 +225,7 @@ class Membership:
     def requests_to_join(self) -> bool:
         """Return whether the lighthouse has this worker's request, so that the next epoch will include it."""
         requested = self._requested
-        return requested is not None and time.monotonic() - requested > HEARTBEAT_INTERVAL
+        return requested is not None and time.monotonic() - requested > HEARTBEAT_INTERVAL + self._round_trip / 2
 
     @property
     def silence(self) -> float:
@@ -232,7 +238,8 @@ class Membership:
         Raises:
             Unreachable: if the coordinator has not replied for `patience` seconds.
         """
-        while (silence := self.silence) > LEASE:
+        lease = LEASE + self._round_trip / 2  # the lighthouse counts from the arrival of a heartbeat
+        while (silence := self.silence) > lease:
             if silence > patience or self._refused:
                 raise Unreachable(self.address, self._refused)
             time.sleep(HEARTBEAT_INTERVAL / 4)
@@ -270,10 +277,15 @@ class Membership:
                 self._requested = time.monotonic()
                 quorum = self._client.quorum(
                     replica_id=self.name,
-                    timeout=duration(_RENDEZVOUS_RETRY),
+                    timeout=duration(_RENDEZVOUS_RETRY + _POLL_TRIPS * self._round_trip),
                     step=step,
                     world_size=1,
-                    data={"host": self.host, "batch": self.batch, "address": self.links.own.address},
+                    data={
+                        "host": self.host,
+                        "batch": self.batch,
+                        "address": self.links.own.address,
+                        "trip": self._round_trip,
+                    },
                 )
                 return self._parse_quorum(quorum)
             except TimeoutError:
@@ -300,6 +312,7 @@ class Membership:
                     batch=int(each.data["batch"]),
                     step=int(each.step),
                     address=require_valid(str(each.data.get("address", ""))),
+                    round_trip=max(0.0, min(_LONGEST_TRIP, float(each.data.get("trip", 0)))),
                 )
                 for each in quorum.participants
             )
@@ -327,6 +340,21 @@ class Membership:
         self._stop.set()
         self.links.close()
         self._thread.join(timeout=2 * REPLY_TIMEOUT)
+
+
+def _measure_round_trip(store: Store, address: str) -> float:
+    """Return the shortest time of three calls to the coordinator, or raise a `RunError` if it is too long."""
+    times = []
+    for _ in range(3):
+        began = time.monotonic()
+        store.check(["minimum"])
+        times.append(time.monotonic() - began)
+    if min(times) > _LONGEST_TRIP:
+        raise RunError(
+            f"a round trip to {address} takes {min(times):.2f} s, but an elastic run allows {_LONGEST_TRIP} s",
+            "train in a federation, which has no such limit",
+        )
+    return min(times)
 
 
 def _import_torchft() -> Any:

@@ -36,6 +36,7 @@ from quorate.engines.processes.sockets import GroupSockets, connected_sockets
 from quorate.engines.trace import Trace
 
 _INITIALISATION = 0.5  # seconds for a process group to be initialised, at the first attempt
+_INITIALISATION_TRIPS = 12  # round trips of the most distant member that are added to this for each member
 _MAX_FAILED_EPOCHS = 6  # successive epochs of equal members without a step done
 _RETRY_INTERVAL = 1.0  # seconds between two attempts to reach the coordinator
 _REFUSED_LIMIT = 3.0  # seconds after which a coordinator that refuses connections counts as ended
@@ -335,6 +336,7 @@ class ElasticWorker:
         """
         assert self._view is not None
         seconds = _INITIALISATION * 2 ** min(self._failed_epochs, 4) + 0.02 * epoch.size
+        seconds += _INITIALISATION_TRIPS * epoch.size * max(each.round_trip for each in epoch.members)
         before = connected_sockets()
         try:
             dist.init_process_group(

@@ -29,6 +29,16 @@ KEY = "quorate"
 _OTHER_MODEL = "the model's parameters are not those that it was saved with"
 
 
+def _measure_progress(loop: OptimizerLoop, saved: SavedState | None) -> int:
+    """Return 0 for an optimizer without a state, and otherwise one more than its steps, as far as they are known."""
+    if saved is not None:
+        return 1 + int(saved._header["step"])
+    first = next(iter(loop.optimizer.state.values()), None)
+    if first is None:
+        return 0
+    return 1 + int(first.get("step", 0)) if isinstance(first, dict) else 1
+
+
 class LoopCheckpoints:
     """Saves and restores the program state of each of a model's optimizers."""
 
@@ -241,23 +251,26 @@ class LoopCheckpoints:
         state = loop.optimizer.param_groups[0].pop(KEY, None)
         saved = None if state is None else SavedState(state, loop)
         mismatch = "" if saved is None else saved.find_mismatch()
-        own = [saved is not None, not mismatch, saved is not None or bool(loop.optimizer.state)]
-        present, fitting, has_trained = zip(*self._everyone.gather_numbers(own), strict=True)
-        if any(has_trained) and not has_trained[0]:
-            self._require_no_lost_progress(loop, has_trained.index(True))
+        own = [saved is not None, not mismatch, _measure_progress(loop, saved)]
+        present, fitting, progress = zip(*self._everyone.gather_numbers(own), strict=True)
+        behind = progress.index(min(progress)) if all(present) and all(fitting) else 0
+        is_comparable = not progress[0] or all(present) or loop.traits.equal_replicas
+        if is_comparable and max(progress) > progress[behind]:
+            lack = f"rank {behind} has {'an older one' if progress[behind] else 'none'}"
+            self._require_no_lost_progress(loop, progress.index(max(progress)), lack)
         if any(present) and not (all(present) and all(fitting)):
             self._report_unused(mismatch or "not all processes have loaded it")
             return None
         return saved
 
-    def _require_no_lost_progress(self, loop: OptimizerLoop, trained_rank: int) -> None:
-        """Raise on all processes if the model of rank 0, which has not trained, would replace another one."""
+    def _require_no_lost_progress(self, loop: OptimizerLoop, trained_rank: int, lack: str) -> None:
+        """Raise on all processes if the model of a rank that has trained less would replace another one."""
         different = self._model.replicas.find_different([get_local(each) for each in loop.find_parameters().values()])
         if any(count for (count,) in self._everyone.gather_numbers([len(different)])):
             raise QuorateError(
-                f"rank {trained_rank} has the optimizer state of an earlier training, but rank 0 has none, and its"
-                " model would replace the trained one",
-                f"copy the checkpoint of rank {trained_rank} to all machines that lack one; to start anew, load none",
+                f"rank {trained_rank} has the optimizer state of an earlier training, but {lack}, and"
+                " its model would replace the trained one",
+                f"copy the checkpoint of rank {trained_rank} to all machines that lack it; to start anew, load none",
             )
 
     def _matches_model(self, saved: SavedState) -> bool:

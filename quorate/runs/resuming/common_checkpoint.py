@@ -2,7 +2,7 @@
 
 Without a shared file system, a machine has only the files of the ranks that ran there. A rank that lacks its file,
 because it is new or has moved, receives it from another rank. If the number of workers changes, rank 0 receives all
-files. The files of lost machines are not needed if the program's whole state is equal on all ranks. Parties that hold
+files. `lost_checkpoints` says when a run can do without the files of lost machines. Parties that hold
 their own columns of the data never receive one another's files.
 """
 
@@ -23,7 +23,7 @@ from quorate.core.trees import Tree, flatten, nest
 from quorate.engines.processes.json_gathering import gather_json
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.resuming.lost_checkpoints import last_complete_step, lost_writers, replace_lost
+from quorate.runs.resuming.lost_checkpoints import last_complete_step, replace_lost
 from quorate.runs.resuming.resizing import resize
 
 _METRICS = "metrics.jsonl"
@@ -125,7 +125,7 @@ def _gather_file_lists(where: Path, recipe: Recipe, size: int, replace: bool = T
     """Gather from each rank the list of checkpoint files in its folder.
 
     Args:
-        replace: whether to recreate the files of lost ranks, if these held no rank-specific state.
+        replace: whether to recreate the files of lost ranks, or of those with an outdated folder.
     """
 
     def gather() -> Files:
@@ -134,12 +134,21 @@ def _gather_file_lists(where: Path, recipe: Recipe, size: int, replace: bool = T
         return [{(int(step), int(writer)) for step, writer in each} for each in found]
 
     files = gather()
-    lost = lost_writers(set().union(*files), size)
-    if lost and replace:
-        first = next(rank for rank, each in enumerate(files) if each)
-        _run_on_one_rank(first, lambda: replace_lost(where, recipe, size, lost))
-        return gather()
-    return files
+    everywhere = set[tuple[int, int]]().union(*files)
+    if not replace or not everywhere or last_complete_step(everywhere, size) is not None:
+        return files
+    usable = gather_json(_find_usable_step(where, size), "the newest usable checkpoint")
+    newest = max(usable) or max(everywhere)[0]
+    source = max(range(len(files)), key=lambda rank: (usable[rank], len(files[rank])))
+    lost = [writer for writer in range(size) if (newest, writer) not in everywhere]
+    _run_on_one_rank(source, lambda: replace_lost(where, recipe, size, lost))
+    return gather()
+
+
+def _find_usable_step(where: Path, size: int) -> int:
+    """Return the last step whose shared state is in this folder; 0 if there is none."""
+    saved = checkpoint.available(where / "checkpoints", size)
+    return 0 if saved is None else saved.step
 
 
 def _send_missing_files(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from secrets import token_hex
 from typing import Any, NamedTuple
@@ -54,19 +54,32 @@ def exchange_copies(store: Store, rank: int, size: int, mine: Copy, timeout: flo
     Raises:
         RunError: if no machine has the run, or the folders belong to different runs.
     """
-    store.set(f"copy/{rank}", json.dumps(mine))
-    keys = [f"copy/{each}" for each in range(size)]
-    _wait_until(lambda: store.check(keys), timeout, f"rank {rank}: not all ranks have reported their copies of the run")
-    copies = [Copy(*json.loads(store.get(key))) for key in keys]
-    began = {str(copy.facts["started"]): other for other, copy in enumerate(copies) if copy.facts}
+    copies = _gather_copies(store, rank, size, mine, timeout)
+    began = {_identify(copy.facts): other for other, copy in enumerate(copies) if copy.facts}
     if not began:
         raise RunError("no machine has a run folder of this name", "give the folder that `quorate run` printed")
     if len(began) > 1:
-        runs = ", ".join(f"that of rank {other} began at {when}" for when, other in sorted(began.items()))
+        runs = ", ".join(f"that of rank {other} began at {when}" for (when, _), other in sorted(began.items()))
         raise RunError(
             f"the machines have folders of different runs: {runs}", "move the folders of the other runs away"
         )
     return copies
+
+
+def _gather_copies(store: Store, rank: int, size: int, mine: Copy, timeout: float) -> list[Copy]:
+    store.set(f"copy/{rank}", json.dumps(mine))
+    keys = [f"copy/{each}" for each in range(size)]
+    _wait_until(lambda: store.check(keys), timeout, f"rank {rank}: not all ranks have reported their copies of the run")
+    copies = [Copy(*json.loads(each)) for each in store.multi_get(keys)]
+    store.add("copies read", 1)
+    if rank == 0:  # whose process may hold the store, and may end now
+        _wait_until(lambda: store.add("copies read", 0) == size, timeout, "not all ranks have read the copies")
+    return copies
+
+
+def _identify(facts: Mapping[str, Any]) -> tuple[str, str]:
+    """Return what tells a run from others; those of releases before 0.5 have only their time."""
+    return str(facts["started"]), str(facts.get("identifier"))
 
 
 def newest_copy(copies: list[Copy]) -> Copy:
@@ -140,7 +153,7 @@ def receive_run_folder(
 def _holds_other_run(where: Path, copy: Copy) -> bool:
     """Return whether a folder has the record of another run, or checkpoints of an unknown one."""
     if (where / "run.json").exists():
-        return bool(run_folder.read(where)["started"] != copy.facts["started"])
+        return _identify(run_folder.read(where)) != _identify(copy.facts)
     return any(where.glob("checkpoints/*"))
 
 

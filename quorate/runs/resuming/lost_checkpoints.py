@@ -1,6 +1,7 @@
 """Handles checkpoints whose files are partly missing here: they are on other machines, or were never written.
 
-If the whole state of a program is equal on all ranks, the files of one machine are enough.
+The files of one machine are enough if the whole state of a program is equal on all ranks, or if its ranks only average
+their models: a lost rank then continues as a copy of a surviving one.
 """
 
 from __future__ import annotations
@@ -8,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from pathlib import Path
 
-from quorate.core import checkpoint
+from quorate.core import checkpoint, state_names
+from quorate.core._program_traits import get_traits
 from quorate.core.errors import RunError
 from quorate.core.files import quote_path
-from quorate.core.torchrun import ON_CLUSTER
+from quorate.core.log import print_event
+from quorate.core.torchrun import ON_CLUSTER, under_torchrun
 from quorate.engines.trace import reassign_trace_state
 from quorate.runs.recipe.recipe import Recipe
 
@@ -33,26 +36,44 @@ def lost_writers(files: Collection[tuple[int, int]], writers: int) -> list[int]:
     return sorted(set(range(writers)) - {writer for _, writer in files})
 
 
-def replace_lost(where: Path, recipe: Recipe, size: int, lost: Collection[int]) -> None:
-    """Recreate the checkpoint files of lost ranks from a surviving rank that has the same state.
+def _can_replace_ranks(recipe: Recipe) -> bool:
+    """Return whether a program stays correct if a rank continues with a copy of another's own state."""
+    traits = get_traits(recipe.program)
+    return traits.resumable_in_loop and not traits.chooses_strategy
 
-    Nothing is written if the ranks were lost so early that the run can just as well start again.
+
+def replace_lost(where: Path, recipe: Recipe, size: int, lost: Collection[int]) -> None:
+    """Recreate the checkpoint files of lost ranks from those of a surviving rank, and say what is reset.
+
+    A run that may have ended while it wrote its first checkpoint starts again, unless it can continue.
 
     Raises:
-        RunError: if the lost ranks had state of their own.
+        RunError: if the lost ranks had state that can't be reset.
     """
     folder = where / "checkpoints"
     files = checkpoint.files(folder, size)
-    saved, plan = checkpoint.available(folder, size), recipe.plan(size)
+    saved = checkpoint.available(folder, size)
+    plan = recipe.plan(size)
     alike = plan.workload == "replicated" and plan.trainers == size and not plan.fixed_size
-    if saved is not None and alike and not any(saved.own.values()):
-        present, facts = min(held[1] for held in files if held[0] == saved.step), saved.facts[0]
-        for rank in lost:
-            trace = reassign_trace_state(facts["trace"], present, rank)
-            checkpoint.write(folder, saved.step, rank, size, saved.shared, {rank: {}}, {**facts, "trace": trace})
-    elif len({step for step, _ in files}) > 1:
-        own = sorted({name for tree in (saved.own.values() if saved else ()) for name in tree})
-        raise missing_checkpoints_error(where, lost, own if alike else [])
+    own = sorted({name for tree in (saved.own.values() if saved else ()) for name in tree})
+    is_first = len({step for step, _ in files}) == 1
+    resets = _can_replace_ranks(recipe) and (under_torchrun() or not is_first)
+    ranks = ", ".join(map(str, sorted(lost)))
+    if saved is None or not alike or (own and not resets):
+        if not is_first:
+            raise missing_checkpoints_error(where, lost, own if alike else [])
+        print_event(f"the run starts from the beginning, since its first checkpoint lacks the state of rank {ranks}")
+        return
+    present = min(writer for step, writer in files if step == saved.step)
+    state = state_names.new_worker_state(saved.own.get(present, {}))
+    for rank in lost:
+        facts = {**saved.facts[0], "trace": reassign_trace_state(saved.facts[0]["trace"], present, rank)}
+        checkpoint.write(folder, saved.step, rank, size, saved.shared, {rank: state}, facts)
+    if own:
+        print_event(
+            f"step {saved.step}: no machine has the checkpoint of rank {ranks}, which continues as a copy of rank"
+            f" {present}; only its own {', '.join(f'`{name}`' for name in own)} is lost"
+        )
 
 
 def missing_checkpoints_error(where: Path, lost: Collection[int], state: Collection[str] = ()) -> RunError:

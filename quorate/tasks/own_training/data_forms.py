@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -60,7 +61,7 @@ class DataForm:
     def select(self, data: Data, positions: Tensor) -> Any:
         """Return the samples at the indices (n,) in this form: as copied tensors, a data set, or a new DataLoader."""
         if isinstance(data, Samples):
-            dataset: Any = Subset(data.dataset, positions.tolist())
+            dataset = _select_samples(data.dataset, positions.tolist())
             collate = data.collate.collate if isinstance(data.collate, _WithTargets) else data.collate
         else:
             dataset, collate = TensorDataset(data.x[positions], data.y[positions]), default_collate
@@ -77,6 +78,20 @@ class DataForm:
         elif self.shuffle:
             options["sampler"] = RandomSampler(dataset, self.replacement, count)
         return DataLoader(dataset, collate_fn=collate, **options)
+
+
+def _select_samples(dataset: Any, positions: list[int]) -> Any:
+    """Return some samples: of a list or a `datasets.Dataset` in the same type, and otherwise as a `Subset`."""
+    whole = dataset
+    rows = positions
+    while type(whole) is Subset:
+        rows = [int(whole.indices[each]) for each in rows]
+        whole = whole.dataset
+    if type(whole) is list:
+        return [whole[each] for each in rows]
+    if isinstance(whole, getattr(sys.modules.get("datasets"), "Dataset", ())):
+        return whole.select(rows, keep_in_memory=True)
+    return Subset(dataset, positions)
 
 
 @dataclass(frozen=True)

@@ -216,3 +216,11 @@ def test_the_others_continue_without_a_member_whose_call_does_not_end_when_abort
     finally:
         for each in (detector, stuck, other, coordinator):
             each.close()
+
+
+def test_a_distant_member_may_be_silent_for_longer():
+    members = tuple(Member(name, "host", 0, 0, round_trip=trip) for name, trip in zip("abc", (0, 0, 0.25), strict=True))
+    view = MembershipView(Epoch(1, 1, members, 0), lambda: (0, 0.0), lambda: None, unchanged={"b": 20, "c": 20})
+    assert view.alive() == ["a", "c"]
+    view.unchanged["c"] = 60
+    assert view.alive() == ["a"]

@@ -330,3 +330,23 @@ def test_a_worker_that_joins_a_finished_run_does_not_restart_it():
     settings = Settings(coordinator.address)
     ElasticWorker(settings, Nothing(), nothing_committed(), Nothing()).run(lambda node: pytest.fail("it started"))  # type: ignore[arg-type]
     coordinator.close()
+
+
+def test_a_worker_keeps_the_run_if_the_first_machine_is_lost_and_spares_a_foreign_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    recipe, run = recipe_in(tmp_path, 800, "synchronous_sgd"), tmp_path / "run"
+    with started("run", recipe, "--workers", 1, "--elastic", "--out", run, **SLOW) as process:
+        until(lambda: step_of(run) >= 5)
+        run_folder.update(run, {"token": "other"})  # so the newcomer takes it for a folder of another run
+        with started("join", run_folder.read(run)["address"], **SLOW) as joining:
+            until(lambda: count_of(run, "stall") >= 1)
+            reached = step_of(run)
+            for each in (process.pid, *members(run).values()):
+                os.kill(each, signal.SIGKILL)
+            assert "this machine now keeps the run" in joining.communicate(timeout=200)[1]
+    assert run_folder.read(run)["token"] == "other"
+    (kept,) = tmp_path.glob("runs/*")
+    status, out, err = output_of("resume", kept, "--json")
+    assert status == 0, err
+    require_exact(kept, result(out))
+    assert next(each["step"] for each in elastic_coordinator.read_events(kept) if "epoch" in each) >= reached - 1

@@ -134,6 +134,23 @@ def case_lookahead_keeps_writes_at_the_start_and_after_a_synchronisation(folder)
         assert not weight.any()
 
 
+def case_an_older_checkpoint_replaces_no_newer_one(folder):
+    rank = join()
+    for stale_rank in (0, 1):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, STREAMING):
+            train(model, optimizer, range(2))
+            older = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+            train(model, optimizer, range(3))
+        if rank == stale_rank:
+            model.load_state_dict(older[0])
+            optimizer.load_state_dict(older[1])
+        before = copy.deepcopy(model)
+        with pytest.raises(QuorateError, match="has an older one"), quorate.distributed(model, optimizer, STREAMING):
+            pass
+        assert_same(model, before)
+
+
 def case_an_empty_rank_0_does_not_replace_a_trained_model(folder):
     rank = join()
     for program in (STREAMING, "synchronous_sgd"):

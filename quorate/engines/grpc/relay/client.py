@@ -10,7 +10,7 @@ import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from quorate.core.errors import QuorateError, RunError
@@ -52,6 +52,7 @@ from quorate.engines.grpc.relay.protocol import (
     Part,
     Restoration,
     Start,
+    _Recovery,
 )
 from quorate.engines.grpc.relay.session import Session
 from quorate.engines.grpc.stream import ClientStream
@@ -81,6 +82,7 @@ class Participation:
     endpoint: Endpoint
     report: Callable[[MessageHeader], None]
     restored: Future[int]
+    _recovery: Future[_Recovery] = field(default_factory=Future, init=False)  # set before `restored`, if at all
 
 
 class RelayClient(ReconnectingClient[dict[str, float | None]]):
@@ -309,6 +311,8 @@ class RelayClient(ReconnectingClient[dict[str, float | None]]):
             raise MalformedMessage(f"`{header.kind}` before the start")
         endpoint = self._participation.endpoint
         if isinstance(header, Restoration) and not self._participation.restored.done():
+            if isinstance(header, _Recovery):
+                self._participation._recovery.set_result(header)
             self._participation.restored.set_result(header.step)
         elif isinstance(header, Departure):
             endpoint.mark_departed(header.rank, header.why, header.ended)

@@ -15,6 +15,8 @@ from quorate.network.frames import Count, Digest, Id, MessageHeader, Name, Numbe
 
 WINDOW = 8
 """Chunks that a rank may send another one before that one has begun to receive them."""
+_RECOVERS = "recovers"
+"""The fact in `Hello` of a client that knows `_Recovery`, and whose program allows it."""
 Text = Annotated[str, Field(max_length=2000)]
 
 
@@ -96,6 +98,14 @@ class Restoration(MessageHeader):
     step: Count
 
 
+class _Recovery(Restoration):
+    """A restoration in which rank `source` gives a state to the `lost` ranks, which have no checkpoint of the step."""
+
+    kind = "recover"
+    source: Count
+    lost: Annotated[tuple[Count, ...], Field(max_length=4096)]
+
+
 class Envelope(MessageHeader):
     """The header of a tensor message between ranks; its first bytes follow, and the rest come in `Part` messages."""
 
@@ -174,7 +184,7 @@ class Finished(MessageHeader):
 
 BETWEEN_RANKS = (Envelope, Part, Credit)
 FROM_CLIENT = (*BETWEEN_RANKS, Acknowledgement, Checkpoints, Commit, Complaint, Finished, Failed)
-FROM_SERVER = (*BETWEEN_RANKS, Acknowledgement, Admission, Start, Restoration, Departure, End, Refusal)
+FROM_SERVER = (*BETWEEN_RANKS, Acknowledgement, Admission, Start, Restoration, _Recovery, Departure, End, Refusal)
 
 
 def window_cost(content: bytes | memoryview) -> int:

@@ -25,6 +25,7 @@ from quorate.engines.grpc.relay.endpoint import Endpoint
 from quorate.engines.grpc.relay.members import Member, Ranks, common_step
 from quorate.engines.grpc.relay.node import RelayNode, in_thread
 from quorate.engines.grpc.relay.protocol import (
+    _RECOVERS,
     Checkpoints,
     Commit,
     Complaint,
@@ -36,6 +37,7 @@ from quorate.engines.grpc.relay.protocol import (
     Restoration,
     SignedKey,
     Start,
+    _Recovery,
 )
 from quorate.engines.grpc.relay.router import Router
 from quorate.engines.grpc.relay.session import Session
@@ -271,13 +273,9 @@ class RelayServer:
             needed.add(self.ranks.clients)
         if self._resumed.done() or not needed <= self._saved.keys():
             return
-        saved = self._recorder.saved
-        step = common_step([saved, *(self._saved[rank] for rank in needed)])
-        if saved and not step:
-            self._rules.log(
-                Problem("there is no step for which all ranks have a checkpoint: the run starts from the beginning")
-            )
         try:
+            restoration = self._choose_restoration({rank: self._saved[rank] for rank in sorted(needed)})
+            step = restoration.step
             self._recorder.resume(step)
         except QuorateError as error:
             self.fail(RunError(error.problem, error.hint))
@@ -288,8 +286,38 @@ class RelayServer:
             each.steps = step
             if each.gone:
                 self._recorder.leave(each.number, self.now())
-        self._notify_all(Restoration(step=step))
+        self._notify_all(restoration)
         self._resumed.set_result(step)
+
+    def _choose_restoration(self, held: Mapping[int, Sequence[int] | None]) -> Restoration:
+        """Return where the ranks continue, given their checkpoints; raise if that would discard the run's progress."""
+        saved = self._recorder.saved
+        step = common_step([saved, *held.values()])
+        stateful = {rank: steps for rank, steps in held.items() if steps is not None and rank < self.ranks.clients}
+        shared_by_clients = set.intersection(*map(set, stateful.values())) if stateful else set()
+        if step or (not saved and len(shared_by_clients) < 2):  # the first checkpoint may have been cut short
+            return Restoration(step=step)
+        if shared_by_clients and max(shared_by_clients) > max(saved, default=0):
+            raise RunError(
+                f"the clients have step {max(shared_by_clients)}, but the server's folder is older",
+                "resume with the server's newest folder; the clients keep their checkpoints",
+            )
+        step = max(common_step([saved, steps]) for steps in stateful.values())
+        lost = tuple(rank for rank, steps in stateful.items() if step not in steps)
+        names = ", ".join(f"`{self.members[rank].name}`" for rank in lost)
+        if not step or not all(_RECOVERS in each.facts for each in self.members):
+            raise RunError(
+                f"the checkpoint of step {step or max(saved)} is missing at {names}, and can't be replaced",
+                "restore the --home there, or begin a new run with another --out; the others keep their checkpoints",
+            )
+        source = min(stateful.keys() - lost)
+        self._rules.log(
+            Problem(
+                f"the checkpoint of step {step} is missing at {names}, which gets the model of"
+                f" `{self.members[source].name}`; a local optimizer's state and unsent progress there are reset"
+            )
+        )
+        return _Recovery(step=step, source=source, lost=lost)
 
     def await_resume_step(self) -> None:
         """Report the checkpoints of the server's rank, and block until the step to resume from has been chosen."""

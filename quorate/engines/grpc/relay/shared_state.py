@@ -1,7 +1,8 @@
-"""Broadcasts the ranks' shared state when a run is resumed; only rank 0 has it on disk."""
+"""Sends state between ranks when a run is resumed."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 import torch
@@ -26,18 +27,26 @@ async def broadcast_shared_state(node: Node, shared: Tree) -> Tree:
         RunError: if rank 0 sends something else.
     """
     if node.rank == 0:
-        packed = torch.frombuffer(bytearray(save(flatten(shared))), dtype=torch.uint8)
-        messages = (torch.tensor([len(packed)]), packed)
-        sending = [node.send(other, (each,), _TAG) for other in range(1, node.size) for each in messages]
-        for sent in sending:
-            with suppress(Departed):
-                await sent
+        await _send_state(node, shared, range(1, node.size))
         return shared
-    length = int((await node.recv(0, (torch.zeros(1, dtype=torch.int64),), _TAG))[1][0])
+    return await _receive_state(node, 0)
+
+
+async def _send_state(node: Node, state: Tree, ranks: Sequence[int]) -> None:
+    packed = torch.frombuffer(bytearray(save(flatten(state))), dtype=torch.uint8)
+    messages = (torch.tensor([len(packed)]), packed)
+    sending = [node.send(other, (each,), _TAG) for other in ranks for each in messages]
+    for sent in sending:
+        with suppress(Departed):
+            await sent
+
+
+async def _receive_state(node: Node, source: int) -> Tree:
+    length = int((await node.recv(source, (torch.zeros(1, dtype=torch.int64),), _TAG))[1][0])
     if not 0 <= length <= _MOST_BYTES:
-        raise RunError(f"rank 0 announces {length} bytes of shared state, over {_MOST_BYTES}")
-    _, (content,) = await node.recv(0, (torch.empty(length, dtype=torch.uint8, device="meta"),), _TAG)
+        raise RunError(f"rank {source} announces {length} bytes of shared state, over {_MOST_BYTES}")
+    _, (content,) = await node.recv(source, (torch.empty(length, dtype=torch.uint8, device="meta"),), _TAG)
     try:
         return nest(load(content.numpy().tobytes()))
     except SafetensorError as error:
-        raise RunError(f"rank 0 has sent a shared state that can't be read: {error}") from error
+        raise RunError(f"rank {source} has sent a shared state that can't be read: {error}") from error

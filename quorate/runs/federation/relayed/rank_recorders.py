@@ -15,10 +15,14 @@ from torch import Tensor
 from quorate.core import checkpoint
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import RunError
-from quorate.core.trees import Tree, map_tree
+from quorate.core.node import Node
+from quorate.core.state_names import new_worker_state
+from quorate.core.trees import Tree, branch, map_tree
 from quorate.engines import NullRecorder
 from quorate.engines.grpc.relay.client import Participation
 from quorate.engines.grpc.relay.protocol import Checkpoints, Commit
+from quorate.engines.grpc.relay.shared_state import _receive_state, _send_state
+from quorate.engines.processes.coroutines import drive
 from quorate.engines.trace import Trace
 from quorate.runs.open_run import OpenRun
 from quorate.runs.recorder import RunRecorder, committed_parameters, is_due, restore_rank_state
@@ -39,21 +43,37 @@ class ClientRecorder(NullRecorder):
         self._checkpoints, self._training, self._trace = folder / "checkpoints", training, trace
         self._participation, self._start = participation, participation.start
         self._stateless, self.steps = False, 0
+        self._node: Node | None = None  # set if this client can replace a lost one
         self.not_measured: dict[str, str] = {}
         """The metrics that the last evaluation could not compute, each with the reason."""
 
     def restore(self, rank: int, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         """Report this client's checkpoints to the server, and restore the state of the step that all ranks agree on."""
-        self._stateless = not own and (rank != 0 or not shared)  # rank 0 alone keeps what all ranks share
+        self._stateless = not own and (rank != 0 or not shared)  # rank 0 sends what all ranks share
         steps = None if self._stateless else tuple(checkpoint.steps(self._checkpoints, 1)[-_MOST_STEPS:])
         self._participation.report(Checkpoints(steps=steps))
         step = self.steps = self._participation.restored.result()
         _delete_later_checkpoints(self._checkpoints, step)
         if self._stateless or not step:
             return step, shared, own
-        saved = checkpoint.read(self._checkpoints, step, 1)
+        saved = self._load_checkpoint(rank, step)
         saved = saved if rank == 0 else replace(saved, shared=shared)
         return restore_rank_state(saved, rank, shared, own, self._training.layout)
+
+    def _load_checkpoint(self, rank: int, step: int) -> Checkpoint:
+        """Read this client's checkpoint. One that has none gets another's, without optimizer state and residuals."""
+        if self._node is None or not self._participation._recovery.done():
+            return checkpoint.read(self._checkpoints, step, 1)
+        recovery = self._participation._recovery.result()
+        if rank in recovery.lost:
+            state = drive(_receive_state(self._node, recovery.source))
+            return Checkpoint(step, branch(state, "shared"), {rank: branch(state, "own")}, [{}])
+        saved = checkpoint.read(self._checkpoints, step, 1)
+        if rank == recovery.source:
+            own = {**new_worker_state(saved.own.get(rank, {})), "optimizer": {}}
+            state = {"shared": saved.shared if 0 in recovery.lost else {}, "own": own}
+            drive(_send_state(self._node, map_tree(Tensor.clone, state), recovery.lost))
+        return saved
 
     def should_checkpoint(self, step: int) -> bool:
         return is_due(self._start.checkpoint, step)
@@ -80,7 +100,8 @@ class ClientRecorder(NullRecorder):
                 raise RunError(f"rank 0 committed no parameters to evaluate in step {step}")
             measures = self.measure(parameters)
         if self.should_checkpoint(step) and not self._stateless:
-            checkpoint.write(self._checkpoints, step, 0, 1, shared if rank == 0 else {}, {rank: own}, {})
+            keeps_shared = rank == 0 or self._node is not None
+            checkpoint.write(self._checkpoints, step, 0, 1, shared if keeps_shared else {}, {rank: own}, {})
         computing = self._trace.computing_seconds[rank]
         header = Commit(step=step, loss=loss, computing=computing, metrics=dict(metrics or {}), measures=measures)
         self._participation.report(header)

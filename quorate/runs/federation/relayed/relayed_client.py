@@ -17,7 +17,7 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.engines.grpc.relay.client import Participation, RelayClient
 from quorate.engines.grpc.relay.node import RelayNode
-from quorate.engines.grpc.relay.protocol import Finished
+from quorate.engines.grpc.relay.protocol import _RECOVERS, Finished
 from quorate.engines.trace import Trace
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import last_run_hint
@@ -43,6 +43,7 @@ from quorate.runs.federation.relayed.rank_recorders import ClientRecorder
 from quorate.runs.federation.relayed.ranks import assign_ranks, select_client_shard, training_of_rank
 from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.resuming.lost_checkpoints import _can_replace_ranks
 from quorate.tasks import Task
 
 
@@ -128,6 +129,8 @@ async def run_rank(
     known = known | base_model_fingerprints(base) | describe_reading(recipe)
     work = partial(_run_rank_program, recipe, replace(task, base_model=base), shard, home, data, log, device, threads)
     facts = {"samples": float(len(shard)), **fingerprints(recipe), **column_fingerprints(task), **known}
+    if _can_replace_ranks(recipe):
+        facts[_RECOVERS] = 1.0
     client = RelayClient(
         identity,
         configuration_hashes(recipe),
@@ -200,6 +203,8 @@ def _run_rank_program(
     if (endpoint.size, len(participation.start.samples)) != (ranks.size, ranks.clients):
         raise RunError(f"the server has started {endpoint.size} ranks, but the recipe has {ranks.size}")
     if not (folder / "run.json").exists():
+        if _last_is_finished(home) is False:
+            log(Problem(f"the server has begun a new run; the checkpoints of the unfinished one stay in {home}"))
         shutil.rmtree(folder, ignore_errors=True)  # of a client that ended while it created the folder
         base = {} if task.base_model is None else task.base_model.to_facts()
         run_folder.create(folder, recipe, ENGINE, recipe.workers, data, {"rank": rank, **base})
@@ -212,6 +217,8 @@ def _run_rank_program(
             log(f"computing on {device}")
         recorder = ClientRecorder(folder, training, trace, participation)
         node = RelayNode(endpoint, recorder, trace, recipe.federation.answer, lambda: time.monotonic() - began)
+        if _can_replace_ranks(recipe):
+            recorder._node = node
         old_rules = run_folder.has_old_rules(run_folder.read(folder))
         parameters = node.run(build_program(recipe, recipe.workers, training, old_rules=old_rules)(node))
         run_folder.save_parameters(folder, parameters, training.layout, training.untrained_state(parameters))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from dataclasses import replace
 
 import pytest
@@ -357,3 +358,52 @@ def test_a_model_that_can_not_be_cut_there_is_refused_before_clients_connect(tmp
     with pytest.raises(RecipeError, match="without the first 9, none is left"):
         asyncio.run(serving)
     assert (ports, (tmp_path / "run").exists()) == ([], False)
+
+
+def serve_until(folder, recipe, identities, step=None):
+    """Run a server and three clients, up to a step or to the end; return the result and the log."""
+
+    async def main():
+        async with relay_lab(folder, recipe, identities) as it:
+            clients = [it.join(number) for number in range(3)]
+            if step is not None:
+                await it.done(step)
+                it.server.fail(Stopped("an operator has stopped the server"))
+            result, *_ = await asyncio.gather(it.running, *clients, return_exceptions=True)
+            return result, "\n".join(it.log)
+
+    return run(main)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ["synchronous_sgd", "local_sgd", "diloco", "streaming_sgd"])
+def test_a_client_without_its_home_gets_the_state_of_another(tmp_path, identities, name):
+    recipe = recipe_of(tmp_path, 3, name=name, steps=50)
+    simulated = runs.simulate(recipe, 3, tmp_path / "simulated")
+    for step, lost in ((13, 2), (30, 0)):
+        serve_until(tmp_path, recipe, identities, step)
+        shutil.rmtree(tmp_path / f"home-{lost}")
+    result, log = serve_until(tmp_path, recipe, identities)
+    assert "is missing at `c0`, which gets the model of `c1`" in log
+    assert result["loss"] == pytest.approx(simulated["loss"], rel=0.2)
+    if name == "synchronous_sgd":
+        assert result["parameters_sha256"] == simulated["parameters_sha256"]
+
+
+@pytest.mark.integration
+def test_a_loss_that_can_not_be_replaced_deletes_no_checkpoint(tmp_path, identities):
+    recipe = recipe_of(tmp_path, 3, name="gossip", steps=60)
+    serve_until(tmp_path, recipe, identities, 5)
+    shutil.copytree(tmp_path / "run", tmp_path / "stale")
+    serve_until(tmp_path, recipe, identities, 25)
+    kept = list(tmp_path.glob("home-0/*/checkpoints/step*"))
+    (tmp_path / "run").rename(tmp_path / "newest")
+    (tmp_path / "stale").rename(tmp_path / "run")
+    assert "the server's folder is older" in str(serve_until(tmp_path, recipe, identities)[0])
+    shutil.rmtree(tmp_path / "run")
+    assert "the server has begun a new run" in serve_until(tmp_path, recipe, identities, 3)[1]
+    shutil.rmtree(tmp_path / "run")
+    (tmp_path / "newest").rename(tmp_path / "run")
+    shutil.rmtree(tmp_path / "home-1")
+    assert "missing at `c1`, and can't be replaced" in str(serve_until(tmp_path, recipe, identities)[0])
+    assert [each.exists() for each in kept] == [True, True]

@@ -1,0 +1,45 @@
+from __future__ import annotations
+
+import pytest
+import torch
+from torch.optim import lr_scheduler as lr
+
+from quorate.runs.own_loop._federation.schedules import Schedules
+
+KINDS = {
+    "cosine": lambda each: lr.CosineAnnealingLR(each, 40),
+    "one cycle": lambda each: lr.OneCycleLR(each, 1.0, 40),
+    "sequential": lambda each: lr.SequentialLR(each, [lr.LinearLR(each), lr.ExponentialLR(each, 0.9)], [5]),
+    "chained": lambda each: lr.ChainedScheduler([lr.LinearLR(each), lr.ExponentialLR(each, 0.9)]),
+}
+
+
+def list_rates(kind, every, skipped, known):
+    optimizer = torch.optim.SGD([torch.zeros(1)], 1.0)
+    scheduler = KINDS[kind](optimizer)
+    schedules = Schedules([optimizer], not skipped, pytest.fail)
+    rates = []
+    for made in range(40 - skipped):
+        schedules.catch_up(made, skipped, known)
+        rates.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+        if (made + 1) % every == 0:
+            scheduler.step()
+    return rates, schedules.pace
+
+
+@pytest.mark.parametrize("every", [1, 3])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_newcomer_has_the_rates_of_a_worker_that_made_all_steps(kind, every):
+    expected, pace = list_rates(kind, every, 0, {})
+    assert list_rates(kind, every, 21, pace)[0] == pytest.approx(expected[21:])
+
+
+def test_a_rate_that_is_set_by_hand_is_reported():
+    optimizer = torch.optim.SGD([torch.zeros(1)], 1.0)
+    warnings = []
+    schedules = Schedules([optimizer], False, warnings.append)
+    for rate in (1.0, 0.5):
+        optimizer.param_groups[0]["lr"] = rate
+        schedules.warn_if_set_by_hand()
+    assert len(warnings) == 1
