@@ -33,7 +33,6 @@ from quorate.runs.progress import progress_bar, write_line
 from quorate.runs.recipe.recipe import Recipe, Seed, load
 from quorate.runs.recorder import Progress
 from quorate.runs.result import Run
-from quorate.runs.resuming._repeated_command import hash_recipe
 from quorate.runs.trackers.selection import Track, send_run, track_run, use_trackers, warn_if_untracked
 from quorate.tasks import AnyData
 from quorate.training.prepared import PreparedTask
@@ -92,7 +91,7 @@ def begin(
     chosen._require_study(recipe)
     if chosen.simulated and run_folder.PROOF in (more or {}):  # it is verified on the CPU
         device = device or "cpu"
-    more = {"recipe_sha256": hash_recipe(recipe), **(more or {})}
+    more = {"recipe_sha256": run_folder._hash_recipe(recipe), **(more or {})}
     recipe, hardware = chosen.configure(recipe, device, threads, log)
     chosen.device = hardware["device"]
 

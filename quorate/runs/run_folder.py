@@ -196,6 +196,13 @@ def create(
     return folder
 
 
+def _hash_recipe(recipe: Recipe) -> str:
+    """Return a digest of a recipe, without the number of workers, which a resumed run may change."""
+    tables = parse_toml(recipe.to_toml())
+    del tables["workers"]
+    return hashlib.sha256(json.dumps(tables, sort_keys=True, default=str).encode()).hexdigest()
+
+
 def _describe_rules(rules: ReleaseRules) -> dict[str, Any]:
     """Return the `run.json` entries from which `ReleaseRules.from_facts` restores the rules."""
     facts: dict[str, Any] = {}

@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import RunError
-from quorate.core.files import parse_toml, quote_path
+from quorate.core.files import quote_path
 from quorate.core.torchrun import under_torchrun
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import Recipe
-
-
-def hash_recipe(recipe: Recipe) -> str:
-    """Return a digest of a recipe, without the number of workers, which a resumed run may change."""
-    tables = parse_toml(recipe.to_toml())
-    del tables["workers"]
-    return hashlib.sha256(json.dumps(tables, sort_keys=True, default=str).encode()).hexdigest()
 
 
 def has_begun(recipe: Recipe, where: Path) -> bool:
@@ -30,7 +21,7 @@ def has_begun(recipe: Recipe, where: Path) -> bool:
         RunError: If that run began with another recipe.
     """
     found = _gather_facts(where, recipe.processes.timeout)
-    if any(facts.get("recipe_sha256") != hash_recipe(recipe) for facts in found):
+    if any(facts.get("recipe_sha256") != run_folder._hash_recipe(recipe) for facts in found):
         raise RunError(
             f"`{where}` already holds a run that began with another recipe, seed or release",
             f"name another folder with --out, or continue that run as it is by `quorate resume {quote_path(where)}`",

@@ -89,7 +89,8 @@ def _select_samples(dataset: Any, positions: list[int]) -> Any:
         whole = whole.dataset
     if type(whole) is list:
         return [whole[each] for each in rows]
-    if isinstance(whole, getattr(sys.modules.get("datasets"), "Dataset", ())):
+    table_type: Any = getattr(sys.modules.get("datasets"), "Dataset", ())
+    if isinstance(whole, table_type):
         return whole.select(rows, keep_in_memory=True)
     return Subset(dataset, positions)
 

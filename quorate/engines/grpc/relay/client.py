@@ -158,6 +158,8 @@ class RelayClient(ReconnectingClient[dict[str, float | None]]):
         """Make the program's calls fail with an error, if the program has started."""
         if self._participation is not None:
             self._participation.endpoint.fail(error)
+            if not self._participation.restored.done():  # the program waits for it, and holds its folder's lock
+                self._participation.restored.set_exception(RunError("the run has ended before it could continue"))
 
     def _was_welcomed(self) -> bool:
         return bool(self._server)
