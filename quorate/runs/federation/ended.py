@@ -64,7 +64,7 @@ def list_participations(runs: Path, identity: Path) -> list[dict[str, Any]]:
         counts = (
             participation_counts(path.parent, facts["workers"])[1] if facts.get("federated") else [1] * facts["workers"]
         )
-        if facts["recipe"] is None:
+        if facts["recipe"] is None and not facts.get("federated"):
             names = Counter(
                 name for line in read_lines(path.with_name("metrics.jsonl")) for name in line["worker_steps"]
             )

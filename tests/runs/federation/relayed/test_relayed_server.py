@@ -378,7 +378,12 @@ def serve_until(folder, recipe, identities, step=None):
 @pytest.mark.integration
 @pytest.mark.parametrize("name", ["synchronous_sgd", "local_sgd", "diloco", "streaming_sgd"])
 def test_a_client_without_its_home_gets_the_state_of_another(tmp_path, identities, name):
-    recipe = recipe_of(tmp_path, 3, name=name, steps=50)
+    # Without local momentum, a client has nothing of its own after a synchronisation, at whichever step it is lost.
+    recipe_of(tmp_path, 3, name=name, steps=50)
+    path = tmp_path / "recipe.toml"
+    period = '[period]\nname = "every"\ntau = 2\n' if name in ("local_sgd", "diloco") else ""
+    path.write_text(path.read_text().replace("momentum = 0.9", "") + period)
+    recipe = load(path)
     simulated = runs.simulate(recipe, 3, tmp_path / "simulated")
     for step, lost in ((13, 2), (30, 0)):
         serve_until(tmp_path, recipe, identities, step)
@@ -386,7 +391,7 @@ def test_a_client_without_its_home_gets_the_state_of_another(tmp_path, identitie
     result, log = serve_until(tmp_path, recipe, identities)
     assert "is missing at `c0`, which gets the model of `c1`" in log
     assert result["loss"] == pytest.approx(simulated["loss"], rel=0.2)
-    if name == "synchronous_sgd":
+    if name != "streaming_sgd":  # whose workers never have the same model
         assert result["parameters_sha256"] == simulated["parameters_sha256"]
 
 
