@@ -36,6 +36,7 @@ from quorate.engines.own_loop.local_gradients import LocalGradients
 from quorate.engines.own_loop.overlap import bucket_layout
 from quorate.engines.own_loop.program_adapter import UNLIMITED, LoopNode, LoopRequest, LoopTraining, ProgramState
 from quorate.engines.own_loop.sharding import get_local, is_sharded
+from quorate.engines.own_loop.wrappers import _name_parameters
 from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
@@ -118,10 +119,7 @@ class OptimizerLoop:
 
     def find_parameters(self) -> dict[str, Tensor]:
         """Return the optimizer's parameters by name, in the model's order; then those that are not the model's."""
-        held = {id(each): each for group in self.optimizer.param_groups for each in group["params"]}
-        named = {name.replace("_orig_mod.", ""): each for name, each in self.model.named_parameters()}
-        found: dict[str, Tensor] = {name: held.pop(id(each)) for name, each in named.items() if id(each) in held}
-        return found | {f"parameter {number} of the optimizer": each for number, each in enumerate(held.values())}
+        return _name_parameters(self.model, (each for group in self.optimizer.param_groups for each in group["params"]))
 
     def find_statistics(self) -> dict[str, Tensor]:
         """Return the running statistics by name; moving or converting a model replaces these tensors."""

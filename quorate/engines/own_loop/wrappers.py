@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial, wraps
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import LBFGS, Optimizer
 
@@ -79,14 +79,26 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
     return optimizer  # type: ignore[no-any-return]
 
 
+def _name_parameters(model: nn.Module, parameters: Iterable[Tensor]) -> dict[str, Tensor]:
+    """Return an optimizer's parameters by name, in the model's order; then those that are not the model's."""
+    held = {id(each): each for each in parameters}
+    named = {name.replace("_orig_mod.", ""): each for name, each in model.named_parameters()}
+    found = {name: held.pop(id(each)) for name, each in named.items() if id(each) in held}
+    return found | {f"parameter {number} of the optimizer": each for number, each in enumerate(held.values())}
+
+
+def _find_instances(base: type) -> list[Any]:
+    """Return the objects of a class and its subclasses; neither optimizers nor models know their users."""
+    classes = [base]
+    for each in classes:
+        classes += each.__subclasses__()
+    return [each for each in gc.get_referrers(*classes) if issubclass(type(each), base)]
+
+
 def find_ddp_wrappers(model: nn.Module) -> list[DistributedDataParallel]:
     """Return the `DistributedDataParallel` modules around a model or its parts; torch keeps no list of them."""
     own = {id(each) for each in model.parameters()}
-    classes: list[type] = [DistributedDataParallel]
-    for each in classes:
-        classes += each.__subclasses__()
-    wrappers = [each for each in gc.get_referrers(*classes) if issubclass(type(each), DistributedDataParallel)]
-    built = [each for each in wrappers if hasattr(each, "reducer")]
+    built = [each for each in _find_instances(DistributedDataParallel) if hasattr(each, "reducer")]
     return [each for each in built if any(id(parameter) in own for parameter in each.parameters())]
 
 

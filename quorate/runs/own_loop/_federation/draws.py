@@ -10,8 +10,8 @@ import torch
 from torch.utils.data import Sampler
 
 from quorate.core.prng import Rand
+from quorate.engines.own_loop.wrappers import _find_instances
 from quorate.runs.own_loop._federation.messages import compute_crc
-from quorate.runs.own_loop._federation.schedules import find_instances
 
 _SEEDS = ("seed", "initial_seed")  # of `DistributedSampler`, and of Accelerate's `SeedableRandomSampler`
 
@@ -19,7 +19,7 @@ _SEEDS = ("seed", "initial_seed")  # of `DistributedSampler`, and of Accelerate'
 def _list_seeds() -> list[tuple[Any, str]]:
     """Return each sampler that does not use the global generator, with the name of its seed or generator."""
     found = []
-    for sampler in find_instances(Sampler):
+    for sampler in _find_instances(Sampler):
         names = [name for name in _SEEDS if type(vars(sampler).get(name)) is int]
         if isinstance(vars(sampler).get("generator"), torch.Generator):
             names.append("generator")

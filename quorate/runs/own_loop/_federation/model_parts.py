@@ -11,6 +11,7 @@ from quorate.core.errors import QuorateError
 from quorate.engines.own_loop._outside_state import Slot, is_statistic
 from quorate.engines.own_loop.replicas import compute_checksum
 from quorate.engines.own_loop.sharding import is_sharded
+from quorate.engines.own_loop.wrappers import _name_parameters
 from quorate.runs.own_loop._federation.setup import Settings, Setup
 
 
@@ -41,10 +42,8 @@ class ModelParts:
 
     def _find_trained(self) -> dict[str, Tensor]:
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
-        held = {id(each): each for group in groups for each in group["params"] if each.requires_grad}
-        named = {name.replace("_orig_mod.", ""): each for name, each in self._model.named_parameters()}
-        found: dict[str, Tensor] = {name: held.pop(id(each)) for name, each in named.items() if id(each) in held}
-        return found | {f"parameter {number} of the optimizer": each for number, each in enumerate(held.values())}
+        trainable = (each for group in groups for each in group["params"] if each.requires_grad)
+        return _name_parameters(self._model, trainable)
 
     def _find_buffers(self) -> tuple[dict[str, Tensor], list[Tensor]]:
         """Return the running statistics by name, and the other buffers of the `state_dict`."""

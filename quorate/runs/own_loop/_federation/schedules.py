@@ -6,7 +6,6 @@ newcomer learns it from the server, with the `origin`: the scheduler's position 
 
 from __future__ import annotations
 
-import gc
 import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -15,21 +14,13 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from quorate.engines.own_loop.wrappers import _INNER_OPTIMIZERS
+from quorate.engines.own_loop.wrappers import _INNER_OPTIMIZERS, _find_instances
 from quorate.runs.own_loop._federation.messages import SCHEDULERS
-
-
-def find_instances(base: type) -> list[Any]:
-    """Return the objects of a class and its subclasses; neither optimizers nor models know their users."""
-    classes = [base]
-    for each in classes:
-        classes += each.__subclasses__()
-    return [each for each in gc.get_referrers(*classes) if issubclass(type(each), base)]
 
 
 def _find_schedulers(optimizers: Sequence[Optimizer]) -> list[Any]:
     """Return the outermost schedulers of optimizers, in the same order on all workers."""
-    instances = sorted(find_instances(LRScheduler), key=lambda each: type(each).__name__)
+    instances = sorted(_find_instances(LRScheduler), key=lambda each: type(each).__name__)
     inner = {id(part) for each in instances for part in getattr(each, "_schedulers", ())}
     found = []
     for optimizer in optimizers:
