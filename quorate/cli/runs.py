@@ -148,7 +148,7 @@ def run(
         if has_begun(chosen, out):
             if launched is not None or hosts is not None:  # these keep their devices, and count their workers
                 size = device = threads = None
-            _resume(out, data, size, as_json, hosts, device, threads)
+            _resume(out, data, size, as_json, hosts, track, device, threads)
             return
     if hosts is None and asked.on_gpus:
         for hint in suggest_gpu(chosen, device):
@@ -249,7 +249,7 @@ def resume(
     threads: TrainingThreads = None,
 ) -> None:
     """Resume a stopped run from its last checkpoint. The result is the same as without the interruption."""
-    _resume(run, data, workers, as_json, hosts, device, threads)
+    _resume(run, data, workers, as_json, hosts, track, device, threads)
 
 
 def _resume(
@@ -258,6 +258,7 @@ def _resume(
     workers: int | None,
     as_json: bool,
     hosts: str | None,
+    track: Track,
     device: str | None,
     threads: int | None,
 ) -> None:
@@ -280,7 +281,7 @@ def _resume(
     if facts["recipe"] is None and "ports" in facts:
         from quorate.cli.federation import _serve_loops
 
-        if workers or device or threads:
+        if workers or track or device or threads:
             raise RecipeError("this run's workers have their own scripts", "leave out all options but --json")
         _serve_loops(Path(facts["identity"]), run, as_json=as_json, **facts["ports"])
         return

@@ -99,7 +99,7 @@ class Loads:
 
     def begin_step(self, loop: OptimizerLoop) -> None:
         """Forget the loads before this step, which have been dealt with."""
-        if loop in self._records or loop.has_new_parameters():
+        if loop in self._records:
             self.reset(loop)
         self._writes.pop(loop, None)
 

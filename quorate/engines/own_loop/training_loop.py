@@ -331,6 +331,7 @@ class DistributedLoop:
             self._adopt_loads(loop)
         self._loads.begin_step(loop)
         if loop.has_new_parameters():
+            self._loads.reset(loop)
             self._warn_of_restart(loop, f"more parameters are trained from step {loop.steps + 1} on")
             self._restart(loop)
 

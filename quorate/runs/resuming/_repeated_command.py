@@ -18,7 +18,7 @@ def has_begun(recipe: Recipe, where: Path) -> bool:
     """Return whether any machine has a run in a folder; under torchrun, all ranks must call this.
 
     Raises:
-        RunError: If that run began with another recipe.
+        RunError: If that run began with another recipe, or its recipe is not here.
     """
     found = _gather_facts(where, recipe.processes.timeout)
     if any(facts.get("recipe_sha256") != run_folder._hash_recipe(recipe) for facts in found):
@@ -26,7 +26,12 @@ def has_begun(recipe: Recipe, where: Path) -> bool:
             f"`{where}` already holds a run that began with another recipe, seed or release",
             f"name another folder with --out, or continue that run as it is by `quorate resume {quote_path(where)}`",
         )
-    return bool(found) or (where / run_folder.HOSTS_NOTE).exists()
+    if not found and (where / run_folder.HOSTS_NOTE).exists():
+        raise RunError(
+            f"other machines keep the run of `{where}`, so its recipe can't be compared with this one",
+            f"quorate resume {quote_path(where)}",
+        )
+    return bool(found)
 
 
 def _gather_facts(where: Path, timeout: float) -> list[Mapping[str, Any]]:

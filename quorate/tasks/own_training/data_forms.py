@@ -81,14 +81,12 @@ class DataForm:
 
 
 def _select_samples(dataset: Any, positions: list[int]) -> Any:
-    """Return some samples: of a list or a `datasets.Dataset` in the same type, and otherwise as a `Subset`."""
+    """Return some samples: of a `datasets.Dataset` in the same type, and otherwise as a `Subset`."""
     whole = dataset
     rows = positions
     while type(whole) is Subset:
         rows = [int(whole.indices[each]) for each in rows]
         whole = whole.dataset
-    if type(whole) is list:
-        return [whole[each] for each in rows]
     table_type: Any = getattr(sys.modules.get("datasets"), "Dataset", ())
     if isinstance(whole, table_type):
         return whole.select(rows, keep_in_memory=True)

@@ -26,6 +26,8 @@ def test_a_simulation_continues_only_its_own_recipe_and_checkpoints(tmp_path, mo
     assert (whole / "parameters.safetensors").read_bytes() == (stopped / "parameters.safetensors").read_bytes()
     assert "another recipe" in refusal(monkeypatch, capsys, "run", recipe, "--out", mixed, "--resume", "--seed", 99)
     assert "--out" in refusal(monkeypatch, capsys, "run", recipe, "--resume")
+    (tmp_path / run_folder.HOSTS_NOTE).touch()
+    assert "can't be compared" in refusal(monkeypatch, capsys, "run", recipe, "--out", tmp_path, "--resume")
     shutil.copytree(whole / "checkpoints", mixed / "checkpoints", dirs_exist_ok=True)
     assert "belongs to another run" in refusal(monkeypatch, capsys, "run", recipe, "--out", mixed, "--resume")
 
