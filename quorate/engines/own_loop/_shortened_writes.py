@@ -7,6 +7,7 @@ import warnings
 import torch
 from torch import Tensor
 
+from quorate.core._torch_internals import count_writes
 from quorate.core.errors import QuorateWarning
 from quorate.engines.own_loop.optimizer_loop import OptimizerLoop
 from quorate.engines.own_loop.sharding import get_local
@@ -20,6 +21,7 @@ class ShortenedWrites:
     def __init__(self, loop: OptimizerLoop) -> None:
         self._loop = loop
         self._sums: Tensor | None = None
+        self._writes: list[int] = []
         self._unread: list[tuple[int, list[str], Tensor]] = []
         self._has_warned = False
 
@@ -33,6 +35,7 @@ class ShortenedWrites:
         self.forget()
         if self._loop.training.stretch != 1 and not self._has_warned:
             self._sums = self._compute_sums()
+            self._writes = [count_writes(each) for each in self._loop.trained.values()]
 
     def forget(self) -> None:
         """Accept any change until the end of the next step."""
@@ -42,7 +45,11 @@ class ShortenedWrites:
         """Warn once if the weights have changed since the end of `step`."""
         is_due = is_last or step % _STEPS_BETWEEN_READS == 1
         if self._sums is not None:
-            self._unread.append((step, list(self._loop.trained), self._compute_sums() != self._sums))
+            differs = self._compute_sums() != self._sums
+            for position, parameter in enumerate(self._loop.trained.values()):
+                if count_writes(parameter) != self._writes[position]:  # a write may keep the sum
+                    differs[position] = True
+            self._unread.append((step, list(self._loop.trained), differs))
             is_due |= self._sums.is_cpu
         while is_due and self._unread:
             step, names, differs = self._unread.pop(0)

@@ -91,7 +91,8 @@ def case_lookahead_equals_longer_steps_and_a_shorter_average(folder):
 
 def case_lookahead_warns_of_writes_between_steps(folder):
     join()
-    for steps, write in itertools.product((0, 2), (nn.init.zeros_, lambda each: each.data[1, 1].zero_())):
+    writes = (nn.init.zeros_, lambda each: each.data[1, 1].zero_(), lambda each: each.detach().mul_(1))
+    for steps, write in itertools.product((0, 2), writes):
         model, optimizer = create()
         with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1) as loop:
             train(model, optimizer, range(2))
