@@ -36,6 +36,7 @@ from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.rows import Held, Rows
 
 _AGAIN = 0.3  # seconds between two attempts to connect
+_POLL = 0.05  # seconds between two looks at the connection's thread
 _SILENT = 10.0  # seconds without a message, after which the leader counts as lost
 _FINAL = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.FAILED_PRECONDITION)
 
@@ -76,6 +77,29 @@ class Worker:
         Raises:
             RunError: if the leader rejects this machine.
         """
+        # A `KeyboardInterrupt` within gRPC's blocking calls can leave them waiting forever, so they get a thread.
+        outcome = SimpleQueue[BaseException | None]()
+
+        def work() -> None:
+            try:
+                self._stay_connected()
+            except BaseException as error:
+                outcome.put(error)
+            else:
+                outcome.put(None)
+
+        thread = start_thread(work, "connection to the leader", self._log)
+        try:
+            while outcome.empty():
+                time.sleep(_POLL)
+        finally:
+            self.close()
+            thread.join(_SILENT)
+        error = outcome.get()
+        if error is not None:
+            raise error
+
+    def _stay_connected(self) -> None:
         logged = False
         while not self._stop.is_set():
             for address in self._identity.addresses:
@@ -109,7 +133,8 @@ class Worker:
         """Send heartbeats to the leader, and cancel the connection if it stays silent for too long."""
         while not ended.wait(ALIVE_EVERY):
             outgoing.put(frame(Alive()))
-            if self._last_message and time.monotonic() - self._last_message > _SILENT:
+            is_silent = self._last_message and time.monotonic() - self._last_message > _SILENT
+            if is_silent or self._stop.is_set():
                 call.cancel()
 
     def _handle_messages(self, messages: Iterator[bytes], outgoing: SimpleQueue[bytes | None], address: str) -> None:

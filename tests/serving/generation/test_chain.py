@@ -2,6 +2,7 @@
 
 import threading
 from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -151,3 +152,21 @@ def test_a_machine_with_another_model_is_refused(net):
         identity.addresses = (f"localhost:{made.port}",)
         with pytest.raises(RunError, match="a different model"):
             Worker(identity, "1" * 64, model).run()
+
+
+def test_an_interrupt_ends_a_worker_without_reaching_its_grpc_calls(net, monkeypatch):
+    worker = Worker(ClientIdentity.load(net / "invitations" / "desk.json"), DIGEST, model)
+    threads = []
+
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(
+        worker, "_stay_connected", lambda: threads.append((threading.current_thread(), worker._stop.wait(10)))
+    )
+    monkeypatch.setattr("quorate.serving.generation.worker.time", SimpleNamespace(sleep=interrupt))
+    with pytest.raises(KeyboardInterrupt):
+        worker.run()
+    ((thread, was_stopped),) = threads
+    assert was_stopped
+    assert not thread.is_alive()
