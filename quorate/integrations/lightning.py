@@ -32,6 +32,8 @@ require("Lightning strategies", "lightning")
 from lightning.pytorch import Callback, Trainer, callbacks  # noqa: E402
 from lightning.pytorch.strategies import DDPStrategy  # noqa: E402
 
+from quorate.integrations._lightning_sigterm import overlap_sigterm_checks  # noqa: E402
+
 _AVERAGING_CALLBACKS: Any = (callbacks.StochasticWeightAveraging,)
 if not is_older("lightning", "2.6"):
     _AVERAGING_CALLBACKS += (callbacks.WeightAveraging,)
@@ -123,6 +125,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         if self._is_federated:
             self._join_federation(self.lightning_module.trainer)
         elif self.optimizers:
+            self._training.enter_context(overlap_sigterm_checks(self.lightning_module.trainer))
             self.loop = self._training.enter_context(self._distributed(self.lightning_module, self.optimizers))
             self._has_trained = True
 

@@ -29,6 +29,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.integrations.lightning import QuorateStrategy
+from tests.commands import until
 from tests.integrations.launch import assert_close, flatten, gather, is_same_on_both, load_example, run_cases
 
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
@@ -139,6 +140,18 @@ def case_the_example_with_synchronous_sgd_equals_ddp(folder):
     ddp = load_example("lightning_digits", None).train(folder / "ddp")
     assert type(ddp.strategy).__name__ == "DDPStrategy"
     assert_close(load_example("lightning_digits", '"synchronous_sgd"').train(folder / "ours").model, ddp.model, 1e-5)
+
+
+def case_local_steps_do_not_wait_for_the_other_worker(folder):
+    def hold_back(trainer, *_):
+        if (trainer.global_rank, trainer.global_step) == (0, 5):
+            until(folder.exists, 20)
+        if (trainer.global_rank, trainer.global_step) == (1, 7):
+            folder.mkdir()
+
+    trainer = make_trainer(diloco(), [LambdaCallback(on_train_batch_end=hold_back)], max_steps=8)
+    trainer.fit(Regression(), DataLoader(DATA, 2))
+    assert is_same_on_both(trainer.model)
 
 
 def case_hooks_before_training_see_the_model_of_rank_zero(folder):
