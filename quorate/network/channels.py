@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 
 from quorate.core.settings import FederationSettings
+from quorate.network.allowed_hosts import is_loopback
 from quorate.network.frames import HEADER_BYTES, MAX_CHUNK
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.proxy import proxy_options
@@ -20,6 +21,18 @@ FIXED_WINDOW = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 <<
 
 On a fast link, gRPC's own estimate grows to tens of MB, which it would buffer for each stream.
 """
+_MOST_MEASURED = 128  # streams of a server whose windows may grow
+
+
+def _choose_window(address: str, streams: int = 1) -> Sequence[tuple[str, int]]:
+    """Return the options for the receive window at HOST:PORT, which follows gRPC's measurement of the link.
+
+    The window is fixed where growth only costs memory: on loopback, and where many streams fill the link together.
+    """
+    host = address.rpartition(":")[0].strip("[]")
+    if is_loopback(host) or streams > _MOST_MEASURED:
+        return FIXED_WINDOW
+    return (("grpc.http2.bdp_probe", 1),)
 
 
 def channel_options(settings: FederationSettings, direct: bool = False) -> list[tuple[str, int | str]]:

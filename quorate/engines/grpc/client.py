@@ -58,7 +58,7 @@ from quorate.engines.grpc.protocol import (
     trim_facts,
 )
 from quorate.network.background import start_task
-from quorate.network.channels import FIXED_WINDOW, channel_options, open_channel
+from quorate.network.channels import _choose_window, channel_options, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import last_run_hint
@@ -184,7 +184,7 @@ class FederationClient(ReconnectingClient[dict[str, float | None]]):
         """Open a stream, and process messages until the run is finished."""
         identity, settings, runtime = self._identity, self._settings, self._runtime
         facts = trim_facts({**runtime.facts, **await self._peers.open_port(address)})
-        async with open_channel(identity, address, [*channel_options(settings), *FIXED_WINDOW]) as channel:
+        async with open_channel(identity, address, [*channel_options(settings), *_choose_window(address)]) as channel:
             call = channel.stream_stream(f"/{SERVICE}/{METHOD}")()
             hello = Hello(protocol=PROTOCOL, configuration=dict(runtime.configuration), facts=facts)
             await call.write(frame(hello))

@@ -18,7 +18,7 @@ from quorate.core.settings import FederationSettings
 from quorate.engines.grpc import questions, renewal
 from quorate.engines.grpc.protocol import METHOD, SERVICE
 from quorate.engines.grpc.questions import Reply
-from quorate.network.channels import FIXED_WINDOW, channel_options
+from quorate.network.channels import _choose_window, channel_options
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.secure_server import listening_async
 
@@ -146,6 +146,6 @@ def _open_server(
 ) -> AbstractAsyncContextManager[int]:
     """Return a context manager that runs a gRPC server for up to `calls` concurrent calls, and yields its port."""
     handlers = handler, grpc.method_handlers_generic_handler(SERVICE, {renewal.METHOD: renewal.handler(identity)})
-    options = [*channel_options(settings), *FIXED_WINDOW]
+    options = [*channel_options(settings), *_choose_window(address, calls)]
     failure = RunError(f"can't listen at {address}", "another --address, e.g. 0.0.0.0:9443")
     return listening_async(address, identity, handlers, options, grace=_GRACE, calls=calls, failure=failure)
