@@ -13,7 +13,7 @@ FLOWER_TESTS = tests/engines/flower/test_server.py tests/runs/flower/test_strate
 TESTING = QUORATE_DATA="$${QUORATE_DATA:-$$(test -d ../shared/data && cd ../shared/data && pwd)}" \
 	PYTHONDONTWRITEBYTECODE= OPENBLAS_NUM_THREADS=1 OMP_WAIT_POLICY=passive
 
-.PHONY: venv demo openfhe flower test test-all test-integration test-gpu test-flower test-bounds test-lowest test-newest check docs bench bench-peers clean
+.PHONY: venv demo openfhe flower test test-all test-integration test-gpu test-flower test-bounds test-lowest test-newest test-slurm check docs bench bench-peers clean
 
 venv: $(READY)
 
@@ -92,6 +92,10 @@ test-lowest:
 
 test-newest:
 	$(PYTHON) tests/packaging/lowest.py .venvs/newest --versions newest
+
+# Needs root, and Debian's slurmctld, slurmd and slurm-client. It starts a cluster of its own on this machine.
+test-slurm: $(DEMO)
+	$(BIN)/python tests/packaging/slurm.py
 
 check: $(READY)
 	$(BIN)/ruff format --check .

@@ -37,7 +37,7 @@ _DEFAULTS = {
     "num_sanity_val_steps": 0,
 }
 _LOGGERS = ("lightning", "lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
-_IGNORED = ".*(does not have many workers|available but not used|LeafSpec|but have no `validation_step`)"
+_IGNORED = ".*(does not have many workers|available but not used|LeafSpec|`srun` command|but have no `validation_step`)"
 _SEED_VARIABLES = ("PL_GLOBAL_SEED", "PL_SEED_WORKERS")
 _LOADERS = ("train_dataloader", "val_dataloader")
 _LONGER = "give the scheduler the steps of all rounds, or leave out `keep_optimizer`"
