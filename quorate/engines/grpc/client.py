@@ -239,11 +239,22 @@ class FederationClient(ReconnectingClient[dict[str, float | None]]):
         """Open the client's store for the run that the server announces, and restore any unsettled reply."""
         self._chunk = welcome.chunk
         if self._store is None or welcome.run != self._run:
+            self._note_unfinished_run(welcome.run)
             self._run, self._store = welcome.run, ClientStore(self._folder / welcome.run)
             self._reply = self._store.reply()
             self._request = self._reply.id if self._reply is not None else ""
         self._log(f"connected to federation `{welcome.federation}` as `{welcome.name}`, client {welcome.number}")
         return self._store
+
+    def _note_unfinished_run(self, run: str) -> None:
+        """Say if the server begins a run although this client's last one has not ended, as after a lost disk."""
+        records = list(self._folder.glob("*/said.jsonl"))
+        if not records or (self._folder / run).exists():
+            return
+        last = max(records, key=lambda path: path.stat().st_mtime).parent
+        if not (last / "end.json").exists():
+            text = f"the server has begun a new run; the state of the unfinished one stays in {last}"
+            self._log(f"{text}, and a backup of the server's folder continues it")
 
     async def _dispatch_message(self, header: MessageHeader, content: memoryview) -> None:
         """Handle a server message: begin a request, store a chunk, or upload, commit or drop the reply."""

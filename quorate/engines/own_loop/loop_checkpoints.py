@@ -253,7 +253,8 @@ class LoopCheckpoints:
         mismatch = "" if saved is None else saved.find_mismatch()
         own = [saved is not None, not mismatch, _measure_progress(loop, saved)]
         present, fitting, progress = zip(*self._everyone.gather_numbers(own), strict=True)
-        behind = progress.index(min(progress)) if all(present) and all(fitting) else 0
+        must_agree = loop.traits.equal_replicas or (all(present) and all(fitting))
+        behind = progress.index(min(progress)) if must_agree else 0
         is_comparable = not progress[0] or all(present) or loop.traits.equal_replicas
         if is_comparable and max(progress) > progress[behind]:
             lack = f"rank {behind} has {'an older one' if progress[behind] else 'none'}"
@@ -269,7 +270,7 @@ class LoopCheckpoints:
         if any(count for (count,) in self._everyone.gather_numbers([len(different)])):
             raise QuorateError(
                 f"rank {trained_rank} has the optimizer state of an earlier training, but {lack}, and"
-                " its model would replace the trained one",
+                " they can't continue from different models",
                 f"copy the checkpoint of rank {trained_rank} to all machines that lack it; to start anew, load none",
             )
 

@@ -400,6 +400,30 @@ def test_a_run_that_is_stopped_and_resumed_equals_the_simulation(tmp_path, ident
     run(resume)
 
 
+@pytest.mark.integration
+def test_an_empty_server_and_an_empty_client_replace_no_progress(tmp_path, identities, simulated):
+    async def begin() -> str:
+        async with lab(tmp_path, recipe(), identities) as it:
+            clients = [it.join(number) for number in range(3)]
+            while it.servers[0].status().round < 2:
+                await asyncio.sleep(0.005)
+            for client in clients:
+                client.cancel()
+            return "\n".join(it.log)
+
+    async def finish() -> None:
+        async with lab(tmp_path, recipe(), identities) as it:
+            await asyncio.gather(it.join(0), it.join(1), it.join(2, tmp_path / "empty"), it.server)
+            assert it.server.result()["parameters_sha256"] == simulated["parameters_sha256"]
+
+    assert "a new run" not in run(begin)
+    (tmp_path / "run").rename(tmp_path / "backup")
+    assert "the server has begun a new run" in run(begin)
+    (tmp_path / "run").rename(tmp_path / "other")
+    (tmp_path / "backup").rename(tmp_path / "run")
+    run(finish)
+
+
 def test_a_folder_with_a_run_of_another_recipe_is_refused(tmp_path, identities):
     async def main() -> None:
         async with lab(tmp_path, recipe(rounds="rounds = 1"), identities) as it:

@@ -166,6 +166,23 @@ def case_an_empty_rank_0_does_not_replace_a_trained_model(folder):
         assert_same(model, before)
 
 
+def case_another_empty_rank_gets_the_model_unless_its_optimizer_must_be_equal(folder):
+    rank = join()
+    for program in (STREAMING, "synchronous_sgd"):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, program):
+            train(model, optimizer, range(3))
+        trained = copy.deepcopy(model)
+        if rank == 1:
+            model, optimizer = create()
+        if program is STREAMING:
+            with warnings.catch_warnings(action="ignore"), quorate.distributed(model, optimizer, program):
+                assert_same(model, trained)
+        else:
+            with pytest.raises(QuorateError, match="rank 1 has none"), quorate.distributed(model, optimizer, program):
+                pass
+
+
 def case_workers_with_and_without_kernels_get_the_same_bits(folder):
     rank = join()
     found = []

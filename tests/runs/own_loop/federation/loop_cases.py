@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
+from tests import emulated_gpu
 from tests.commands import until
 from tests.integrations.launch import run_cases
 from tests.runs.own_loop.federation.machines import (
@@ -51,6 +52,22 @@ def case_three_workers_equal_diloco_by_hand(folder):
             assert "Warning" not in workers[1].log
             assert f"finished after {steps or count} steps" in net.server.wait()
             torch.testing.assert_close(load_file(net.run / "parameters.safetensors"), dict(expected), check_dtype=False)
+
+
+def case_a_worker_on_a_gpu_equals_one_on_the_cpu(folder):
+    def train_on_gpu(number, **settings):
+        emulated_gpu.install(pytest.MonkeyPatch())
+        model = create()[0].cuda()
+        optimizer = torch.optim.Adam(model.parameters(), 0.01)
+        with quorate.distributed(model, optimizer, "diloco", **settings):
+            for step in range(10):
+                take_step(model, optimizer, make_batch(number, step))
+        assert next(model.parameters()).is_cuda
+        return model.cpu().state_dict()
+
+    with Federation(folder) as net:
+        workers = [net.join(each, at, workers=2, **EXACT) for at, each in enumerate((train_on_gpu, train))]
+        require_same([each.result() for each in workers], train_by_hand(2, 10, 4))
 
 
 def case_the_median_withstands_a_worker_that_climbs(folder):
