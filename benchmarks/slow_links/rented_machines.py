@@ -3,9 +3,11 @@
 The server and each worker have a link of 100 Mbit/s, with 150 ms round trip. Each worker begins in an empty folder;
 with `--netlab`, it accepts no inbound connection. The script is the GPT of `second_machine`, with all defaults of
 `federation=`. `--part busy` trains 7.3 million parameters on two workers, beside torchft's streaming DiLoCo with open
-ports and the same period. `failures` trains 1.9 million on three, kills one of them every minute and the server once,
+ports and the same period; `averaging` does so with the settings for short runs.
+`failures` trains 1.9 million on three, kills one of them every minute and the server once,
 and repeats the run undisturbed, with as many tokens. `liar` trains 0.5 million on five, of which one reverses its
-updates. `capacity` times rounds of workers that compute nothing. QUORATE_DATA names the folder of the text.
+updates; `loud-liar` also multiplies them by 10.
+`capacity` times rounds of workers that compute nothing. QUORATE_DATA names the folder of the text.
 
 Reading: Each figure is of one run, and all machines share two cores. Times include the start and the end. A pause is
 the longest time between two steps of a worker, outside the server's restart and the run's end.
@@ -22,6 +24,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from statistics import mean, median
@@ -45,14 +48,15 @@ KILL_SECONDS = 60.0
 
 
 class Job(NamedTuple):
-    """The script of one worker, which uses torchft if it has no `invitation`."""
+    """The script of one worker, which multiplies its updates by `factor`, and uses torchft without an `invitation`."""
 
     workers: int
     steps: int
     width: int = 384
     layers: int = 4
     aggregator: str = "mean"
-    lies: bool = False
+    averages: bool = False
+    factor: float = 1.0
     computes: bool = True
     invitation: str = ""
 
@@ -65,10 +69,12 @@ def distribute(job: Job, model: Gpt, optimizer: torch.optim.Optimizer) -> Any:
         torch.manual_seed(int(os.environ["RANK"]))
         fragments = [nn.ModuleList([model.bytes, model.places, model.output]), *model.layers]
         return stream_diloco(fragments, optimizer, PERIOD // len(fragments), 5, 0.9)
-    if job.lies:
+    if job.factor != 1:
         compute_update = ModelParts.compute_update
-        ModelParts.compute_update = lambda *args: -compute_update(*args)
+        ModelParts.compute_update = lambda *args: job.factor * compute_update(*args)
     settings = {"steps": job.steps, "workers": job.workers, "aggregator": job.aggregator}
+    if job.averages:
+        settings |= {"outer_optimizer": "sgd", "period": 20}
     if not job.computes:
         settings |= {"period": 1, "overlap": 0}
     return quorate.distributed(model, optimizer, "diloco", federation=job.invitation, **settings)
@@ -129,7 +135,7 @@ class Machines:
             self.processes[number].wait()
         words = [sys.executable, "-m", "quorate", "federation", "serve", "--identity", "../net", "--out", "../run"]
         if number:
-            job = self._job._replace(invitation=f"../w{number}.json", lies=self._job.lies and number == 2)
+            job = self._job._replace(invitation=f"../w{number}.json", factor=self._job.factor if number == 2 else 1)
             words = [*python_command(__file__), "--worker", json.dumps(job)]
         home = Path(tempfile.mkdtemp(prefix="worker" if number else "server", dir=self._folder))
         environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "QUORATE_DATA": str(data_folder())}
@@ -182,12 +188,23 @@ def measure_busy(netlab: str, steps: int) -> None:
     ours = train(netlab, job)
     lines = labs.run(__file__, [json.dumps(job)], size=2, link=LINK, netlab=netlab, timeout=3600)
     theirs = [each for each in lines if "loss" in each]
+    report_busy("Quorate", job, ours, 90)
+    report_busy("torchft, with open ports", job, theirs)
+
+
+def measure_averaging(netlab: str, steps: int) -> None:
+    """Record the same without outer momentum, and with a shorter period."""
+    job = Job(2, steps // 2, averages=True)
+    report_busy('Quorate, `outer_optimizer="sgd", period=20`', job, train(netlab, job), 90)
+
+
+def report_busy(row: str, job: Job, results: list[Any], target: float | None = None) -> None:
+    """Record a row of the table of two workers."""
     table = f"two workers, {job.steps} steps"
-    for row, results, target in (("Quorate", ours, 90), ("torchft, with open ports", theirs, None)):
-        share = 100 * mean(each["computing"] / each["seconds"] for each in results)
-        report(table, row, "time in the script's computation", share, target, unit="%")
-        report(table, row, "time", max(each["seconds"] for each in results), unit="s")
-        report(table, row, "held-out loss", mean(each["loss"] for each in results))
+    share = 100 * mean(each["computing"] / each["seconds"] for each in results)
+    report(table, row, "time in the script's computation", share, target, unit="%")
+    report(table, row, "time", max(each["seconds"] for each in results), unit="s")
+    report(table, row, "held-out loss", mean(each["loss"] for each in results))
 
 
 def disturb(machines: Machines, job: Job) -> tuple[int, tuple[float, float]]:
@@ -225,14 +242,15 @@ def measure_failures(netlab: str, steps: int) -> None:
     report(table, row, "longest pause, in periods", pause / period, 1, at_least=False, seconds=pause)
 
 
-def measure_liar(netlab: str, steps: int) -> None:
+def measure_liar(netlab: str, steps: int, factor: float = -1.0) -> None:
     """Record the loss with one worker of five that reverses its updates."""
     job = Job(5, steps, width=128, layers=2)
     clean = train(netlab, job)[0]["loss"]
+    table = "one liar of five" if factor == -1 else f"one liar of five, {-factor:g} times as loud"
     for name, target in (("multi_krum", 3), ("mean", None)):
-        loss = train(netlab, job._replace(lies=True, aggregator=name))[0]["loss"]
+        loss = train(netlab, job._replace(factor=factor, aggregator=name))[0]["loss"]
         more = {"at_least": False, "unit": "%", "loss": loss, "clean": clean}
-        report("one liar of five", f"`{name}`", "loss above five honest ones", 100 * (loss / clean - 1), target, **more)
+        report(table, f"`{name}`", "loss above five honest ones", 100 * (loss / clean - 1), target, **more)
 
 
 def measure_capacity(netlab: str, _: int) -> None:
@@ -248,7 +266,14 @@ def measure_capacity(netlab: str, _: int) -> None:
         report(table, row, "its bytes at the link's rate", 2 * workers * size / LINK.bytes_per_second, unit="s")
 
 
-PARTS = {"busy": measure_busy, "failures": measure_failures, "liar": measure_liar, "capacity": measure_capacity}
+PARTS = {
+    "busy": measure_busy,
+    "averaging": measure_averaging,
+    "failures": measure_failures,
+    "liar": measure_liar,
+    "loud-liar": partial(measure_liar, factor=-10.0),
+    "capacity": measure_capacity,
+}
 
 
 def main() -> None:
