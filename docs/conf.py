@@ -13,6 +13,7 @@ NAVIGATION = {
         "quickstart",
         "notebooks",
         "tables",
+        "models",
         "clicks",
         "language-models",
         "architectures",

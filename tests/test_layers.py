@@ -399,7 +399,7 @@ def test_a_plain_simulation_loads_few_files(tmp_path):
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     for line, most in zip(
-        done.stdout.splitlines(), (163, 223), strict=True
+        done.stdout.splitlines(), (167, 228), strict=True
     ):  # the second one with the diagnosis and the report
         loaded = {name for name in line.split() if name.startswith("quorate.")}
         assert len(loaded) < most, sorted(loaded)

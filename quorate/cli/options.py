@@ -37,6 +37,9 @@ def _note_replaced_data(context: typer.Context, data: Path | None) -> Path | Non
     source, run = context.get_parameter_source("data"), context.params.get("run")
     if data is None or not run or context.resilient_parsing or source is None or source.name != "ENVIRONMENT":
         return data
+    needs_model_only = context.info_name in ("serve", "export") or context.params.get("inputs")
+    if needs_model_only and (Path(run) / "model.json").exists():
+        return data
     try:
         stored = Path(json.loads((Path(run) / "run.json").read_text())["data"])
         is_replaced = stored.is_dir() and stored.resolve() != data.resolve()

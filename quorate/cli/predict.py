@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -16,9 +16,6 @@ from quorate.core.errors import RunError
 from quorate.core.files import quote_path, to_json
 from quorate.core.terminal import escape_controls
 from quorate.serving.prediction_protocols import PredictionProtocol
-
-if TYPE_CHECKING:
-    pass
 
 Whose = Annotated[
     int | None,
@@ -90,6 +87,7 @@ def predict(
     If the input is a table, the output is a table too, and its rows keep their keys.
     """
     from quorate.runs import final_model, run_folder
+    from quorate.runs._model import predictor
     from quorate.serving import prediction_files
     from quorate.tasks._properties import find_run_properties
 
@@ -105,7 +103,7 @@ def predict(
         _predict_clicks(run, inputs, out, data, as_json)
         return
     chosen = set_up_device("cpu" if private else device, threads, allows_mps=True)
-    load = final_model.load if private or inputs is None else final_model.load_for_inputs
+    load = final_model.load if inputs is None else final_model.load_for_inputs
     final = load(run, data, client)
     if private:
         extension("private")(final, inputs, cluster, out, as_json, protocol)
@@ -115,7 +113,7 @@ def predict(
     if cluster is not None:
         raise RunError("--cluster describes the machines of a private prediction", "--private --cluster ...")
     final_model.move_to(final, chosen)
-    rows = None if inputs is None else prediction_files.read_for(final.task, inputs)
+    rows = None if inputs is None else predictor.read_inputs(final, inputs)
     for note in () if rows is None else rows.notes:
         err_console.print(escape_controls(note), markup=False)
     if rows is not None and out is not None:
@@ -127,7 +125,7 @@ def predict(
     if rows is None:
         found = final_model.collect_predictions(final, final_model.outputs_on_test_data(final), keep=out is not None)
     else:
-        found = final_model.collect_predictions(final, [(final_model.outputs(final, rows.x), rows.y)], keep=True)
+        found = predictor.predict_rows(final, rows)
     each = [sample for piece in found.predictions for sample in piece]
     table = prediction_files.as_table(rows, each, found.outputs) if rows is not None and rows.is_table else None
     if out is not None and table is not None and out.suffix in prediction_files.TABLES:
@@ -189,23 +187,23 @@ def export(
     client: Whose = None,
     out: Annotated[Path | None, typer.Option(help="File to write. Default: a file in the run folder.")] = None,
     data: Data = None,
+    standalone: Annotated[
+        bool,
+        typer.Option(
+            "--standalone",
+            help="For onnx and torch-export: named inputs (a table's raw columns), predictions with class names, and a"
+            " model card. For pretrained: merge adapters into the base model.",
+        ),
+    ] = False,
 ) -> None:
     """Export a run's model to a file: its named tensors, or a program that runs without Quorate.
 
     `pretrained` is a folder for `from_pretrained` of `transformers`, or of `peft` if only adapters were trained.
     """
-    from quorate.runs import final_model
+    from quorate.runs._model import exports, loading
 
-    final = final_model.load_for_inputs(run, data, client)
     name = "model" if client is None else f"model-{client}"
-    if form == Form.SAFETENSORS:
-        where = final_model.to_safetensors(final, out or run / f"{name}.safetensors")
-    elif form == Form.PRETRAINED:
-        where = final_model.to_pretrained(final, out or run / name)
-        if note := getattr(final.module, "export_note", None):
-            err_console.print(note, markup=False)
-    elif form == Form.ONNX:
-        where = final_model.to_onnx(final, out or run / f"{name}.onnx")
-    else:
-        where = final_model.to_torch_export(final, out or run / f"{name}.pt2")
+    where = out or run / f"{name}{exports.SUFFIXES[form]}"
+    for note in exports.export_model(loading.load_for_inputs(run, data, client), form, where, standalone):
+        err_console.print(escape_controls(note), markup=False)
     out_console.print(f"{form.value}: {where}", markup=False)

@@ -24,6 +24,7 @@ from quorate.core.metrics import read_directions
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.runs import run_folder, workloads
+from quorate.runs._model.signature_file import save_signature
 from quorate.runs.early_stopping import TrainingEnded, describe_result, make_best_model
 from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.observers import attach_observers
@@ -350,6 +351,8 @@ class Records:
             facts["higher_is_better"] = directions
         if facts and 0 in self.ranks:
             run_folder.update(run.where, facts)
+        if 0 in self.ranks or run.recipe.plan(run.size).by_columns:
+            save_signature(run.where, run.training, run.recipe.privacy, min(self.ranks))
         self._workload.save(run.where, self.ranks, returned, run.training, self._is_whole)
 
     def result(self, trace: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -12,9 +13,10 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from quorate.core._run_facts import is_simulated
-from quorate.core.errors import RunError
+from quorate.core.errors import QuorateWarning, RunError
 from quorate.core.files import quote_path
 from quorate.core.jsonl import read_lines
+from quorate.core.log import print_event
 from quorate.runs import run_folder, workloads
 
 if TYPE_CHECKING:
@@ -78,6 +80,36 @@ class Run:
 
         return final_model.load_for_inputs(self.folder).module
 
+    @cached_property
+    def _loaded(self) -> dict[int | None, Any]:
+        """The model that `predict` has last used, by its client."""
+        return {}
+
+    def predict(self, inputs: Any, *, client: int | None = None) -> dict[str, list[Any]]:
+        """Return the columns that `quorate predict` writes, such as `prediction` and `probability`.
+
+        What is unlike the training data, such as another unit, gets a `QuorateWarning`.
+
+        Args:
+            inputs: The path of a file or folder; a data frame, or a list of rows as dictionaries; a list of texts; the
+                bytes of an image file; or a tensor or array that the module takes.
+            client: The client whose personal model predicts.
+
+        Raises:
+            QuorateError: if the model can't be loaded, or the inputs are not what it was trained on.
+        """
+        from quorate.runs._model import loading, predictor
+
+        if client not in self._loaded:
+            self._loaded.clear()
+            self._loaded[client] = loading.load_for_inputs(self.folder, client=client)
+        rows = predictor.read_inputs(self._loaded[client], inputs)._replace(y=None)
+        for note in rows.notes:
+            warnings.warn(QuorateWarning(note), stacklevel=2)
+        found = predictor.predict_rows(self._loaded[client], rows)
+        table = predictor.as_table(rows, list(found.predictions[0]), found.outputs)
+        return {name: list(column) for name, column in table.items()}
+
     @property
     def study(self) -> Study | None:
         """The cohort, coefficients and validations that `study.json` holds; None if the run has no study."""
@@ -90,26 +122,29 @@ class Run:
         """The report, an HTML file that needs no network."""
         return self.folder / "report.html"
 
-    def export(self, path: Path | str) -> Path:
+    def export(self, path: Path | str, *, standalone: bool = False, client: int | None = None) -> Path:
         """Write the trained model to a file, as `quorate export` does; also if a notebook has defined the model.
 
         Args:
             path: The file, whose suffix selects the format: `.safetensors` for the state dict, `.pt2` for
-                `torch.export.load`, or `.onnx`. For a folder of `transformers`, use `model.save_pretrained`.
+                `torch.export.load`, or `.onnx`. Without a suffix, it is a folder for `transformers`.
+            standalone: Whether to write the form of `--standalone`.
+            client: The client whose personal model is written.
 
         Raises:
             QuorateError: if the suffix is unknown, or the model can't be loaded or written.
         """
-        from quorate.runs import final_model
+        from quorate.runs._model import exports, loading
 
-        writers = {
-            ".safetensors": final_model.to_safetensors,
-            ".pt2": final_model.to_torch_export,
-            ".onnx": final_model.to_onnx,
-        }
-        if Path(path).suffix not in writers:
-            raise RunError(f"the name `{path}` must end with one of {', '.join(writers)}", 'run.export("model.pt2")')
-        return writers[Path(path).suffix](final_model.load_for_inputs(self.folder), Path(path))
+        path = Path(path)
+        forms = {suffix: form for form, suffix in exports.SUFFIXES.items()}
+        if path.suffix not in forms:
+            known = ", ".join(filter(None, forms))
+            raise RunError(f"the name `{path}` must end with one of {known}", 'run.export("model.pt2")')
+        final = loading.load_for_inputs(self.folder, client=client)
+        for note in exports.export_model(final, forms[path.suffix], path, standalone):
+            print_event(note)
+        return path
 
     def __repr__(self) -> str:
         """Return the summary of the result, or the folder and status of a run that has none."""

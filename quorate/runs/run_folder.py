@@ -9,6 +9,9 @@ Files:
     parameters.safetensors: the trained parameters and buffers by their names, as in a state dict.
     parameters-RANK.safetensors: the parameters of another party, if organisations with different columns trained the
     model.
+    model.json: the types of the model's inputs, and what the task has derived from its data: `site.toml`, units,
+        coarse ranges, encodings. Another party's is `model-RANK.json`.
+    pretrained/: the configuration of a pretrained classifier, and its tokenizer or image processor.
     report.html: the report, which needs no network.
     performance.csv: the metrics of a study, by design and site; `site` is empty for all sites together.
     trace.json: traffic and time of each worker; see `quorate.engines.trace`.
@@ -61,6 +64,7 @@ from quorate.core.settings import RecordSettings, validate_settings
 from quorate.core.tensor_files import iterate_bytes, write_tensors
 from quorate.core.version import VERSION
 from quorate.runs import workloads
+from quorate.runs._model.code_files import describe_code
 from quorate.runs.recipe.recipe import Recipe, parse, resolve
 from quorate.runs.trackers.selection import track_run
 from quorate.tasks.data import Data, digest_stride, hash_tensors
@@ -111,6 +115,7 @@ def create(
         started: date and time, UTC.
         identifier: a random name of the run, which its checkpoints and the copies of its folder share.
         recipe_sha256: a digest of the recipe as it was given, by which `quorate run --resume` recognises the run.
+        code_sha256: digests of the files of a user's task or model, and of those beside them that they import.
         status: "running", "finished", "failed" or "stopped".
         error: why the run has failed or was stopped; null otherwise.
         ended_early: why a finished run has ended before its last step.
@@ -177,6 +182,7 @@ def create(
                 "workers": size,
                 "seed": recipe.seed,
                 **_describe_rules(recipe.rules),
+                **describe_code(recipe),
                 "program": recipe.tables["program"]["name"],
                 "task": recipe.tables["task"]["name"],
                 "workload": recipe.plan(size).workload,

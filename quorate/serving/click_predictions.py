@@ -3,29 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import partial
 from pathlib import Path
 
 import numpy as np
 import polars as pl
 import torch
-from safetensors import SafetensorError
-from safetensors.torch import load_file
 from torch import Tensor
 
-from quorate.core.errors import DataError, RunError
+from quorate.core.errors import DataError
 from quorate.core.files import quote_path, require_replaceable, write_atomically
-from quorate.runs import run_folder
+from quorate.runs import final_model
 from quorate.runs.report.table_file import as_text_column
 from quorate.tasks.clicks import log_loss
-from quorate.tasks.embeddings import Rows
-from quorate.tasks.embeddings.row_hashing import find_distinct
-from quorate.tasks.sparse_clicks import initial_rows
-from quorate.tasks.streamed_clicks import compute_log_odds
-from quorate.tasks.streaming.columns import KEY, Schema, read_layout
-from quorate.tasks.streaming.parsing import BlockParser, Samples
-from quorate.tasks.streaming.stream import read_samples
-from quorate.training.embedding_training import look_up_rows
+from quorate.tasks.streaming._prediction import StreamReader
+from quorate.tasks.streaming.columns import KEY
+from quorate.tasks.streaming.parsing import Samples
 
 _BINS, _LARGEST_LOG_ODDS = 1 << 18, 16.0  # of the histogram from which the AUC is computed
 
@@ -66,22 +58,12 @@ class ClickModel:
 
     def __init__(self, run: Path) -> None:
         """Load and validate the trained parameter table of a finished `streamed_clicks` run."""
-        self._run, self._facts = run, run_folder.read(run)
-        if self._facts["status"] != "finished":
-            raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {quote_path(run)}")
-        self._recipe = run_folder.read_run_recipe(run)
-        task, path = self._recipe.tables["task"], run / "parameters.safetensors"
-        self._schema = Schema(task["label"], *(tuple(task[key]) for key in ("numbers", "categories", "columns")))
-        self._bits, factors = task["bits"], task["factors"] if task["model"] == "factorisation_machine" else 0
-        rand = self._recipe.rand.fold("model")
-        # Every batch touches the bias, so that its initial value is never used.
-        self._initial = partial(initial_rows, rand=rand, bits=self._bits, factors=factors, bias=0.0)
-        try:
-            self._table = Rows(**load_file(path))
-        except (SafetensorError, OSError, TypeError) as error:
-            raise DataError(f"`{path}` can't be read: {error}", "copy it again: it may be truncated") from error
-        ids, rows = self._table
-        if ids.dim() != 1 or rows.shape != (len(ids), 1 + factors) or ids[-1:].tolist() != [2**self._bits]:
+        self._final = final_model.load_for_inputs(run)
+        reader = self._final.task.read_rows
+        assert isinstance(reader, StreamReader)
+        self._reader = reader
+        if self._final.module.get_buffer("ids")[-1:].tolist() != [2**reader.bits]:  # that of the bias
+            path = run / "parameters.safetensors"
             raise DataError(f"`{path}` does not fit the task's table", "was the task changed since the run?")
 
     def read(self, path: Path) -> Iterator[Samples]:
@@ -90,14 +72,11 @@ class ClickModel:
         Raises:
             DataError: If it can't be read, lacks a column or, when that is reached, has a row that is not valid.
         """
-        layout = read_layout(path, self._schema)
-        parser = BlockParser(layout, self._schema, self._bits, for_prediction=True)
-        return read_samples(parser, layout.offset, layout.line)
+        return self._reader.read_blocks(path)
 
     def read_test_data(self, data: Path | None) -> Iterator[Samples]:
         """Return the test rows of the run, from its own data folder unless another is given."""
-        folder = data or (Path(self._facts["data"]) if self._facts["data"] else None)
-        test = self._recipe.training(int(self._facts["workers"]), folder).task.test
+        test = final_model.load(self._final.run, data).task.test
         return iter([Samples(test.x.numpy(), test.y.numpy(), None)])
 
     def predict(self, blocks: Iterable[Samples], measures: RunningMeasures) -> Iterator[str]:
@@ -109,8 +88,7 @@ class ClickModel:
         for x, y, keys in blocks:
             if not len(x):
                 continue
-            ids, places = find_distinct(torch.from_numpy(x))
-            log_odds = compute_log_odds(look_up_rows(self._table, ids, self._initial), places)
+            log_odds = self._final.module(torch.from_numpy(x))
             columns = {} if keys is None else {KEY: as_text_column(keys)}
             frame = pl.DataFrame(columns | {"probability": pl.Series(log_odds.sigmoid().numpy())})
             yield frame.write_csv(include_header=not measures.rows)

@@ -35,6 +35,7 @@ from quorate.tasks.data import Data as Data
 if TYPE_CHECKING:
     from torch.utils.data import Dataset
 
+    from quorate.tasks._signature import Signature
     from quorate.tasks.data.new_rows import NewRows
     from quorate.tasks.models.identity import BaseIdentity
     from quorate.tasks.records import TaskRecords
@@ -115,6 +116,10 @@ class Task:
     validation: Data | None = None
     records: TaskRecords | None = None
     rules: ReleaseRules = field(default_factory=ReleaseRules)
+    _fitted: Callable[[], Mapping[str, Any]] = field(default=dict, repr=False)
+    """Returns what the task has derived from its data, as JSON; see `quorate.tasks._signature`."""
+    _signature: Signature | None = field(default=None, repr=False)
+    """That of the finished run for which the task was loaded."""
 
     workload: ClassVar[str] = ""
     """The file of `quorate.runs.workloads` that prepares it for workers; "": the program decides."""
@@ -155,6 +160,8 @@ class Task:
             validation: AnyData | None = ...,
             records: TaskRecords | None = ...,
             rules: ReleaseRules = ...,
+            _fitted: Callable[[], Mapping[str, Any]] = ...,
+            _signature: Signature | None = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:

@@ -16,6 +16,7 @@ from torch.nn import functional
 
 from quorate.core.errors import RecipeError
 from quorate.tasks import Data, Task, TaskProperties, accuracy
+from quorate.tasks.data._stored import make_placeholders
 from quorate.tasks.readers import find
 from quorate.tasks.readers.census import CATEGORIES, UNKNOWN, Census, read_census
 
@@ -61,7 +62,9 @@ def adult(
     """
     if not 0 <= hidden <= 2**16:
         raise RecipeError(f"`hidden` must be an integer from 0 to {2**16}; got {hidden}", "hidden = 32")
-    train, test = (_encode_census(read_census(find(data, name)), institution) for name in (file, test_file))
+    train, test = make_placeholders() or (
+        _encode_census(read_census(find(data, name)), institution) for name in (file, test_file)
+    )
     return Task(
         model=lambda: _build_model(train.x.shape[1], hidden),
         loss=functional.cross_entropy,

@@ -19,6 +19,7 @@ from torch.nn import functional
 
 from quorate.core.errors import RecipeError
 from quorate.tasks import Data, Task, TaskProperties, accuracy
+from quorate.tasks.data._stored import make_placeholders
 from quorate.tasks.readers import find, require_labels
 from quorate.tasks.readers.npz import read_npz
 
@@ -60,6 +61,18 @@ def cifar10(
         raise RecipeError(
             f"`width` must be a multiple of {GROUP_CHANNELS} from {GROUP_CHANNELS} to 1024; got {width}", "width = 16"
         )
+    train, test = make_placeholders() or _read_images(data, file)
+    return Task(
+        model=_build_cnn if model == "cnn" else lambda: _build_resnet(width, normalization),
+        loss=functional.cross_entropy,
+        train=train,
+        test=test,
+        metrics={"accuracy": accuracy},
+    )
+
+
+def _read_images(data: Path | None, file: str) -> tuple[Data, Data]:
+    """Return the training and test images, normalised by the moments of the training images."""
     path = find(data, file)
     arrays = read_npz(path, {"x_train": IMAGES, "y_train": (None,), "x_test": IMAGES, "y_test": (None,)})
     for part in ("train", "test"):
@@ -71,13 +84,7 @@ def cifar10(
         x = arrays[f"x_{part}"].permute(0, 3, 1, 2).float().contiguous()
         return Data(x.sub_(mean).div_(deviation), arrays[f"y_{part}"].long())
 
-    return Task(
-        model=_build_cnn if model == "cnn" else lambda: _build_resnet(width, normalization),
-        loss=functional.cross_entropy,
-        train=normalize_split("train"),
-        test=normalize_split("test"),
-        metrics={"accuracy": accuracy},
-    )
+    return normalize_split("train"), normalize_split("test")
 
 
 def _channel_moments(x: Tensor) -> tuple[Tensor, Tensor]:

@@ -8,6 +8,7 @@ Source: Rendle, "Factorization machines", ICDM 2010, equation 1 and lemma 3.1; t
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
@@ -18,6 +19,9 @@ from torch.nn import functional
 from quorate.core._auc import compute_exact_auc
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Data, Task, TaskProperties
+from quorate.tasks._preprocessing import Preprocessing
+from quorate.tasks.data._stored import make_placeholders
+from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.readers import LIMIT, find
 from quorate.tasks.readers.click_logs import read_criteo, read_one_hot
 from quorate.tasks.readers.hashing import require_bits
@@ -104,7 +108,34 @@ def clicks(
         test=test,
         metrics={"log_loss": log_loss, "auc": area_under_curve},
         l2=l2,
+        read_rows=_LogReader(bits),
     )
+
+
+@dataclass(frozen=True)
+class _LogReader(Preprocessing):
+    """Reads new rows in the format of the training data.
+
+    Args:
+        adds_bias: Whether each row ends with the id of the bias.
+    """
+
+    bits: int
+    adds_bias: bool = False
+    rows_suffix = ".csv"
+
+    def __call__(self, path: Path) -> NewRows:
+        rows = read_rows(path.parent, path.name, self.bits)
+        x = rows.x
+        if self.adds_bias:
+            x = torch.cat([x, torch.full((len(x), 1), 2**self.bits)], dim=1)
+        return self.describe_outputs(NewRows(x, rows.y))
+
+    def describe_inputs(self) -> list[str]:
+        return [f"The features of a click log, hashed to {self.bits} bits."]
+
+    def describe_outputs(self, rows: NewRows) -> NewRows:
+        return rows._replace(logits=True)
 
 
 def require_factors(factors: int) -> None:
@@ -126,6 +157,9 @@ def split_rows(data: Path | None, file: str, test_file: str | None, bits: int) -
     Raises:
         DataError: if a file is missing or invalid, or the training or test rows are all of one class.
     """
+    placeholders = make_placeholders()
+    if placeholders is not None:
+        return *placeholders, 0.0
     train = read_rows(data, file, bits)
     if test_file is None:
         n = len(train) - round(TEST_SHARE * len(train))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -17,11 +18,13 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError, MissingFile, RecipeError
+from quorate.core.files import write_json
 from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task, TaskProperties
+from quorate.tasks._preprocessing import Preprocessing
 from quorate.tasks.columns import measures
 from quorate.tasks.columns.encoding import Feature, build_classes, encode_labels
-from quorate.tasks.data.absent import AbsentData
+from quorate.tasks.data.absent import AbsentData, require_wanted
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.labelled_files import LabelledFiles, list_class_folders, list_files_from_table, list_unlabelled
 from quorate.tasks.data.new_rows import NewRows
@@ -97,6 +100,7 @@ def images(
     known = next(map(Feature.model_validate, features), None)
     known = known or (build_classes(target if file else "folder", classes) if classes else None)
     try:
+        require_wanted()
         given = (
             list_files_from_table(data, file, path, target, folder, known.categories if known else ())
             if file
@@ -135,21 +139,62 @@ def images(
         metrics=measures.classification_metrics(answer.categories),
         settled=settled,
         notes=[*notes, *how],
-        read_rows=partial(_read_new_images, reader, answer),
+        read_rows=_ImageReader(reader, answer),
     )
 
 
-def _read_new_images(reader: Reader, answer: Feature, path: Path) -> NewRows:
-    """Read an image or a folder tree of images for prediction, preprocessed as in training; file names are the keys."""
-    root, names = list_unlabelled(path, SUFFIXES)
-    if not names:
-        raise DataError(
-            f"`{path}` holds no images, and this model reads no rows of a table",
-            "give `quorate predict` a file such as x.png, or a folder of them; or give encoded inputs as `x`",
-        )
-    x, kept, notes, _ = read_images([root / each for each in names], reader, chooses_range=False)
-    keys = [os.fsencode(names[place]).decode(errors="replace") for place in kept.tolist()]
-    return NewRows(x, None, "file", keys, answer.categories, logits=True, notes=notes)
+@dataclass(frozen=True)
+class _ImageReader(Preprocessing):
+    """Reads an image or a folder tree of images, preprocessed as in training; file names are the keys."""
+
+    reader: Reader
+    answer: Feature
+    input_name = "pixel_values"
+
+    def __call__(self, path: Path) -> NewRows:
+        root, names = list_unlabelled(path, SUFFIXES)
+        if not names:
+            raise DataError(
+                f"`{path}` holds no images, and this model reads no rows of a table",
+                "give an image such as x.png, or a folder of them; or give encoded inputs as `x`",
+            )
+        x, kept, notes, _ = read_images([root / each for each in names], self.reader, chooses_range=False)
+        keys = [os.fsencode(names[place]).decode(errors="replace") for place in kept.tolist()]
+        return self.describe_outputs(NewRows(x, None, "file", keys, notes=notes))
+
+    def describe_inputs(self) -> list[str]:
+        channels = self.reader.transform.shape[0]
+        how = "the image processor that the format pretrained writes"
+        if isinstance(self.reader.transform, Squares):
+            how = f"(value / 255 - {list(MEAN[:channels])}) / {list(DEVIATION[:channels])}"
+        return [f"An image of shape {self.reader.transform.shape}, normalised by {how}.", *self._list_first_steps()]
+
+    def describe_outputs(self, rows: NewRows) -> NewRows:
+        return rows._replace(classes=self.answer.categories, logits=True)
+
+    def save_pretrained(self, folder: Path) -> list[str]:
+        transform = self.reader.transform
+        if isinstance(transform, Processed):
+            transform._processor.save_pretrained(folder)
+        else:
+            channels = transform.shape[0]
+            settings = {"image_processor_type": "ViTImageProcessor", "size": transform.shape[1]}
+            moments = {"image_mean": MEAN[:channels], "image_std": DEVIATION[:channels]}
+            write_json(folder / "preprocessor_config.json", settings | moments)
+        return self._list_first_steps()
+
+    def _list_first_steps(self) -> list[str]:
+        """Return what is done to an image that no image processor does."""
+        transform = self.reader.transform
+        steps = []
+        if self.reader.pixel_range is not None:
+            steps.append(f"First scale images of more than 8 bits from {list(self.reader.pixel_range)} to [0, 255].")
+        if self.reader.is_grey:
+            steps.append("First convert images to grey.")
+        side = transform.square if isinstance(transform, Processed) else transform.shape[1]
+        if side is not None:
+            steps.append(f"First cut the middle square: PIL.ImageOps.fit(image, ({side}, {side}), BILINEAR).")
+        return steps
 
 
 def _choose_transform(model: str, size: int, channels: int, is_old: bool) -> tuple[Transform, list[str]]:

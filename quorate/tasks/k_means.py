@@ -66,7 +66,7 @@ def k_means(
     train, test = load_rows(
         data, file=file, test_file=test_file, features=features, samples=samples, groups=clusters, dtype=dtype
     )
-    start = _distinct_samples(train.x, clusters, file)
+    start = train.x.new_zeros(clusters, features) if train.absent else _distinct_samples(train.x, clusters, file)
     return Task(model=lambda: Centroids(start), loss=nearest_loss, train=train, test=test, l2=l2)
 
 

@@ -14,6 +14,7 @@ from torch.nn import functional
 
 from quorate.core.errors import DataError
 from quorate.tasks import Data, Task, accuracy
+from quorate.tasks.data._stored import make_placeholders
 from quorate.tasks.readers import find, require_labels
 from quorate.tasks.readers.idx import read_idx
 
@@ -38,10 +39,7 @@ def mnist(*, data: Path | None = None, folder: str = "mnist", model: Model = "2n
     Raises:
         DataError: if a file is missing or invalid.
     """
-    first = "train-images-idx3-ubyte"
-    folders = (folder, ".") if folder == "mnist" else (folder,)
-    home = find(data, *(f"{place}/{first}{end}" for place in folders for end in ("", ".gz"))).parent
-    train, test = _read_split(home, "train", model), _read_split(home, "t10k", model)
+    train, test = make_placeholders() or _read_splits(data, folder, model)
     return Task(
         model=lambda: _build_model(model),
         loss=functional.cross_entropy,
@@ -49,6 +47,14 @@ def mnist(*, data: Path | None = None, folder: str = "mnist", model: Model = "2n
         test=test,
         metrics={"accuracy": accuracy},
     )
+
+
+def _read_splits(data: Path | None, folder: str, model: Model) -> tuple[Data, Data]:
+    """Return the training and test images."""
+    first = "train-images-idx3-ubyte"
+    folders = (folder, ".") if folder == "mnist" else (folder,)
+    home = find(data, *(f"{place}/{first}{end}" for place in folders for end in ("", ".gz"))).parent
+    return _read_split(home, "train", model), _read_split(home, "t10k", model)
 
 
 def _read_split(home: Path, part: str, model: Model) -> Data:

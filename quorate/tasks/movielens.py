@@ -10,7 +10,7 @@ equations 4 and 5; the data: Harper and Konstan, "The MovieLens datasets: histor
 from __future__ import annotations
 
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +18,8 @@ from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Data, Task, TaskProperties
+from quorate.tasks._signature import ENCODING, get_fitted
+from quorate.tasks.data._stored import make_placeholders
 from quorate.tasks.readers import LIMIT, find
 from quorate.tasks.readers.linear_rows import require_l2
 from quorate.tasks.readers.ratings import read_ratings
@@ -76,7 +78,7 @@ def movielens(
         RecipeError: if a number is out of range.
         DataError: if the file is missing or invalid, or no user has two ratings.
     """
-    ratings = split_ratings(data, file, dimension, l2, test_ratings)
+    ratings, ids = _split_with_ids(data, file, dimension, l2, test_ratings)
     return Task(
         model=lambda: MatrixFactorization(ratings.users, ratings.movies, dimension, ratings.mean),
         loss=functional.mse_loss,
@@ -84,6 +86,7 @@ def movielens(
         test=ratings.test,
         metrics={"rmse": root_mean_squared_error},
         l2=l2,
+        _fitted=lambda: {ENCODING: ids},
     )
 
 
@@ -112,6 +115,13 @@ def split_ratings(data: Path | None, file: str, dimension: int, l2: float, test_
         RecipeError: if a number is out of range.
         DataError: if the file is missing or invalid, or no user has two ratings.
     """
+    return _split_with_ids(data, file, dimension, l2, test_ratings)[0]
+
+
+def _split_with_ids(
+    data: Path | None, file: str, dimension: int, l2: float, test_ratings: int
+) -> tuple[RatingSplit, dict[str, Any]]:
+    """Return the result of `split_ratings`, and the file's ids of the "users" and "movies" in the model's order."""
     require_l2(l2)
     if dimension < 1:
         raise RecipeError(f"`dimension` is the length of a factor, at least 1; got {dimension}", "dimension = 8")
@@ -120,6 +130,10 @@ def split_ratings(data: Path | None, file: str, dimension: int, l2: float, test_
             f"`test_ratings` is the number of test ratings per user, at least 1; got {test_ratings}",
             "test_ratings = 1",
         )
+    placeholders = make_placeholders()
+    if placeholders is not None:
+        ids = get_fitted()[ENCODING]
+        return RatingSplit(*placeholders, len(ids.get("users", ())), len(ids["movies"]), 0.0), ids
     path = find(data, file)
     ratings = read_ratings(path)
     users, user = ratings.user.unique(return_inverse=True)
@@ -133,13 +147,14 @@ def split_ratings(data: Path | None, file: str, dimension: int, l2: float, test_
             f"`{path}` has no user with two ratings, one for training and one for the test", "use more ratings"
         )
     x, y = torch.stack([user, movie], dim=1), ratings.rating.float()
-    return RatingSplit(
+    split = RatingSplit(
         train=Data(x[~test], y[~test], key=user[~test]),
         test=Data(x[test], y[test], key=user[test]),
         users=len(users),
         movies=len(movies),
         mean=float(ratings.rating[~test].mean()),
     )
+    return split, {"users": users.tolist(), "movies": movies.tolist()}
 
 
 def root_mean_squared_error(output: Tensor, y: Tensor) -> float:

@@ -17,7 +17,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.tasks import Data, Task, TaskProperties
-from quorate.tasks.movielens import INITIAL_STD, root_mean_squared_error, split_ratings
+from quorate.tasks._signature import ENCODING
+from quorate.tasks.movielens import INITIAL_STD, _split_with_ids, root_mean_squared_error
 
 
 class SingleUserFactorization(nn.Module):
@@ -67,7 +68,7 @@ def movielens_user(
         RecipeError: if a number is out of range.
         DataError: if the file is missing or invalid, or no user has two ratings.
     """
-    ratings = split_ratings(data, file, dimension, l2, test_ratings)
+    ratings, ids = _split_with_ids(data, file, dimension, l2, test_ratings)
     return Task(
         model=lambda: SingleUserFactorization(ratings.movies, dimension, ratings.mean),
         loss=functional.mse_loss,
@@ -75,9 +76,12 @@ def movielens_user(
         test=_drop_user_column(ratings.test),
         metrics={"rmse": root_mean_squared_error},
         l2=l2,
+        _fitted=lambda: {ENCODING: {"movies": ids["movies"]}},
     )
 
 
 def _drop_user_column(data: Data) -> Data:
     """Return the ratings with only the movie index as the input."""
+    if data.absent:
+        return data
     return Data(data.x[:, 1].contiguous(), data.y, data.key)

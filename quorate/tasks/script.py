@@ -27,6 +27,8 @@ from quorate.core.errors import RecipeError, nearest
 from quorate.core.global_generators import after_import
 from quorate.core.normalizer import unwrap_loss
 from quorate.tasks import Task, TaskProperties, accuracy, accuracy_of_probabilities, own_loss
+from quorate.tasks._signature import use_stored_model
+from quorate.tasks.data._stored import make_placeholders
 from quorate.tasks.readers import require_folder
 
 _OWN_LOSS = "output.loss"
@@ -78,7 +80,8 @@ def script(
 
     def find_in_script(name: str) -> Any:
         """Return the script's attribute of this name."""
-        return registry.attribute("task", f"{file}:{name}", recipe_folder)
+        with use_stored_model(None):  # the script may load built-in tasks for itself
+            return registry.attribute("task", f"{file}:{name}", recipe_folder)
 
     def find_in_script_or(name: str, others: Mapping[str, Any], place: str = "") -> Any:
         """Return the script's function of this name or, if it has none, the built-in one from `others`."""
@@ -100,7 +103,7 @@ def script(
         given = {} if folder is None or (data is None and folder.default is not folder.empty) else {"data": data}
         if given:
             require_folder(data)
-        with after_import(found):
+        with use_stored_model(None), after_import(found):
             return found(**given)
 
     make = find_in_script(model)
@@ -113,14 +116,27 @@ def script(
         find_in_script(test),
     )  # all names are looked up before any data are read
     of_validation = None if validation_data is None else find_in_script(validation_data)
-    task = Task(
-        make, of_batch, load_data(of_training), load_data(of_test), measures, validation=load_data(of_validation)
-    )
+    placeholders = make_placeholders()
+    if placeholders is None or any(map(_sets_globals, (of_training, of_test))):
+        task = Task(
+            make, of_batch, load_data(of_training), load_data(of_test), measures, validation=load_data(of_validation)
+        )
+    else:
+        task = Task(make, of_batch, *placeholders, measures)
     function, _ = unwrap_loss(of_batch) or (None, None)
     if measures.get("accuracy") is not accuracy or function not in map(_LOSSES.get, _OF_NUMBERS):
         return task  # see `quorate.training.metrics.accuracy_probe`
     others = {name: each for name, each in measures.items() if name != "accuracy"}
     return replace(task, metrics=others, notes=[*task.notes, "accuracy is left out: the loss is a regression loss"])
+
+
+def _sets_globals(function: Any) -> bool:
+    """Return whether a data function's file has a `global` statement, through which data may change the model."""
+    try:
+        tree = ast.parse(Path(inspect.unwrap(function).__code__.co_filename).read_bytes())
+    except (AttributeError, OSError):
+        return False
+    return any(isinstance(each, ast.Global) for each in ast.walk(tree))
 
 
 def training_on_import(path: Path) -> int | None:

@@ -18,6 +18,8 @@ from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Data, Task, TaskProperties, accuracy
+from quorate.tasks._signature import ENCODING, get_fitted
+from quorate.tasks.data._stored import make_placeholders
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers import LIMIT, find
 from quorate.tasks.readers.plays import read_turns
@@ -84,6 +86,7 @@ def shakespeare(
         train=text.train,
         test=text.test,
         metrics={"accuracy": accuracy},
+        _fitted=lambda: {ENCODING: {"characters": "".join(text.alphabet)}},
     )
 
 
@@ -97,6 +100,9 @@ class Sequences(NamedTuple):
 
 def load_sequences(data: Path | None, file: str, length: int, speakers: int | None = None) -> Sequences:
     """Read the speakers' texts, and cut them into training and test sequences; see `shakespeare` for the arguments."""
+    placeholders = make_placeholders()
+    if placeholders is not None:
+        return Sequences(get_fitted()[ENCODING]["characters"], *placeholders)
     path = find(data, file)
     texts = _keep_top_speakers(read_turns(path), speakers)
     alphabet = sorted(set().union(*texts.values()))

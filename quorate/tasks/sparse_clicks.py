@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from quorate.core.prng import Rand
 from quorate.tasks import Data, TaskProperties
-from quorate.tasks.clicks import INITIAL_STD, Model, area_under_curve, log_loss, require_factors, split_rows
+from quorate.tasks.clicks import INITIAL_STD, Model, _LogReader, area_under_curve, log_loss, require_factors, split_rows
 from quorate.tasks.embeddings import SparseTask
 from quorate.tasks.embeddings.row_hashing import hashed_normal
 from quorate.tasks.readers.hashing import require_bits
@@ -69,6 +69,7 @@ def sparse_clicks(
         test=_with_bias(test, bits),
         metrics={"log_loss": log_loss, "auc": area_under_curve},
         l2=l2,
+        _read_rows=_LogReader(bits, adds_bias=True),
     )
 
 
@@ -104,4 +105,6 @@ def log_odds(rows: Tensor, x: Tensor) -> Tensor:
 
 def _with_bias(part: Data, bits: int) -> Data:
     """Return the data with the bias row's id appended to each sample as a last feature."""
+    if part.absent:
+        return part
     return Data(torch.cat([part.x, torch.full((len(part), 1), 2**bits)], dim=1), part.y)

@@ -16,18 +16,27 @@ import re
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
+import torch
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.core.errors import DataError, RecipeError
+from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.tasks import TaskProperties
 from quorate.tasks.clicks import TEST_SHARE, Model, area_under_curve, log_loss, require_factors
+from quorate.tasks.data import Data
+from quorate.tasks.data.absent import AbsentData, require_wanted
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.embeddings import SparseTask
 from quorate.tasks.readers.hashing import require_bits
 from quorate.tasks.readers.linear_rows import require_l2
 from quorate.tasks.sparse_clicks import initial_rows
+from quorate.tasks.streaming._prediction import StreamReader
+from quorate.tasks.streaming.columns import Schema, complete_schema, read_layout
+from quorate.tasks.streaming.notes import describe_label_shift, describe_lost_numbers
+from quorate.tasks.streaming.parsing import BlockParser
+from quorate.tasks.streaming.stream import ClickStream
 
 _FIRST_ROWS = 10_000  # whose share of clicks gives the initial bias
 
@@ -75,11 +84,6 @@ def streamed_clicks(
         RecipeError: If a number is out of range.
         DataError: If a file is missing or not valid, or the test rows are all of one class.
     """
-    from quorate.tasks.streaming.columns import Schema, complete_schema, read_layout
-    from quorate.tasks.streaming.notes import describe_label_shift, describe_lost_numbers
-    from quorate.tasks.streaming.parsing import BlockParser
-    from quorate.tasks.streaming.stream import ClickStream
-
     if get_gate() is not None:
         raise RecipeError(
             "`streamed_clicks` is not for federations, and can't follow a site's rules on data",
@@ -90,13 +94,60 @@ def streamed_clicks(
     require_factors(factors)
     if test_rows < 2:
         raise RecipeError(f"`test_rows` must be at least 2; got {test_rows}", "test_rows = 100000")
+    schema = Schema(label, tuple(numbers), tuple(categories), tuple(columns))
+    try:
+        require_wanted()
+    except MissingFile as error:
+        fields = len(numbers) + len(categories) + 1
+        placeholders = AbsentData(torch.zeros(0, fields, dtype=torch.int64), torch.zeros(0), error)
+        # Every batch touches the bias, so that a trained model does not use its initial value.
+        logs = _Logs(schema, placeholders, placeholders, 0.5, [])
+    else:
+        logs = _open_logs(data, file, test_file, test_rows, schema, ignore, bits)
+    schema, train, test, rate, notes = logs
+    factors = factors if model == "factorisation_machine" else 0
+    return SparseTask(
+        rows=2**bits + 1,
+        width=1 + factors,
+        initial=partial(initial_rows, bits=bits, factors=factors, bias=math.log(rate / (1 - rate))),
+        model=compute_log_odds,
+        loss=functional.binary_cross_entropy_with_logits,
+        train=train,
+        test=test,
+        metrics={"log_loss": log_loss, "auc": area_under_curve},
+        l2=l2,
+        settled={"label": schema.label, "numbers": list(schema.numbers), "categories": list(schema.categories)},
+        notes=notes,
+        _read_rows=StreamReader(schema, bits),
+    )
+
+
+class _Logs(NamedTuple):
+    """The completed schema, the data, the share of clicks in the first rows, and notes."""
+
+    schema: Schema
+    train: Data | ClickStream
+    test: Data
+    rate: float
+    notes: list[str]
+
+
+def _open_logs(
+    data: Path | None,
+    file: str | Sequence[str],
+    test_file: str | Sequence[str],
+    test_rows: int,
+    given: Schema,
+    ignore: Sequence[str],
+    bits: int,
+) -> _Logs:
+    """Open the training files, and read the test rows."""
     paths, test_paths = _find_files(data, file), _find_files(data, test_file)
     if not paths:
         raise RecipeError("`file` names no file", 'file = "clicks.tsv"')
     resolved = [path.resolve() for path in (*paths, *test_paths)]
     if twice := [path for path in (*paths, *test_paths) if resolved.count(path.resolve()) > 1]:
         raise DataError(f"`{twice[0]}` occurs twice in `file` and `test_file`", "name each file once")
-    given = Schema(label, tuple(numbers), tuple(categories), tuple(columns))
     schema, unused = complete_schema(given, read_layout(paths[0], given), ignore)
     parsers = [BlockParser(read_layout(path, schema), schema, bits) for path in (*paths, *test_paths)]
     train = ClickStream(parsers[: len(paths)])
@@ -129,20 +180,7 @@ def streamed_clicks(
         *describe_label_shift(first[: math.ceil(len(train) / 4)], test.y),
         *describe_lost_numbers(parsers[0].layout, schema),
     ]
-    factors = factors if model == "factorisation_machine" else 0
-    return SparseTask(
-        rows=2**bits + 1,
-        width=1 + factors,
-        initial=partial(initial_rows, bits=bits, factors=factors, bias=math.log(rate / (1 - rate))),
-        model=compute_log_odds,
-        loss=functional.binary_cross_entropy_with_logits,
-        train=train,
-        test=test,
-        metrics={"log_loss": log_loss, "auc": area_under_curve},
-        l2=l2,
-        settled={"label": schema.label, "numbers": list(schema.numbers), "categories": list(schema.categories)},
-        notes=notes,
-    )
+    return _Logs(schema, train, test, rate, notes)
 
 
 def compute_log_odds(rows: Tensor, x: Tensor) -> Tensor:

@@ -19,13 +19,16 @@ from torch.nn import functional
 from quorate.core.errors import MissingFile, RecipeError
 from quorate.core.registry import ADDED
 from quorate.tasks import Task, TaskProperties
+from quorate.tasks._signature import RANGES, get_fitted
 from quorate.tasks.columns import ByName, measures, normalize_name
+from quorate.tasks.columns._trained import TrainedColumns, measure_ranges
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.tables import find_files
+from quorate.tasks.columns.tables import _describe_reading, find_files, find_trained_mapping
 from quorate.tasks.data.absent import require_wanted
 from quorate.tasks.data.new_rows import Decision
 from quorate.tasks.data.split_options import get_split_options
+from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers.old_reading import is_old_reading
 from quorate.tasks.records import TaskRecords
 from quorate.tasks.tabular.conditions import parse_conditions
@@ -134,11 +137,18 @@ def table(
         if not given:
             raise
         loaded, owners = build_absent(given, is_linear, error), dict[int, str]()
+        fitted = get_fitted() or _describe_absent_table(data, file, site)
     else:
         with source.reading():
             loaded = load_table(source, selected, roles, given, file, test_file, test, split_seed, is_linear)
         owners = dict(enumerate(selected.owner_names, 1) if owner else enumerate(map(str, find_files(data, file))))
 
+        used = [selected.columns[each.name] for each in loaded.features]
+        fitted = get_fitted() or {
+            "columns": _describe_reading(data, file, site, used).to_json(),
+            RANGES: measure_ranges(selected.columns, loaded.features[:-1]),
+        }
+    trained = TrainedColumns.model_validate(fitted["columns"])
     answer = loaded.features[-1]
     if threshold is not None:
         require_two_classes(answer, "threshold")
@@ -162,7 +172,10 @@ def table(
         l2=l2,
         settled={"features": stored, "l2": l2},
         notes=[*loaded.notes[:-1], *([] if is_released else notes), *loaded.notes[-1:]],
-        read_rows=TableReader(source, loaded.features, file, roles, decision),
+        read_rows=TableReader(
+            source, loaded.features, file, roles, decision, _trained=trained, _ranges=fitted.get(RANGES, {})
+        ),
+        _fitted=lambda: fitted,
         records=TaskRecords(
             schema, *loaded.records, loaded.without_target, loaded.not_selected, loaded.splitter, owner_names=owners
         ),
@@ -177,6 +190,13 @@ def table(
         model=lambda: nn.Sequential(build(), Scaled(answer.center, answer.scale)),
         loss=lambda output, y: functional.mse_loss(output / answer.scale, y / answer.scale),
     )
+
+
+def _describe_absent_table(data: Path | None, file: str | Sequence[str], site: str) -> dict[str, Any]:
+    """Return the fitted values on a machine without the table, which may have a `site.toml` for new rows."""
+    if data is None or get_gate() is not None:
+        return {"columns": {}}
+    return {"columns": TrainedColumns.describe(data, find_trained_mapping(data, file, site).settings, ()).to_json()}
 
 
 def shares(

@@ -10,7 +10,8 @@ from __future__ import annotations
 import re
 import unicodedata
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -23,14 +24,19 @@ from torch.nn import functional
 from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task, TaskProperties
+from quorate.tasks._preprocessing import Preprocessing
+from quorate.tasks._signature import get_fitted
 from quorate.tasks.columns import ByName, measures
+from quorate.tasks.columns._trained import TrainedColumns
 from quorate.tasks.columns.encoding import Feature, build_classes, encode_labels, list_assumptions
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.tables import read_rows
-from quorate.tasks.data.absent import AbsentData
+from quorate.tasks.columns.tables import _describe_reading, read_rows
+from quorate.tasks.data._stored import make_placeholders
+from quorate.tasks.data.absent import AbsentData, require_wanted
 from quorate.tasks.data.held_out import split_indices
-from quorate.tasks.data.labelled_files import extract_texts_and_labels, list_class_folders
+from quorate.tasks.data.labelled_files import extract_texts_and_labels, list_class_folders, list_unlabelled
 from quorate.tasks.data.new_rows import NewRows, find_key_column
+from quorate.tasks.data_gate.column_rules import SITE
 from quorate.tasks.models import own_model
 from quorate.tasks.readers import LIMIT, open_file
 from quorate.tasks.readers.texts import is_mostly_utf8
@@ -89,7 +95,10 @@ def text(
     tokens, padding = (hash_words, 0) if model == "words" or ":" in model else _pretrained_tokens(model, length)
     known = next(map(Feature.model_validate, features), None)
     known = known or (build_classes(target if file else "folder", classes) if classes else None)
+    ignores_padding = ":" not in model
+    fitted = get_fitted()
     try:
+        require_wanted()
         given = _read_table_texts(data, file, column, target, known) if file else _read_folder_texts(data, folder)
     except MissingFile as error:  # a server knows the classes from the recipe, and a trained model from its run
         if known is None:
@@ -97,8 +106,7 @@ def text(
             raise MissingFile(error.problem, "; ".join(filter(None, (error.hint, hint)))) from error
         answer, notes = known, list[str]()
         x, y = torch.zeros(0, length, dtype=torch.int64), torch.zeros(0, dtype=torch.int64)
-        train: Data = AbsentData(x, y, error)
-        held_out = Data(x, y)
+        train, held_out = make_placeholders() or (AbsentData(x, y, error), Data(x, y))
     else:
         answer, y, places = encode_labels(given.labels, known)
         x = _tokenize_and_pad(given, places, tokens, padding, length)
@@ -106,7 +114,9 @@ def text(
         if test_file:
             others = _read_table_texts(data, test_file, column, target, answer)
             _, y_test, places = encode_labels(others.labels, answer)
-            x_test = _tokenize_and_pad(others, places, tokens, padding, x.shape[1], exact=True)
+            x_test = _tokenize_and_pad(others, places, tokens, padding, length if ignores_padding else x.shape[1])
+            x, x_test = _pad(x, x_test.shape[1], padding), _pad(x_test, x.shape[1], padding)
+            whole = Data(x, y).set_origins(whole.origins)
             train, held_out = whole, Data(x_test, y_test).set_origins(others.labels.origins, places)
         else:
             train, held_out = (
@@ -114,38 +124,100 @@ def text(
             )
         notes = [*given.notes, *list_assumptions(ByName({answer.name: given.labels}), [answer])]
         notes.append(f"{len(x):,} texts of {len(answer.categories)} classes, up to {x.shape[1]} tokens each")
+        if file and not fitted:
+            fitted = {"columns": _describe_reading(data, file, SITE, ()).to_json()}
+    if not ignores_padding:
+        length = train.x.shape[1]
+    trained = TrainedColumns.model_validate(fitted.get("columns", {}))
     return Task(
         model=partial(_build_model, model, len(answer.categories), width, recipe_folder, padding),
         loss=functional.cross_entropy,
         train=train,
         test=held_out,
         metrics=measures.classification_metrics(answer.categories),
-        settled={"features": [answer.model_dump(mode="json", exclude_defaults=True)], "length": x.shape[1]},
+        settled={"features": [answer.model_dump(mode="json", exclude_defaults=True)], "length": length},
         notes=notes,
-        read_rows=partial(_read_new_rows, data, file, column, answer, tokens, padding, x.shape[1]),
+        read_rows=_TextReader(data, file, column, trained, answer, model, tokens, padding, train.x.shape[1], length),
+        _fitted=lambda: fitted,
     )
 
 
-def _read_new_rows(
-    data: Path | None,
-    file: str | Sequence[str],
-    column: str,
-    answer: Feature,
-    tokens: Callable[[str], list[int]],
-    padding: int,
-    length: int,
-    path: Path,
-) -> NewRows:
-    """Read and tokenize a table's texts for prediction by a trained model, with their keys."""
-    folder, trained_on = (data, file) if data else (path.parent, ())
-    rows = read_rows(path.parent, path.name, new_for=folder, needed={column: "text"}, trained_on=trained_on)
-    texts = rows.columns[column]
-    given = _Texts(texts.values.to_list(), texts, ())
-    x = _tokenize_and_pad(given, torch.arange(len(rows)), tokens, padding, length, exact=True)
-    empty = texts.values.null_count()
-    notes = [f"`{column}` is missing in {empty:,} of {len(rows):,} rows, whose classes are guesses"] if empty else []
-    keys = find_key_column(rows.columns, [column, answer.name])
-    return NewRows(x, None, *keys, answer.categories, logits=True, notes=[*rows.notes, *notes])
+@dataclass(frozen=True)
+class _TextReader(Preprocessing):
+    """Reads and tokenizes new texts: a table's column, a `.txt` file, or a folder of them.
+
+    Args:
+        width: The number of tokens to which the training texts were padded.
+        length: The number of tokens at which texts are truncated.
+    """
+
+    data: Path | None
+    file: str | Sequence[str]
+    column: str
+    trained: TrainedColumns
+    answer: Feature
+    model: str
+    tokens: Callable[[str], list[int]]
+    padding: int
+    width: int
+    length: int
+    input_name = "input_ids"
+
+    def __call__(self, path: Path) -> NewRows:
+        if path.is_dir() or (path.suffix == ".txt" and not self.file and not self._has_header(path)):
+            root, names = list_unlabelled(path, (".txt",))
+            if not names:
+                raise DataError(f"`{path}` holds no .txt files", f"give a table with the column `{self.column}`")
+            return self._encode([_read_text_file(root / each) for each in names], "file", names, [])
+        where: dict[str, Any] = {"new_for": self.data, "trained_on": self.file, "_trained": self.trained}
+        rows = read_rows(path.parent, path.name, needed={self.column: "text"}, **where)
+        key, keys = find_key_column(rows.columns, [self.column, self.answer.name])
+        return self._encode(rows.columns[self.column].values.to_list(), key, keys, rows.notes)
+
+    def _has_header(self, path: Path) -> bool:
+        first = _read_text_file(path).partition("\n")[0]
+        return self.column.lower() in re.split(r'\s*[,;\t|"]\s*', first.strip().lower())
+
+    def _encode(self, texts: Sequence[str | None], key: str, keys: Sequence[str], notes: list[str]) -> NewRows:
+        found = [self.tokens(each or "") for each in texts]
+        of_all = f"of {len(texts):,} rows"
+        if None in texts:
+            notes.append(f"`{self.column}` is missing in {texts.count(None):,} {of_all}, whose classes are guesses")
+        truncated = sum(len(each) > self.length or isinstance(each, _Truncated) for each in found)
+        if truncated:
+            notes.append(f"the texts of {truncated:,} {of_all} are truncated, since the model takes no more tokens")
+        x = _pad(_stack_tokens(found, self.padding, self.length), self.width, self.padding)
+        return self.describe_outputs(NewRows(x, None, key, keys, notes=notes))
+
+    def describe_inputs(self) -> list[str]:
+        how = "of the base model's tokenizer"
+        if self.tokens is hash_words:
+            how = (
+                "of the words and punctuation marks in lower case (NFC), followed by their pairs with a space between;"
+                f" a token is 1 + the CRC-32 of its UTF-8 modulo {_ROWS - 1}"
+            )
+        return [f"A text as up to {self.length} tokens {how}. The token {self.padding} pads."]
+
+    def describe_outputs(self, rows: NewRows) -> NewRows:
+        return rows._replace(classes=self.answer.categories, logits=True)
+
+    def get_text_column(self) -> str:
+        return self.column
+
+    def get_padding(self) -> int | None:
+        return None if ":" in self.model else self.padding
+
+    def save_pretrained(self, folder: Path) -> list[str]:
+        from quorate.tasks.models.pretrained import load_tokenizer
+
+        tokenizer = load_tokenizer(self.model)
+        tokenizer.model_max_length = min(self.length, tokenizer.model_max_length)
+        tokenizer.save_pretrained(folder)
+        return [f"give the pipeline truncation=True, so that it cuts texts at {tokenizer.model_max_length} tokens, too"]
+
+
+class _Truncated(list[int]):
+    """The tokens of a text that a tokenizer has shortened."""
 
 
 class _Texts(NamedTuple):
@@ -168,15 +240,17 @@ def _read_table_texts(
 
 def _read_folder_texts(data: Path | None, folder: str) -> _Texts:
     """Read labelled texts from `.txt` files in a folder per class, as UTF-8 or else Windows-1252."""
-    files, texts = list_class_folders(data, folder, (".txt",)), list[str]()
-    for path in files.paths:
-        with open_file(path) as file:
-            raw = file.read(_LONGEST)
-        try:
-            texts.append(raw.decode("utf-8-sig"))
-        except UnicodeDecodeError:
-            texts.append(raw.decode("utf-8-sig" if is_mostly_utf8(raw) else "cp1252", "replace"))
-    return _Texts(texts, files.labels, files.notes)
+    files = list_class_folders(data, folder, (".txt",))
+    return _Texts([_read_text_file(path) for path in files.paths], files.labels, files.notes)
+
+
+def _read_text_file(path: Path) -> str:
+    with open_file(path) as file:
+        raw = file.read(_LONGEST)
+    try:
+        return raw.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        return raw.decode("utf-8-sig" if is_mostly_utf8(raw) else "cp1252", "replace")
 
 
 def hash_words(text: str) -> list[int]:
@@ -195,26 +269,38 @@ def _pretrained_tokens(model: str, length: int) -> tuple[Callable[[str], list[in
         raise RecipeError(
             f"`{model}` has no padding token, so it can't classify texts", "name an encoder, such as BERT"
         )
-    return lambda text: list(made(text, truncation=True, max_length=length)["input_ids"]), int(made.pad_token_id)
+    most = min(length, made.model_max_length)
+
+    def tokenize(text: str) -> list[int]:
+        found = list(made(text, truncation=True, max_length=most + 1)["input_ids"])
+        if len(found) > most:
+            return _Truncated(made(text, truncation=True, max_length=most)["input_ids"])
+        return found
+
+    return tokenize, int(made.pad_token_id)
+
+
+def _pad(x: Tensor, width: int, padding: int) -> Tensor:
+    """Return tokens (n, at least `width`)."""
+    return functional.pad(x, (0, max(0, width - x.shape[1])), value=padding)
 
 
 def _tokenize_and_pad(
-    given: _Texts,
-    places: Tensor,
-    tokens: Callable[[str], list[int]],
-    padding: int,
-    length: int,
-    exact: bool = False,
+    given: _Texts, places: Tensor, tokens: Callable[[str], list[int]], padding: int, length: int
 ) -> Tensor:
-    """Tokenize the texts at `places`, and pad them to (n, `length`) if `exact`, else to the longest text's length.
+    """Tokenize the texts at `places`, and pad them to the longest text's length.
 
     Raises:
         DataError: if they take too much memory.
     """
     if not len(places):
         raise DataError("no row has both a text and a class", "name other columns as `column` and `target`")
-    found = [tokens(given.texts[place] or "")[:length] for place in places.tolist()]
-    longest = length if exact else max(1, *map(len, found))
+    return _stack_tokens((tokens(given.texts[place] or "") for place in places.tolist()), padding, length)
+
+
+def _stack_tokens(texts: Iterable[list[int]], padding: int, length: int) -> Tensor:
+    found = [each[:length] for each in texts]
+    longest = max([1, *map(len, found)])
     if len(found) * longest * 8 > LIMIT:
         raise DataError(f"{len(found)} texts of {longest} tokens take more than {LIMIT} bytes", "a smaller `length`")
     x = torch.full((len(found), longest), padding)

@@ -19,6 +19,7 @@ from torch.nn import functional
 
 from quorate.core.errors import RecipeError
 from quorate.tasks import Data, Task, TaskProperties, accuracy
+from quorate.tasks._signature import ENCODING
 from quorate.tasks.shakespeare import load_sequences
 from quorate.tasks.tensor_parallel import Share, keep_inputs, keep_outputs
 from quorate.tasks.tensor_parallel.attention import attention_of_heads
@@ -234,11 +235,14 @@ def tiny_gpt(
         train=text.train,
         test=text.test if test_sequences is None else _evenly_spaced_subset(text.test, test_sequences),
         metrics={"accuracy": accuracy},
+        _fitted=lambda: {ENCODING: {"characters": "".join(text.alphabet)}},
     )
 
 
 def _evenly_spaced_subset(data: Data, number: int) -> Data:
     """Return `number` samples, evenly spaced over the data."""
+    if data.absent:
+        return data
     if not 1 <= number <= len(data):
         raise RecipeError(
             f"`test_sequences` is a whole number from 1 to {len(data)}; got {number}",

@@ -6,31 +6,33 @@ Files are read as those of the task `table`: `quorate data FILE` shows how, and 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.tasks import Task, accuracy
-from quorate.tasks.columns import ByName, Table
-from quorate.tasks.columns.encoding import as_text, lookup_indices
+from quorate.tasks._signature import get_fitted, get_stored_model
+from quorate.tasks.columns import Table
+from quorate.tasks.columns._trained import TrainedColumns
+from quorate.tasks.columns.encoding import as_text
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import Kind, setting_hint
 from quorate.tasks.columns.tables import SITE, find_files, find_mapping, read_columns, read_rows
-from quorate.tasks.data.new_rows import NewRows, find_key_column
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers import LIMIT, find, require_folder
 from quorate.tasks.readers.keys import normalize_keys
 from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
 from quorate.tasks.vertical import PartyData, PartyModel, PartyTable, PartyTables
-from quorate.tasks.vertical.binned import BinnedColumns
-from quorate.tasks.vertical.encoding import Encoding, fit_encoding
+from quorate.tasks.vertical._prediction import PartyEncodings, PartyPlaceholders, PartyReader
+from quorate.tasks.vertical.encoding import fit_encoding
 
 PARTY = "{party}"
 """The placeholder for a party's name in a file name."""
@@ -86,7 +88,8 @@ def vertical_table(
             f" {classes}, {test:g}, {bins}, {hidden}",
             "leave them out to use the defaults",
         )
-    first, encodings, labels = next(iter(columns)), dict[str, dict[str, Encoding]](), list[str]()
+    first = next(iter(columns))
+    known = PartyEncodings.from_json(get_fitted())
     notes = list[str]()  # which reading extends
 
     @use_old_reading(is_old_reading())
@@ -104,41 +107,35 @@ def vertical_table(
         notes.extend(f"`{each.name}`: {each.note}" for each in assumed if each.note)
         if len(table) > LIMIT // (4 * bins * max(1, len(columns[party]))):
             raise DataError(f"`{path}` has {len(table)} rows, which take too much memory", "a smaller `bins`")
-        encodings[party] = {name: fit_encoding(cells[name], bins) for name in columns[party]}
+        if party not in known.columns:
+            known.columns[party] = {name: fit_encoding(cells[name], bins) for name in columns[party]}
+            known.readings[party] = TrainedColumns.describe(require_folder(data), settings, cells.values())
         y = None
         if party == first:
-            labels[:] = _sorted_labels(table, cells[label], classes)
-            y = _class_indices(cells[label], labels)
+            known.labels = known.labels or _sorted_labels(table, cells[label], classes)
+            y = known.find_classes(cells[label])
         keys = None if key is None else normalize_keys(path, key, table.place, cells[key].values).to_list()
-        return PartyTable(_encode_party_columns(encodings[party], cells, len(table), bins), y, keys, table.origins)
+        return PartyTable(known.encode(party, cells, len(table), bins), y, keys, table.origins)
 
-    tables = PartyTables(list(columns), read_party_table, _local_parties(columns, data, file), test)
+    def make_up_table(party: str) -> PartyTable:
+        """Return four rows of zeros."""
+        return PartyTable(torch.zeros(4, bins * len(columns[party])), torch.zeros(4, dtype=torch.int64))
+
+    stored = get_stored_model()
+    kind = PartyData
+    if stored is None or stored.reads_data:
+        tables = PartyTables(list(columns), read_party_table, _local_parties(columns, data, file), test)
+    else:
+        _require_encodings(stored.run, columns, known)
+        tables = PartyTables(list(columns), make_up_table, test=0.5)
+        kind = PartyPlaceholders
     if get_gate() is not None:  # a site refuses and records files when it loads the task, and not later
         _ = [tables[party] for party in tables.here]
 
-    @use_old_reading(is_old_reading())
-    def read_prediction_rows(path: Path) -> NewRows:
-        """Read the columns of all parties from one table, and encode them as those of the training data."""
-        tables.require_all()
-        _ = [tables[party] for party in columns]  # which learns the encodings
-        needed = {name: each.kind_of_new_rows for own in encodings.values() for name, each in own.items()}
-        rows = read_rows(
-            path.parent,
-            path.name,
-            sheet,
-            encoding,
-            site,
-            new_for=data,
-            needed=needed,
-            trained_on=file.replace(PARTY, first),
-        )
-        x = torch.cat(
-            [_encode_party_columns(encodings[party], rows.columns, len(rows), bins)[:] for party in columns], dim=1
-        )
-        y = _class_indices(rows.columns[label], labels) if rows.columns.has(label) else None
-        y = None if y is None or bool((y < 0).any()) else y
-        keys = ("", []) if key is None else find_key_column(rows.columns, [*needed, label], key)
-        return NewRows(x, y, *keys, labels)
+    def complete_encodings() -> PartyEncodings:
+        """Return the encodings of all parties; reading a table fits them."""
+        _ = [tables[party] for party in columns if party not in known.columns]
+        return known
 
     def model() -> nn.Module:
         """Build a `PartyModel` with one hidden layer for each party that has columns, and an MLP on top."""
@@ -150,7 +147,10 @@ def vertical_table(
         top = nn.Sequential(nn.Linear(joined, hidden), nn.ReLU(), nn.Linear(hidden, classes))
         return PartyModel(parts, top)
 
-    train, evaluated = PartyData(tables, "train"), PartyData(tables, "test")
+    read = partial(
+        read_rows, sheet=sheet, encoding=encoding, site=site, new_for=data, trained_on=file.replace(PARTY, first)
+    )
+    train, evaluated = kind(tables, "train"), kind(tables, "test")
     return Task(
         model,
         functional.cross_entropy,
@@ -158,15 +158,19 @@ def vertical_table(
         evaluated,
         {"accuracy": accuracy},
         notes=notes,
-        read_rows=read_prediction_rows,
+        read_rows=PartyReader(columns, label, key, bins, complete_encodings, read),
+        _fitted=known.to_json,
     )
 
 
-def _encode_party_columns(
-    encodings: Mapping[str, Encoding], columns: ByName[Column], rows: int, bins: int
-) -> BinnedColumns:
-    """Encode one party's columns as binned inputs (n, bins * columns)."""
-    return BinnedColumns.from_columns([encoding(columns[name]) for name, encoding in encodings.items()], rows, bins)
+def _require_encodings(run: Path, parties: Iterable[str], known: PartyEncodings) -> None:
+    """Raise if a run's folder lacks the encoding of a party."""
+    for rank, party in enumerate(parties):
+        if party not in known.columns:
+            raise MissingFile(
+                f"`{run}` lacks the encoding of the columns of `{party}`, which that party has kept",
+                f"copy `model-{rank:05d}.json` and `parameters-{rank:05d}.safetensors` from its run folder to here",
+            )
 
 
 def _describe_parties(
@@ -276,11 +280,3 @@ def _sorted_labels(table: Table, column: Column, classes: int) -> list[str]:
             f"classes = {len(different)} in [task], if they are right",
         )
     return sorted(different)
-
-
-def _class_indices(column: Column, labels: Sequence[str]) -> Tensor:
-    """Return the classes (n,) of the rows; -1 for a missing or unknown label."""
-    places = lookup_indices(
-        as_text(column.with_categories(labels)), {label: place for place, label in enumerate(labels)}, -1
-    )
-    return torch.from_numpy(places.fill_null(-1).to_numpy().copy())

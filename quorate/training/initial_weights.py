@@ -13,6 +13,7 @@ from torch.nn.parameter import is_lazy
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data
+from quorate.tasks.models.adapters import _include_in_state_dict
 from quorate.training.gradient import TaskError, apply, describe_exception
 
 
@@ -55,7 +56,15 @@ def load_weights(model: nn.Module, path: Path, *, part: bool = False) -> None:
             "safetensors.torch.save_file(model.state_dict(), 'model.safetensors')",
         ) from error
     if part:
-        held = {name: held[name] for name in model.state_dict() if name in held}
+        saved = model.state_dict()
+        for name, each in model.named_parameters():
+            if name in held and name not in saved and not each.requires_grad:
+                raise RecipeError(
+                    f"`{path}` replaces `{name}` of the base model, which a divided run with adapters would not store",
+                    "continue from the folder of `quorate export RUN --format pretrained --standalone`, as `model`",
+                )
+        held = {name: held[name] for name in saved if name in held}
+    _include_in_state_dict(model, held)
     try:
         missing, unknown = model.load_state_dict(held, strict=False)
     except RuntimeError as error:  # other shapes

@@ -61,7 +61,8 @@ def test_running_statistics_are_averaged(tmp_path, tables):
 @pytest.mark.usefixtures("without_reports")
 def test_clients_may_keep_their_own(tmp_path):
     trained(tmp_path, buffers={"name": "local"})
-    assert torch.equal(final_model.load(tmp_path / "run").module[0].running_mean, torch.zeros(4))
+    with pytest.warns(UserWarning, match="personal running statistics are untrained"):
+        assert torch.equal(final_model.load(tmp_path / "run").module[0].running_mean, torch.zeros(4))
     own = [final_model.load(tmp_path / "run", client=client) for client in range(5)]
     means = [each.module[0].running_mean for each in own]
     assert len({tuple(mean.tolist()) for mean in means}) == 5

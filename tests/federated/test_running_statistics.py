@@ -47,6 +47,7 @@ class WithSummary(FedAvg):
     ],
     ids=["random_k", "top_k", "fed_per", "further tensor", "secure"],
 )
+@pytest.mark.filterwarnings("ignore:this is the global model")
 def test_codec_leaves_running_statistics_exact(tmp_path, changes):
     tables = build_tables(program=ONE_ROUND, algorithm={"name": "fed_avg"}, codec=RANDOM_K) | changes
     simulate(tmp_path / "run", tables)
@@ -72,6 +73,7 @@ def test_codec_leaves_running_statistics_exact(tmp_path, changes):
     ],
     ids=["downlink", "attack", "robust", "volunteers"],
 )
+@pytest.mark.filterwarnings("ignore:this is the global model")
 def test_variances_stay_positive(tmp_path, changes):
     simulate(tmp_path / "run", build_tables(**changes))
     assert final_model.load(tmp_path / "run").module.norm.running_var.min() > 0

@@ -38,12 +38,15 @@ def private(
         raise RunError("private prediction needs the package `cryptography`", install_command("federation"))
     from quorate.privacy.private_prediction.conversion import choose_classes
     from quorate.runs import final_model
+    from quorate.runs._model import predictor
     from quorate.runs.recipe.cluster_file import load_cluster
     from quorate.serving import prediction_files
+    from quorate.serving.private import _inputs
     from quorate.serving.private import simulation as private_prediction
 
-    private_prediction.require_test_data(final)
-    rows = None if inputs is None else prediction_files.read_for(final.task, inputs)
+    if inputs is None:
+        private_prediction.require_test_data(final)
+    rows = None if inputs is None else predictor.read_inputs(final, inputs)
     for note in () if rows is None else rows.notes:
         err_console.print(escape_controls(note), markup=False)
     if out is not None and rows is not None and rows.is_table and out.suffix in prediction_files.TABLES:
@@ -60,13 +63,17 @@ def private(
         plain = choose_classes(final.module, plain)
         y = (y > 0).long().flatten() if y is not None and y.numel() == len(y) else None
         err_console.print("the model has one output: class 1 is the label 1, and class 0 the label 0 or -1")
-    if _choose_protocol(final, x, machines, protocol) is PredictionProtocol.TWO_PARTY:
-        found = private_prediction.simulate_two_parties(final, x, machines)
-    else:
-        machines = (
-            None if cluster is None else load_cluster(cluster, PredictionProtocol.THREE_PARTY.ranks, needs_speed=False)
-        )
-        found = private_prediction.simulate(final, x, machines)
+    final = _inputs.check_on_inputs(final, x)
+    private_prediction.offer(final)  # what is wrong with the model is not the fault of a row
+    with _inputs.name_largest_input(final, x):
+        if _choose_protocol(final, x, machines, protocol) is PredictionProtocol.TWO_PARTY:
+            found = private_prediction.simulate_two_parties(final, x, machines)
+        else:
+            if cluster is not None:
+                machines = load_cluster(cluster, PredictionProtocol.THREE_PARTY.ranks, needs_speed=False)
+            found = private_prediction.simulate(final, x, machines)
+    if rows is not None and rows.decision is not None and rows.decision.threshold != 0.5:
+        err_console.print("a private prediction is the most likely class; it does not apply the run's `threshold`")
     measures = {"agreement": float((found.classes == plain).double().mean())}
     if y is not None and y.shape == found.classes.shape:
         measures["accuracy"] = float((found.classes == y).double().mean())

@@ -36,6 +36,7 @@ class Ditto(Averaging):
     sends_one_update: ClassVar[bool] = True  # differential privacy relies on it
     controls_local_steps: ClassVar[bool] = True
     has_personal_models: ClassVar[bool] = True
+    _trains_global_model: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         require_not_negative("pull", self.pull, 0.1)

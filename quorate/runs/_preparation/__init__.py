@@ -22,6 +22,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check import AT_CLIENTS, Checked, Findings, run_self_check
 from quorate.runs.special_parameters import check_parameters
 from quorate.runs.validation import check_study
+from quorate.tasks import Task
 from quorate.tasks.data import readable
 from quorate.training.prepared import PreparedTask
 
@@ -105,9 +106,14 @@ def prepare_run(
         QuorateError: If the recipe can't be run.
     """
     _refuse_unused_settings(recipe, size, role)
+    if isinstance(role, Launcher) and _checks_settings(recipe, role) and "weights" in recipe.tables["task"]:
+        from quorate.runs._model.continuing import inherit_settings
+
+        recipe = inherit_settings(recipe)
     with readable():
         training = load(recipe)
     _require_possible(recipe, size, training, role)
+    _check_continuation(recipe, training, role, report)
     if isinstance(role, Launcher):
         recipe = recipe.with_steps(training, role.members)
     _report_notes(recipe, size, training, role, report)
@@ -174,6 +180,16 @@ def _require_possible(recipe: Recipe, size: int, training: PreparedTask, role: R
     else:
         require_trainable(recipe.program, training)
     check_parameters(recipe, training)
+
+
+def _check_continuation(recipe: Recipe, training: PreparedTask, role: Role, report: Report) -> None:
+    """Compare a new run with the one whose weights it loads."""
+    task = training.task
+    if isinstance(task, Task) and task.weights is not None and _checks_settings(recipe, role):
+        from quorate.runs._model.continuing import check_continuation
+
+        for note in check_continuation(recipe, task):
+            report("model", Problem(note))
 
 
 def _report_notes(recipe: Recipe, size: int, training: PreparedTask, role: Role, report: Report) -> None:

@@ -13,6 +13,7 @@ from quorate.engines.trace import Trace
 from quorate.federated import Request
 from quorate.federated.client import Client
 from quorate.runs import run_folder
+from quorate.runs._model.signature_file import save_signature
 from quorate.runs.federation.operators import ENGINE
 from quorate.runs.recipe.recipe import Recipe
 
@@ -35,6 +36,7 @@ def save_model(
         facts = {"rank": number, "federated": True, **run_folder.base_model_facts(training)}
         run_folder.create(folder, recipe, ENGINE, recipe.workers, data, facts)
     run_folder.save_parameters(folder, parameters, training.layout, training.untrained_state(parameters))
+    save_signature(folder, training, recipe.privacy)
     digest = run_folder.sha256(*training.layout.views(parameters).values())
     result = run_folder.build_result(folder, digest, {}, request.round, Trace(1).summary(), 0.0)
     run_folder.update(folder, {"status": "finished", "result": result})

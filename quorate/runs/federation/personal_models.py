@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 
 from torch import Tensor
 
 from quorate.core import checkpoint
-from quorate.core.errors import RunError
+from quorate.core.errors import QuorateWarning, RunError
 from quorate.core.trees import Tree, branch
 from quorate.federated.client import BUFFERS, Client, make_client
+from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 
@@ -48,3 +50,19 @@ def load_personal_parameters(run: Path, recipe: Recipe, training: Training, para
     clients = make_client(recipe.program, training, recipe.exchange, size)
     kept = checkpoint.latest(run / PERSONAL, 1)
     return clients.personal(parameters, {} if kept is None else kept.own.get(client, {}))
+
+
+def _warn_if_untrained(run: Path, recipe: Recipe, training: Training, client: int | None) -> None:
+    """Warn if the server's model is used, although the clients have kept a part of it to themselves."""
+    from quorate.runs._model.continuing import lacks_global_model
+
+    has_local_buffers = training.task.buffers.name == "local" and training.layout.buffers > 0
+    is_partial = has_local_buffers or lacks_global_model(recipe.program.keywords.get("algorithm"))
+    if not is_partial or "rank" in run_folder.read(run):  # a client's folder holds its own model
+        return
+    what = "running statistics" if has_local_buffers else "layers"
+    text = f"this is the global model of `{run}`, in which the clients' personal {what} are untrained"
+    if client is not None:
+        text += f", since it has none of client {client}"
+    hint = "give --client I, or `client=` in Python; a site has its own in its folder `model`"
+    warnings.warn(QuorateWarning(f"{text}; {hint}"), stacklevel=2)

@@ -34,6 +34,7 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs._finishing import FINISHING
+from quorate.runs._model.continuing import inherit_settings
 from quorate.runs._preparation import RemoteServer, prepare_party
 from quorate.runs.federation._run_rules import describe_reading
 from quorate.runs.federation._withheld_measures import align_comparison
@@ -206,6 +207,8 @@ async def run_server(
     require_federated(recipe)
     if has_auditors(recipe):
         list_auditors(recipe)  # or say now that the recipe names none
+    if not is_settled(recipe) and not (where / "run.json").exists():
+        recipe = recipe.with_task(agreed_task_settings(inherit_settings(recipe)))
     if not is_settled(recipe):
         if (where / "run.json").exists():
             recipe = recipe.with_task(agreed_task_settings(run_folder.read_run_recipe(where)))

@@ -19,6 +19,7 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError, RunError, suggestion
 from quorate.runs.progress import Write, progress_bar, write_line
 from quorate.runs.recipe.recipe import Recipe
+from quorate.tasks import Task
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
@@ -207,6 +208,10 @@ class Workload:
         if client is not None:
             raise RunError(f"`{run}` has no clients, and no client {client}", "leave out --client for the global model")
         return parameters
+
+    def _restore_task(self, run: Path, recipe: Recipe, task: Any, tensors: Mapping[str, Tensor]) -> Task:
+        """Return a task that has no module as a `Task` whose model has a finished run's tensors."""
+        raise NotImplementedError
 
     def faster_alone(self, seconds: float, computing: float, workers: int) -> str:
         """Return a sentence if one machine would train the same model sooner than all workers; else "".

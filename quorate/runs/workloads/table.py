@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
+from torch import Tensor
 
 from quorate.core import limits, registry
-from quorate.core.errors import RecipeError
+from quorate.core.errors import DataError, RecipeError
 from quorate.programs.parameter_servers.embedding_table import initial_optimizer_state
 from quorate.runs.recipe.builders import WEIGHTS
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.workloads.replicated import Replicated
-from quorate.tasks import Data
+from quorate.tasks import Data, Task
 from quorate.tasks.data import SKIP
+from quorate.tasks.embeddings import Rows
+from quorate.tasks.embeddings._trained import TrainedTable
 from quorate.training.dense_table import count_row_bytes
-from quorate.training.embedding_training import SparseTraining
+from quorate.training.embedding_training import SparseTraining, look_up_rows
 from quorate.training.prepared import PreparedTask
 from quorate.training.stream_shards import require_batch
 
@@ -42,6 +48,14 @@ class Table(Replicated):
     def require_possible(self, recipe: Recipe, training: PreparedTask) -> None:
         """Run the base checks, and require that a server's dense embedding table fits in memory."""
         super().require_possible(recipe, training)
+        is_ignored = WEIGHTS in recipe.tables["task"] and f"task.{WEIGHTS}" in self._explain_idle_settings(
+            recipe, training
+        )
+        if is_ignored and recipe.run_rules is None:
+            raise RecipeError(
+                f"`{WEIGHTS}` can't be loaded: a table of embeddings begins with the task's initial rows",
+                "leave it out, and name the earlier files in `file`, too",
+            )
         _require_memory(recipe, training, "a server's dense table", recipe.tables["program"].get("servers", 1))
 
     def _explain_idle_settings(self, recipe: Recipe, training: PreparedTask) -> dict[str, str]:
@@ -68,6 +82,19 @@ class Table(Replicated):
             return []
         clicks = sum(int(piece.y.sum()) for piece in train.read(0, len(train)))
         return [("data", f"all {len(train):,} training rows are valid; {clicks:,} of them are clicks")]
+
+    def _restore_task(self, run: Path, recipe: Recipe, task: Any, tensors: Mapping[str, Tensor]) -> Task:
+        """Return a task whose model looks up the trained rows."""
+        table = Rows(*(tensors.get(name, torch.empty(0)) for name in Rows._fields))
+        if table.ids.dim() != 1 or table.rows.shape != (len(table.ids), task.width) or (table.ids >= task.rows).any():
+            raise DataError(
+                f"`{run / 'parameters.safetensors'}` does not fit the task's table",
+                "was the task changed since the run?",
+            )
+        look_up = partial(look_up_rows, initial=lambda ids: task.initial(ids, recipe.rand.fold("model")))
+        model = partial(TrainedTable, table, look_up, task.model)
+        train = task.train if isinstance(task.train, Data) else task.test
+        return Task(model, task.loss, train, task.test, task.metrics, read_rows=task._read_rows)
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         """Forecast the run's costs as if the embedding table had sparse storage."""

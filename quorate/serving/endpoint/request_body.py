@@ -17,6 +17,7 @@ from safetensors.torch import load
 from torch import Tensor
 
 from quorate.core.errors import DataError
+from quorate.runs._model.raw_inputs import is_image
 
 _EXAMPLE = '{"x": [[0.5, 1.0, ...], ...]}, one list for each sample'
 _HEADER = 10_000  # bytes of the description of an array in .npy, at most
@@ -52,7 +53,9 @@ def read(body: bytes, most: int, floating: bool) -> Tensor:
 
 
 def find_rows(body: bytes) -> Any:
-    """Return the `rows` of a request in JSON that has no `x`; None for every other request."""
+    """Return the `rows` of a request in JSON that has no `x`, or the bytes of an image; else None."""
+    if is_image(body):
+        return body
     if not body.lstrip().startswith(b"{") or b'"rows"' not in body:
         return None
     try:

@@ -13,6 +13,8 @@ from torch import Tensor
 
 from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.runs import final_model, run_folder
+from quorate.runs._model import predictor
+from quorate.runs._model.raw_inputs import EXAMPLE
 from quorate.runs.final_model import Final
 from quorate.serving.tiers.answer import Answer, format_places
 from quorate.serving.tiers.batching import Batcher, BatchSettings, Busy
@@ -45,7 +47,6 @@ class Prediction(NamedTuple):
 
 def _require_encoded(x: Tensor, read_rows: object) -> None:
     """Raise if inputs are outside the range of the task `table`'s encoding, as raw column values would be."""
-    from quorate.serving.endpoint.table_rows import EXAMPLE
     from quorate.tasks.columns.encoding import LIMIT
     from quorate.tasks.tabular.prediction import TableReader
 
@@ -115,29 +116,34 @@ class Service:
         return Prediction(answer.output, final_model.predictions(self._final, answer.output), place, seconds)
 
     def predict_rows(self, rows: Any) -> tuple[Prediction, dict[str, Any]]:
-        """Return the prediction for table rows with values by column name, and extra entries for the reply.
+        """Return the prediction for rows, texts or the bytes of an image, and extra entries for the reply.
 
-        The extra entries are `label` for classification, `event_probability` and `decision` for two classes, and
-        `notes` if there are any.
+        The extra entries are `label` and `probability` for classes, `event_probability` and `decision` for two,
+        and `notes` if there are any.
 
         Raises:
             QuorateError: as `predict`; or if the task reads no tables, or the rows don't fit its columns.
         """
         try:
-            if self._final.task.read_rows is None:
-                raise DataError("this model's task reads no rows of a table", '{"x": [[0.5, 1.0, ...], ...]}')
-            from quorate.serving.endpoint.table_rows import encode_rows
-
-            found = encode_rows(rows, self._final.task.read_rows)
+            if not isinstance(rows, list | bytes):  # a string would name a file of this machine
+                raise DataError("`rows` must be a list of at least one object", EXAMPLE)
+            found = predictor.read_inputs(self._final, rows)
         except QuorateError:
             self.latencies.record_failure()
             raise
         answer = self.predict(found.x)
-        labels = {"label": [found.classes[each] for each in answer.prediction.tolist()]} if found.classes else {}
-        return answer, {**labels, **found.decide(answer.output), **({"notes": found.notes} if found.notes else {})}
+        table = predictor.as_table(found, list(answer.prediction), [answer.output])
+        more = {name: list(column) for name, column in table.items() if not name.startswith("prediction")}
+        if found.classes:
+            more["label"] = list(table["prediction"])
+        if found.notes:
+            more["notes"] = list(found.notes)
+        return answer, more
 
     def _compute_batch(self, inputs: Sequence[Tensor]) -> list[Answer]:
         """Run the model once on the concatenated inputs of several requests, and split the result by request."""
+        if len({x.shape[1:] for x in inputs}) > 1:  # texts that are longer than those of the training
+            return [self._compute(x) for x in inputs]
         answer = self._compute(torch.cat(list(inputs)) if len(inputs) > 1 else inputs[0])
         found, start = list[Answer](), 0
         for x in inputs:

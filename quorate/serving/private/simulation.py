@@ -6,7 +6,7 @@ The simulation gives the predicted classes, and their cost on given machines and
 from __future__ import annotations
 
 import warnings
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import zip_longest
 
 import torch
@@ -169,6 +169,8 @@ def offer(final: Final) -> Offer:
         RunError: naming a layer that is not supported, or that computes too large numbers; or if the test data
             are missing, or the protocols would change their classes.
     """
+    if not len(final.task.test) and not final.task.train.absent:  # a regression fits all rows
+        final = final._replace(task=replace(final.task, test=final.task.train))
     require_test_data(final)
     x, _ = next(iter(final.task.test.batches(_MOST)))
     if not isinstance(x, Tensor):

@@ -20,7 +20,7 @@ from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.settings import ColumnSettings, Kind
 from quorate.tasks.columns.site_files import read_site_file
-from quorate.tasks.columns.tables import SITE, Rows, find_trained_mapping, read_columns
+from quorate.tasks.columns.tables import SITE, Rows, read_columns
 from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.readers.old_reading import use_old_reading
 from quorate.tasks.tabular.prediction import TableReader, encode_new_rows
@@ -68,7 +68,7 @@ def describe_table(task: Task) -> bytes:
     if not isinstance(reader, TableReader) or not reader.features[-1].categories:
         raise RunError(f"{SHARE_FLAG} is for runs of the task `table` that predict classes", "leave it out")
     used, source = {normalize_name(each.name) for each in reader.features}, reader.source
-    written = {} if source.data is None else find_trained_mapping(source.data, reader.file, source.site).settings
+    written = reader._get_settings()
     schema = TableSchema(
         features=tuple(reader.features),
         settings={name: each for name, each in written.items() if normalize_name(name) in used},

@@ -102,6 +102,7 @@ def own_columns(task: Mapping[str, Any], folder: Path, data: Path | None) -> tup
     Raises:
         QuorateError: if they can't be read.
     """
+    task = {key: value for key, value in task.items() if key != "weights"}  # a setting of every task
     made = registry.build("task", task, {"data": data, "recipe_folder": folder}, folder)
     read_columns = getattr(sys.modules[made.func.__module__], SHARES, None)
     if read_columns is None:

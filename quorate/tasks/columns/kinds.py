@@ -59,6 +59,7 @@ class Column:
     markers: pl.Series | None = field(default=None, repr=False, compare=False)
     exact: bool = False
     is_quantity: bool = False
+    _written_unit: str = field(default="", repr=False, compare=False)
 
     @property
     def is_empty(self) -> bool:
@@ -204,7 +205,7 @@ class _Reader:
     def _make_column(self, kind: Kind, values: pl.Series, note: str = "", unit: str = "") -> Column:
         """Build the `Column` from parsed values; a unit in the settings overrides `unit`."""
         # Not under the column's name: polars would take one like `^a$` for a pattern.
-        return Column(self.name, kind, values.alias("values"), self.settings.unit or unit, note)
+        return Column(self.name, kind, values.alias("values"), self.settings.unit or unit, note, _written_unit=unit)
 
     def _map_values(self, text: pl.Series) -> pl.Series:
         """Translate this file's spellings to the shared values, using the column's `values` setting.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -17,6 +17,7 @@ from torch import Tensor
 from quorate.core.errors import DataError
 from quorate.tasks.columns import MISSING, ByName, Table, normalize_name
 from quorate.tasks.columns._notes import FileNote, HeaderNote
+from quorate.tasks.columns._trained import TrainedColumns
 from quorate.tasks.columns.files import clean_codes, read, report_failures
 from quorate.tasks.columns.kinds import Column, parse_columns
 from quorate.tasks.columns.permission import get_table_gate
@@ -121,6 +122,7 @@ def read_rows(
     literal: bool = False,
     only_needed: bool = False,
     keeps_codes: bool = False,
+    _trained: TrainedColumns | None = None,
 ) -> Rows:
     """Read one or several files with the same columns.
 
@@ -142,7 +144,9 @@ def read_rows(
         DataError: if a file can't be read, or has other columns than the first.
     """
     paths, folder = [find(data, str(names))] if literal else find_files(data, names), require_folder(data)
-    if new_for is None:
+    if _trained is not None:
+        mappings = [_choose_mapping(path, new_for, trained_on, site, _trained) for path in paths]
+    elif new_for is None:
         mappings = [find_mapping(folder, path, site) for path in paths]
     else:
         mappings = [_find_new_mapping(path, new_for, trained_on, site) for path in paths]
@@ -156,12 +160,16 @@ def read_rows(
             encoding=encoding,
             sheet=sheet,
             site=site,
-            partly=new_for is not None,
+            partly=new_for is not None or _trained is not None,
             texts=texts,
             keeps_codes=keeps_codes,
             is_optional=partial(mapping.holds_for_other_tables, path),
         )
         notes += [FileNote(f"{path.name}: {note}") for note in table.notes]
+        if _trained is not None:
+            used = [columns[name] for name in needed or () if columns.has(name)]
+            reading = TrainedColumns.describe(folder, mapping.settings, used)
+            notes += _trained.compare(reading, [each.name for each in used], site)
         parts.append(
             ByName({columns.resolve_name(name): columns[name] for name in needed or ()}) if only_needed else columns
         )
@@ -170,6 +178,27 @@ def read_rows(
     first = parts[0]
     whole = first if len(parts) == 1 else ByName({name: _concatenate_column(name, parts, paths) for name in first})
     return Rows(whole, files, notes)
+
+
+def _describe_reading(
+    data: Path | None, file: str | Sequence[str], site: str, columns: Iterable[Column]
+) -> TrainedColumns:
+    """Return how the first of a task's files was read."""
+    folder = require_folder(data)
+    return TrainedColumns.describe(folder, find_mapping(folder, find_files(data, file)[0], site).settings, columns)
+
+
+def _choose_mapping(
+    path: Path, data: Path | None, trained_on: str | Sequence[str], site: str, trained: TrainedColumns
+) -> SiteMapping:
+    """Return the settings for new rows: those in their folder, those in a named data folder, or else the run's."""
+    if read_site_file(path.parent / site):
+        return _find_new_mapping(path, data or Path(trained.folder or path.parent), trained_on, site)
+    if data is not None:
+        named = find_trained_mapping(data, trained_on, site, path.name)
+        if named.files:
+            return named
+    return SiteMapping({path.parent / site: trained.settings})
 
 
 def _find_new_mapping(path: Path, data: Path, trained_on: str | Sequence[str], site: str) -> SiteMapping:

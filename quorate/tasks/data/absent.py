@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError, MissingFile
+from quorate.tasks._signature import get_stored_model
 from quorate.tasks.data import Data
 
 _unwanted = ContextVar("unwanted", default=False)
@@ -27,7 +28,8 @@ def without_data() -> Iterator[None]:
 
 def require_wanted() -> None:
     """Raise `MissingFile` within `without_data`, before a task reads data that its model does not depend on."""
-    if _unwanted.get():
+    stored = get_stored_model()
+    if _unwanted.get() or (stored is not None and not stored.reads_data):
         raise MissingFile("the training data were not read, since only the model was asked for")
 
 

@@ -36,12 +36,16 @@ class Decision(NamedTuple):
 
     def apply(self, logits: Tensor, classes: Sequence[str]) -> dict[str, list[Any]]:
         """Return the output columns `event_probability` and `decision` for logits (n, 2)."""
-        probability = logits.double().softmax(dim=1)[:, self.event]
-        decided = torch.where(probability >= self.threshold, self.event, 1 - self.event)
+        probability, decided = self._compute(logits)
         return {
             "event_probability": [float(f"{each:.6g}") for each in probability.tolist()],
             "decision": [classes[each] for each in decided.tolist()],
         }
+
+    def _compute(self, logits: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the probabilities (n,) of the event, and the decided classes (n,)."""
+        probability = logits.double().softmax(dim=1)[:, self.event]
+        return probability, torch.where(probability >= self.threshold, self.event, 1 - self.event)
 
 
 class NewRows(NamedTuple):
@@ -54,7 +58,8 @@ class NewRows(NamedTuple):
         keys: what identifies each row, as it is written in the table.
         classes: the labels as the training data have them, by class; None: classes are numbers.
         is_table: whether the rows come from a table, rather than a file of arrays.
-        logits: whether the model's outputs are logits (n, classes), whose softmax gives probabilities.
+        logits: whether the model's outputs are logits (n, classes), whose softmax gives probabilities; or log odds
+            (n,).
         notes: what was assumed or left out.
         decision: the event and its threshold, if the model has two classes.
     """
@@ -92,7 +97,8 @@ def read_new_rows(path: Path, train: Data) -> NewRows:
         rows = read_rows(path.parent, path.name, new_for=path.parent, needed=needed)  # names a wrong cell
     found = [_column_as_floats(rows.columns[name]) for name in needed]
     x = torch.stack([torch.from_numpy(each.to_numpy().copy()) for each in found if each is not None], dim=1)
-    _warn_if_scale_differs(x, train)
+    if not train.absent:
+        _warn_if_scale_differs(x, train.columns, train.x.nan_to_num().abs().amax(0))
     x = x.long() if not train.x.is_floating_point() and bool((x == x.round()).all()) else x
     return NewRows(x, None, *find_key_column(rows.columns, needed))
 
@@ -123,14 +129,14 @@ def _column_as_floats(column: Column) -> pl.Series | None:
     return None if is_other else values.fill_null(float("nan"))
 
 
-def _warn_if_scale_differs(x: Tensor, train: Data) -> None:
+def _warn_if_scale_differs(x: Tensor, columns: Sequence[str], usual: Tensor) -> None:
     """Warn if a column is on another scale than in the training data, which may have been normalised."""
-    most, usual = x.nan_to_num().abs().amax(0), train.x.nan_to_num().abs().amax(0)
+    most = x.nan_to_num().abs().amax(0)
     far = (most > _FAR * usual).nonzero()
-    if len(far) and train.columns:
-        name, reached, known = train.columns[int(far[0])], float(most[far[0]]), float(usual[far[0]])
+    if len(far):
+        name, reached, known = columns[int(far[0])], float(most[far[0]]), float(usual[far[0]])
         text = (
-            f"`{name}` reaches {reached:g}, but only {known:.3g} in the training data: normalise the columns in the"
+            f"`{name}` reaches {reached:g}, but at most {known:.3g} in the training data: normalise the columns in the"
             " same way"
         )
         warnings.warn(QuorateWarning(text), stacklevel=3)

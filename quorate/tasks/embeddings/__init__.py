@@ -77,6 +77,7 @@ class SparseTask:
     l2: float = 0.0
     settled: Mapping[str, Any] = field(default_factory=dict)
     notes: Sequence[str] = ()
+    _read_rows: Any = field(default=None, repr=False)
 
     workload: ClassVar[str] = "table"
     """See `quorate.tasks.Task`."""

@@ -144,6 +144,11 @@ class LanguageModel(nn.Module, ABC):
         logits = self.logits(tokens[None, :-1], every[None], (every[:, None] >= every)[None])
         return functional.cross_entropy(logits[0].float(), tokens[1:], reduction="none")
 
+    def _compute_logits(self, tokens: Tensor) -> Tensor:
+        """Return the logits (n, length, vocabulary) of the next tokens, for one text in each row (n, length)."""
+        every = torch.arange(tokens.shape[1], device=tokens.device)
+        return self.logits(tokens, every[None], (every[:, None] >= every)[None])
+
     def _packed_losses(self, x: Tensor) -> Tensor:
         """Return the negative log likelihood (n, length) of each next token in packed sequences."""
         tokens, positions, sees = unpack(x)

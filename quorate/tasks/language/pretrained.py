@@ -48,7 +48,7 @@ from quorate.tasks.language.quantization import Quantization, quantize_layers
 from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Pretrained
 from quorate.tasks.language.training_paths import TrainingPath, call_packed, choose_path
-from quorate.tasks.models.frozen_weights import FrozenWeight, keep_as_stored
+from quorate.tasks.models.frozen_weights import FrozenWeight, decode_weights, keep_as_stored
 from quorate.tasks.models.pretrained import load_tokenizer, loading_pretrained
 
 _NO_CACHE = "the whole text is computed for each new token, which is slow: a cache gives other logits for this model"
@@ -254,6 +254,21 @@ class PretrainedModel(LanguageModel):
             with _cast_temporarily(self.model, self._checkpoint.dtypes), self._with_all_end_tokens():
                 self.model.save_pretrained(str(folder))
         self.tokens.save_pretrained(str(folder))
+
+    def _compute_logits(self, tokens: Tensor) -> Tensor:
+        logits: Tensor = self.model(input_ids=tokens, use_cache=False).logits
+        return logits
+
+    def _merge_adapters(self) -> None:
+        """Become a model without adapters, in float32, with the weights that the adapters were trained on."""
+        decode_weights(self)
+        if self._has_adapters:
+            self.model = self.model.merge_and_unload()
+        self._has_adapters = False
+        self._is_quantized = False
+        if self._checkpoint is not None:
+            dtypes = {name: each.dtype for name, each in self.model.state_dict().items()}
+            self._checkpoint = self._checkpoint._replace(dtypes=dtypes)
 
     def is_exported(self, name: str) -> bool:
         """Return whether `save_pretrained` writes the parameter of this name."""

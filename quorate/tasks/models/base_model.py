@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
+from quorate.tasks._signature import PRETRAINED, get_stored_model
 from quorate.tasks.models.digests import digest_files, digest_value
 from quorate.tasks.models.identity import IGNORE, VARIABLE, BaseIdentity
 from quorate.tasks.models.pretrained import (
@@ -34,6 +35,7 @@ _PROCESSOR_SETTINGS = (
     *("do_normalize", "image_mean", "image_std", "do_flip_channel_order", "rescale_offset", "include_top"),
     "data_config",
 )
+_INCIDENTAL = ("_name_or_path", "architectures", "dtype", "torch_dtype", "transformers_version", "use_cache")
 _PROBE = "The Quick brown fox, 1234"  # shows merges, lower-casing and added special tokens
 _WHERE = f"set {VARIABLE} to the folder of the model with which the run began"
 
@@ -52,6 +54,11 @@ def find_base_model(
     Raises:
         QuorateError: if the model can't be found, or is not the expected one.
     """
+    stored = get_stored_model()
+    if stored is not None and expected is not None and (stored.run / PRETRAINED / "config.json").exists():
+        own = ModelName(stored.run.resolve() / PRETRAINED)
+        own._has_weights = False
+        return own, expected
     if expected is None or not expected.weights:
         place = _list_places(name, folder, expected)[0]
         try:
@@ -139,8 +146,9 @@ def _identify(place: ModelName, takes_images: bool) -> BaseIdentity:
             raise
         except Exception as error:  # each format has errors of its own
             raise ValueError(f"its files are damaged: {error}") from error
+        configuration = _digest_config(transformers, place)
     preprocessor = _digest_processor(place) if takes_images else _digest_tokenizer(place)
-    return BaseIdentity(name, revision, weights=weights, preprocessor=preprocessor)
+    return BaseIdentity(name, revision, weights=weights, preprocessor=preprocessor, config=configuration)
 
 
 def _find_file(transformers: Any, place: str, *names: str) -> Path | None:
@@ -173,6 +181,14 @@ def _digest_weights(transformers: Any, place: str, seen: set[str]) -> str:
         digest = _digest_weights(transformers, base, seen | {base})
     adapters = _find_file(transformers, place, *_ADAPTERS)
     return digest if adapters is None else digest_value([digest, digest_files([adapters])])
+
+
+def _digest_config(transformers: Any, place: str) -> str:
+    """Return the digest of a model's `config.json`, without the entries that saving it again changes."""
+    path = _find_file(transformers, place, "config.json")
+    if path is None:
+        return ""
+    return digest_value({key: each for key, each in json.loads(path.read_bytes()).items() if key not in _INCIDENTAL})
 
 
 def _digest_tokenizer(place: str) -> str:
@@ -212,6 +228,8 @@ def _require_same(place: str, found: BaseIdentity, expected: BaseIdentity) -> No
             " processor",
             f"{_WHERE}; {IGNORE}",
         )
+    if expected.config and found.config != expected.config:
+        _warn(f"`{place}` has another config.json than when the run began, so its outputs may differ; {_WHERE}")
 
 
 def _warn(text: str) -> None:

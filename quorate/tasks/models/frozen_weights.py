@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import copy
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -312,12 +312,12 @@ def keep_as_stored(model: nn.Module) -> nn.Module:
     return model.float()
 
 
-def decode_weights(model: nn.Module) -> None:
+def decode_weights(model: nn.Module, _only_ids: Collection[int] | None = None) -> None:
     """Replace a model's frozen weights by ordinary parameters, in place, as exporters need them."""
     decoded = dict[int, tuple[Tensor, nn.Parameter]]()
     for module in model.modules():
         for name, each in list(module.named_parameters(recurse=False, remove_duplicate=False)):
-            if isinstance(each, FrozenWeight):
+            if isinstance(each, FrozenWeight) and (_only_ids is None or id(each) in _only_ids):
                 if id(each) not in decoded:
                     decoded[id(each)] = each, nn.Parameter(each.decode(), requires_grad=False)
                 setattr(module, name, decoded[id(each)][1])

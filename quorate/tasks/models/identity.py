@@ -34,6 +34,7 @@ class BaseIdentity:
         frozen_stored: whether the run's `parameters.safetensors` includes the frozen parameters, so that predictions
             don't need the originals.
         is_old: whether the run began before version 0.4, which loads a classifier in its checkpoint's dtype.
+        config: SHA-256 of its `config.json`.
     """
 
     name: str = ""
@@ -44,6 +45,7 @@ class BaseIdentity:
     frozen: str = ""
     frozen_stored: bool = False
     is_old: bool = False
+    config: str = ""
 
     @classmethod
     def read(cls, facts: Mapping[str, Any]) -> BaseIdentity:

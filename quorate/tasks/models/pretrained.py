@@ -28,6 +28,7 @@ class ModelName(str):
     revision = ""
     keeps_dtype = False
     """Whether a classifier has its checkpoint's dtype, as in runs that began before version 0.4."""
+    _has_weights = True
 
     @classmethod
     def at(cls, name: str, revision: str) -> ModelName:
@@ -81,6 +82,18 @@ class Classifier(nn.Module):
     def __init__(self, model: nn.Module, padding: int | None = None) -> None:
         super().__init__()
         self.model, self.padding = model, padding
+        self._name = ""
+
+    def _save_sources(self, folder: Path) -> None:
+        """Write all that `load_classifier` and the task need of the base model, except for its weights."""
+        model: Any = self.model
+        if not self._name or getattr(model, "peft_config", None):  # a run with adapters lacks the base's weights
+            return
+        preprocessor = image_processor(self._name) if self.padding is None else load_tokenizer(self._name)
+        with loading_pretrained(self._name):
+            if preprocessor is not None:
+                preprocessor.save_pretrained(folder)
+            model.config.save_pretrained(folder)
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the logits of images (n, 3, height, width), or of texts (n, tokens)."""
@@ -102,10 +115,14 @@ def load_classifier(name: str, kind: str, classes: int, padding: int | None = No
         dtype = "auto" if getattr(name, "keeps_dtype", False) else torch.float32
         if is_without_weights():
             return Classifier(build_from_config(transformers, kind, name, num_labels=classes).float(), padding)
+        if not getattr(name, "_has_weights", True):
+            config = transformers.AutoConfig.from_pretrained(name, **pretrained_options(name))
+            return Classifier(getattr(transformers, kind).from_config(config, trust_remote_code=False).eval(), padding)
         settings = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": dtype}
-        return Classifier(
-            getattr(transformers, kind).from_pretrained(name, **pretrained_options(name), **settings), padding
-        )
+        model = getattr(transformers, kind).from_pretrained(name, **pretrained_options(name), **settings)
+    classifier = Classifier(model, padding)
+    classifier._name = name
+    return classifier
 
 
 def load_tokenizer(name: str) -> Any:

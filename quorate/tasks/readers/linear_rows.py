@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task
+from quorate.tasks.data._stored import make_placeholders
 from quorate.tasks.readers import LIMIT, find
 from quorate.tasks.readers.libsvm import read_libsvm
 
@@ -62,6 +63,9 @@ def load_rows(
             _generate_mixture("train", samples, features, groups, _dtype(dtype)),
             _generate_mixture("test", samples // 4, features, groups, _dtype(dtype)),
         )
+    placeholders = make_placeholders()
+    if placeholders is not None:
+        return placeholders
     train, test = find(data, file), find(data, test_file)
     return _read_labelled(train, features, _dtype(dtype)), _read_labelled(test, features, _dtype(dtype))
 
@@ -86,6 +90,8 @@ def signed_labels(data: Data, file: str) -> Data:
     Raises:
         DataError: if there are other labels.
     """
+    if data.absent:
+        return data
     labels = set(data.y.unique().tolist())
     if not (labels <= {-1, 1} or labels <= {0, 1}):
         listed = ", ".join(str(label) for label in sorted(labels)[:8])

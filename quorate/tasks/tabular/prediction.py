@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError
+from quorate.tasks._preprocessing import Preprocessing
 from quorate.tasks.columns import ByName, normalize_name
+from quorate.tasks.columns._trained import TrainedColumns, list_far_values
 from quorate.tasks.columns.encoding import Feature, inputs, list_surprises, targets
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import Kind
-from quorate.tasks.columns.tables import Rows, read_rows
+from quorate.tasks.columns.settings import ColumnSettings, Kind
+from quorate.tasks.columns.tables import Rows, find_trained_mapping, read_rows
 from quorate.tasks.data.new_rows import Decision, NewRows, find_key_column
 from quorate.tasks.readers.old_reading import is_old_reading
 from quorate.tasks.tabular.conditions import apply_conditions
@@ -24,7 +27,7 @@ from quorate.tasks.tabular.selection import Roles, Source
 
 
 @dataclass(frozen=True)
-class TableReader:
+class TableReader(Preprocessing):
     """Reads the rows of a file for which a trained model predicts.
 
     Args:
@@ -39,6 +42,8 @@ class TableReader:
     roles: Roles
     decision: Decision | None
     warnings: Sequence[str] = ()
+    _trained: TrainedColumns | None = field(default=None, kw_only=True)
+    _ranges: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
 
     def __call__(self, path: Path) -> NewRows:
         """Read a table of new rows, and encode the rows as inputs of the trained model, with notes for the user."""
@@ -53,11 +58,33 @@ class TableReader:
             new_for=source.data or path.parent,
             trained_on=self.file if source.data else (),
             keeps_codes=not source.is_old,
+            _trained=self._trained,
         )
         with source.reading():
-            found = encode_new_rows(read, self.features, self.roles)
+            found = encode_new_rows(read, self.features, self.roles, self._ranges)
             notes = [*found.notes, *self._note_rows_outside_conditions(read), *self.warnings]
-        return found._replace(decision=self.decision, notes=notes)
+        return self.describe_outputs(found._replace(notes=notes))
+
+    def describe_inputs(self) -> list[str]:
+        """Name the columns."""
+        return [f"The columns {', '.join(each.name for each in self.features[:-1])}.", *self.warnings]
+
+    def describe_outputs(self, rows: NewRows) -> NewRows:
+        """Add the classes and the decision rule."""
+        classes = self.features[-1].categories or None
+        return rows._replace(classes=classes, logits=classes is not None, decision=self.decision)
+
+    def name_inputs(self) -> Sequence[str]:
+        """Return the column of each input."""
+        return [each.name for each in self.features[:-1] for _ in range(each.width)]
+
+    def _get_settings(self) -> Mapping[str, ColumnSettings]:
+        """Return the entries of the training table's `site.toml`."""
+        if self._trained is not None:
+            return self._trained.settings
+        if self.source.data is None:
+            return {}
+        return find_trained_mapping(self.source.data, self.file, self.source.site).settings
 
     def _note_rows_outside_conditions(self, read: Callable[..., Rows]) -> list[str]:
         """Return a note if new rows violate the `rows` conditions of the training.
@@ -87,7 +114,12 @@ class TableReader:
         return torch.tensor(limited, dtype=torch.bool)
 
 
-def encode_new_rows(read: Callable[..., Rows], features: Sequence[Feature], roles: Roles | None = None) -> NewRows:
+def encode_new_rows(
+    read: Callable[..., Rows],
+    features: Sequence[Feature],
+    roles: Roles | None = None,
+    _ranges: Mapping[str, Any] | None = None,
+) -> NewRows:
     """Return the inputs of new rows, with their keys, and their targets if all have one.
 
     Args:
@@ -102,6 +134,7 @@ def encode_new_rows(read: Callable[..., Rows], features: Sequence[Feature], role
     except DataError:  # maybe what is to be predicted is filled with something else
         rows = read(needed={each.name: needed[each.name] for each in features[:-1]})
     y, notes = None, [*rows.notes, *list_surprises(rows.columns, features[:-1])]
+    notes += list_far_values(rows.columns, features[:-1], _ranges or {})
     with suppress(DataError):  # most files with new rows have no targets
         y, known = targets(rows.columns, features[-1])
         y = y if len(known) == len(rows) else None

@@ -51,10 +51,19 @@ class RegressionReader(TableReader):
     has_classes: bool = True
 
     def __call__(self, path: Path) -> NewRows:
-        """Read new rows for prediction, add the regression's notes, and drop class information if it has none."""
+        """Read new rows for prediction, and add the regression's notes."""
         found = super().__call__(path)
-        found = found._replace(notes=[*found.notes, *self._describe_missing(found.x), *self.notes])
-        return found if self.has_classes else found._replace(classes=None, logits=False, decision=None)
+        return found._replace(notes=[*found.notes, *self._describe_missing(found.x), *self.notes])
+
+    def describe_inputs(self) -> list[str]:
+        """Add what the predictions mean."""
+        return [*super().describe_inputs(), *self.notes]
+
+    def describe_outputs(self, rows: NewRows) -> NewRows:
+        """Add the classes only if the regression predicts them."""
+        if self.has_classes:
+            return super().describe_outputs(rows)
+        return rows._replace(classes=None, logits=False, decision=None)
 
     def _describe_missing(self, x: Tensor) -> list[str]:
         """Return a note on each predictor whose missing values were imputed, unless `TableReader` already notes it."""

@@ -150,7 +150,9 @@ def test_the_rows_of_a_table_get_their_labels_and_a_real_owner_is_warned(tmp_pat
     with pytest.warns(QuorateWarning, match="must be encoded in the same way"):
         federation_prediction._load_offer(tmp_path / "run", tmp_path, share_columns=False)
     (tmp_path / "t.csv").rename(tmp_path / "new.csv")
-    assert "--data FOLDER" in refusal(monkeypatch, capsys, *words[:2], tmp_path / "new.csv", *words[3:])
+    assert "--data FOLDER" in refusal(monkeypatch, capsys, *words[:2], *words[3:])
+    assert call(monkeypatch, *words[:2], tmp_path / "new.csv", *words[3:]) == 0
+    assert capsys.readouterr().out.split() == expected
 
 
 @pytest.mark.integration

@@ -23,6 +23,7 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import last_run_hint
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
+from quorate.runs._model.signature_file import save_signature
 from quorate.runs._preparation import RemoteClient, prepare_party
 from quorate.runs.devices import require_mps_support
 from quorate.runs.federation._run_rules import describe_reading
@@ -222,6 +223,7 @@ def _run_rank_program(
         old_rules = run_folder.has_old_rules(run_folder.read(folder))
         parameters = node.run(build_program(recipe, recipe.workers, training, old_rules=old_rules)(node))
         run_folder.save_parameters(folder, parameters, training.layout, training.untrained_state(parameters))
+        save_signature(folder, training, recipe.privacy)
         measures = recorder.measure(parameters) if rank == 0 else {}
         digest = run_folder.sha256(*training.layout.views(parameters).values())
         seconds = time.monotonic() - began

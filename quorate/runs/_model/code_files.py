@@ -1,0 +1,91 @@
+"""Digests of the user's code on which a run's model depends."""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import sys
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from quorate.core import registry
+from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.library_files import is_library_file
+from quorate.core.user_modules import find_user_file
+from quorate.runs.recipe.recipe import Recipe
+
+KEY = "code_sha256"
+
+
+def describe_code(recipe: Recipe) -> dict[str, Any]:
+    """Return the entry of `run.json` on the task's files and those beside them that they import; {} without any."""
+    digests: dict[str, str] = {}
+    for location in list_locations(recipe):
+        with suppress(OSError, SyntaxError, ValueError, QuorateError):  # loading the task reports it
+            _add_digests(location, recipe.folder, digests)
+    return {KEY: digests} if digests else {}
+
+
+def warn_of_changed_code(run: Path, recipe: Recipe, facts: Mapping[str, Any]) -> None:
+    """Warn if a file of the user's code differs from that with which a run began."""
+    if KEY not in facts:
+        return
+    now = describe_code(recipe).get(KEY, {})
+    changed = [f"`{name}`" for name, digest in facts[KEY].items() if now.get(name, digest) != digest]
+    if changed:
+        text = f"the code in {', '.join(changed)} has changed since `{run}` began, so this may be another model"
+        warnings.warn(QuorateWarning(f"{text}; restore the earlier version if the change concerns it"), stacklevel=2)
+
+
+def list_locations(recipe: Recipe) -> list[str]:
+    """Return the files and modules that a recipe's task names."""
+    task = recipe.tables["task"]
+    names = [each for each in (task["name"], task.get("model")) if isinstance(each, str) and ":" in each]
+    locations = [each.rpartition(":")[0] for each in names]
+    if recipe.task_properties.imports_script:
+        locations.append(task["file"])
+    return locations
+
+
+def _add_digests(location: str, folder: Path, digests: dict[str, str]) -> None:
+    if location.endswith(".py"):
+        first = registry._find_user_file("task", location, Path(location), folder)
+        root = first.parent
+    else:
+        file = find_user_file(sys.modules.get(location))
+        if file is None:
+            return
+        first = Path(file)
+        root = first.parents[location.count(".") + (first.name == "__init__.py")]
+    waiting = [first]
+    while waiting:
+        path = waiting.pop()
+        name = path.relative_to(root).as_posix()
+        if name not in digests and not is_library_file(str(path)):
+            source = path.read_bytes().replace(b"\r\n", b"\n")
+            digests[name] = hashlib.sha256(source).hexdigest()
+            waiting += _find_imported_files(source, path, root)
+
+
+def _find_imported_files(source: bytes, path: Path, root: Path) -> Iterator[Path]:
+    for level, name in _list_imports(source):
+        place = path.parents[level - 1] if level else root
+        for part in filter(None, name.split(".")):
+            place = place / part
+            yield from (each for each in (place.with_suffix(".py"), place / "__init__.py") if each.is_file())
+
+
+@lru_cache(maxsize=256)
+def _list_imports(source: bytes) -> list[tuple[int, str]]:
+    """Return the number of leading dots and the name of everything that a file imports."""
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            found += [(0, each.name) for each in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            found += [(node.level, f"{node.module or ''}.{each.name}") for each in node.names]
+    return found

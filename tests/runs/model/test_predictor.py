@@ -1,0 +1,124 @@
+"""Raw inputs in each form give one result, and what is unlike the training data is pointed out."""
+
+import json
+import shutil
+
+import pytest
+
+import quorate
+from quorate.core.errors import DataError, QuorateWarning
+from quorate.serving.endpoint import roles
+from quorate.serving.tiers.batching import BatchSettings
+from tests.commands import refusal
+from tests.runs.device_runs import FEDERATED
+from tests.runs.model.samples import TABLE, train, write_table
+
+pytestmark = pytest.mark.integration
+ROW = {"age": 50, "dose": "500 mg", "ward": "east"}
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("table")
+    write_table(folder)
+    return train(folder, task=TABLE | {"model": "linear"})
+
+
+def test_files_frames_and_rows_give_the_same_columns(run, tmp_path):
+    frame = write_table(tmp_path)
+    expected = run.predict(tmp_path / "t.csv")
+    assert list(expected) == ["prediction", "probability", "event_probability", "decision"]
+    for given in (frame, frame.to_pandas(), frame.to_dicts()):
+        assert run.predict(given) == expected
+
+
+@pytest.mark.parametrize(
+    ("change", "note"),
+    [
+        ({"dose": "1 g"}, "`dose` has the unit `g`, but had `mg`"),
+        ({"age": 999}, "`age` is far outside the training range in 1 of 1 rows, such as 999"),
+        ({"ward": "north"}, "`ward`: unknown categories"),
+    ],
+)
+def test_unusual_values_are_pointed_out(run, change, note):
+    with pytest.warns(QuorateWarning, match=note):
+        run.predict([ROW | change])
+    with roles.serve_whole_model(run.folder, None, None, BatchSettings()) as running:
+        assert note in running.service.predict_rows([ROW | change])[1]["notes"][0]
+
+
+def test_a_request_names_no_file_of_the_server(run):
+    served = roles.serve_whole_model(run.folder, None, None, BatchSettings())
+    with served as running, pytest.raises(DataError, match="must be a list"):
+        running.service.predict_rows(str(run.folder.parent / "t.csv"))
+
+
+def test_private_prediction_names_an_outlier(run, tmp_path, monkeypatch, capsys):
+    (tmp_path / "new.csv").write_text("age,dose,ward\n50,500,east\n60,99999999,west\n")
+    message = refusal(monkeypatch, capsys, "predict", run.folder, tmp_path / "new.csv", "--private")
+    assert "`dose` in data row 2" in message
+
+
+def test_an_earlier_run_names_the_file_that_it_may_lack(run, tmp_path):
+    old = shutil.copytree(run.folder, tmp_path / "old", ignore=shutil.ignore_patterns("model.json"))
+    assert quorate.load(old).predict([ROW]) == run.predict([ROW])
+    (old / "run.json").write_text(json.dumps(run.facts | {"data": str(tmp_path / "gone")}))
+    with pytest.warns(QuorateWarning, match="if that had a site.toml"):
+        quorate.load(old).predict([ROW])
+
+
+def test_a_run_with_noise_stores_no_bounds_of_its_rows(tmp_path):
+    write_table(tmp_path)
+    run = train(tmp_path, workers=2, privacy={"example_clip_norm": 1.0, "example_noise_multiplier": 1.0}, **FEDERATED)
+    stored = json.loads((run.folder / "model.json").read_text())
+    assert not {"ranges", "largest"} & {*stored, *stored["fitted"]}
+
+
+def test_texts_may_be_longer_than_those_of_the_training(tmp_path):
+    (tmp_path / "t.csv").write_text("text,label\n" + "a good,yes\na bad,no\n" * 20)
+    run = train(tmp_path, task={"name": "text", "file": "t.csv", "width": 4, "length": 64}, lr=0.1)
+    assert run.predict(["a " * 4 + 20 * word for word in ("good ", "bad ")])["prediction"] == ["yes", "no"]
+    with pytest.warns(QuorateWarning, match="1 of 2 rows are truncated"):
+        run.predict(["good " * 70, "bad"])
+
+
+SCRIPT = """
+import torch
+from {name}_layers import Layer
+
+def model():
+    return torch.nn.Sequential(torch.nn.Linear(2, 2), Layer())
+
+def train_data(data):
+    return torch.eye(2).repeat(9, 1) * float((data / "scale").read_text()), torch.arange(18) % 2
+
+test_data = train_data
+
+def task(data):
+    import quorate
+    return quorate.Task(model, torch.nn.functional.cross_entropy, train_data(data), train_data(data))
+"""
+
+
+def write_script(folder, name):
+    (folder / "scale").write_text("1")
+    (folder / f"{name}_layers.py").write_text("from torch.nn import Tanh as Layer")
+    (folder / "net.py").write_text(SCRIPT.format(name=name))
+    return str(folder / "net.py")
+
+
+def test_a_change_of_imported_code_is_reported(tmp_path):
+    run = train(tmp_path, task={"name": "script", "file": write_script(tmp_path, "changed")})
+    (tmp_path / "changed_layers.py").write_text("from torch.nn import ReLU as Layer")
+    with pytest.warns(QuorateWarning, match="the code in `changed_layers.py` has changed"):
+        _ = run.model
+
+
+def test_a_task_function_that_reads_data_says_so(tmp_path):
+    run = train(tmp_path, task={"name": f"{write_script(tmp_path, 'reading')}:task"})
+    (tmp_path / "scale").write_text("2")
+    with pytest.warns(QuorateWarning, match="has read other data"):
+        _ = quorate.load(run.folder).model
+    (tmp_path / "scale").unlink()
+    with pytest.raises(DataError, match=r"scale.*builds its model together with its data"):
+        _ = quorate.load(run.folder).model
