@@ -89,7 +89,7 @@ def init(
         write_output("only from this machine: give --host NAME for clients on other machines")
     recipe = folder / "recipe.toml"
     write_atomically(recipe, RECIPE.encode())
-    write_output(f"a starter recipe: {recipe}; the server and each client need a copy")
+    write_output(f"a starter recipe: {recipe}; to train by it, the server and each client need a copy")
     write_output(f"next: quorate federation invite {quote_path(folder)} NAME")
 
 

@@ -139,9 +139,8 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
             )
         context = self._distributed(self.lightning_module, self.optimizers, steps=int(steps))
         loop: Any = self._training.enter_context(context)
-        loop._interrupts = False
         self.loop = loop
-        if loop._has_new_seeds:  # the first epoch's order may have been drawn already
+        if loop.adapt_to_framework():  # the first epoch's order may have been drawn already
             iter(trainer.fit_loop._data_fetcher)
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:

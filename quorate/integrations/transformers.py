@@ -222,7 +222,7 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
         loop: Any = self._stack.enter_context(self.start(trainer.model_wrapped, trainer.optimizer, **length))
         self.loop = loop
         if self._is_federated:
-            loop._interrupts = False
+            loop.adapt_to_framework(schedules_each_step=True)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Stop with a federation's run, which may end before the trainer has made all its steps."""

@@ -177,6 +177,7 @@ class Link(FederationClient):
 
     def _choose_retry_limits(self, give_up: float | None) -> RetryLimits:
         hint = "start the server, which also hands out the model of a finished run; or give a larger `timeout`"
+        hint += ". One `with` is one whole run"
         return RetryLimits(give_up, self._settings.reconnect_most, hint)
 
     # In the thread that processes requests.

@@ -70,7 +70,8 @@ class FederatedLoop:
         self._script_reads_steps = False
         self._shows_average = False
         self._has_left = False
-        self._interrupts = True  # a framework ends its loop by itself
+        self._interrupts = True
+        self._known_pace: dict[str, float] = {}
         identity = ClientIdentity.load(invitation)
         with ExitStack() as stack:
             self._join(identity, timeout, stack)
@@ -87,6 +88,13 @@ class FederatedLoop:
     def is_over(self) -> bool:
         """Whether the run has ended, and the model is its last one."""
         return self._instruction.is_last
+
+    def adapt_to_framework(self, schedules_each_step: bool = False) -> bool:
+        """Leave it to a framework to end its loop when `is_over`; return whether the samplers have got new seeds."""
+        self._interrupts = False
+        if schedules_each_step:
+            self._known_pace = {"rate 0": 1.0}
+        return self._has_new_seeds
 
     def _join(self, identity: ClientIdentity, timeout: float, stack: ExitStack) -> None:
         """Get the run's model and step, and other random numbers than the other workers."""
@@ -119,6 +127,11 @@ class FederatedLoop:
             if self._has_new_seeds:
                 note += "; it has new seeds, since another process has used the script's"
             print_event(note)
+        if self.is_over:
+            self._warn(
+                "the server's run has ended already, so this worker trains nothing, and gets its last model; for a new"
+                " run, start the server with another --out, and use one `with` for all epochs"
+            )
 
     def _add_hooks(self, stack: ExitStack) -> None:
         optimizer = self._optimizers[0]
@@ -177,7 +190,7 @@ class FederatedLoop:
         if self._schedules is None:
             self._schedules = Schedules(self._optimizers, self._step == 0, self._warn)
         skipped = self._step - self._made
-        self._schedules.catch_up(self._made, skipped, self._instruction.model_extra or {})
+        self._schedules.catch_up(self._made, skipped, (self._instruction.model_extra or {}) | self._known_pace)
         if skipped and not self._script_reads_steps:
             self._schedules.warn_if_set_by_hand()
             if self._settings.steps is None:

@@ -68,6 +68,10 @@ class Schedules:
             position = self._starts[number] + self._added[number]
             calls = _get_position(scheduler) - position
             if calls > self._calls[number]:
+                if skipped > made and f"rate {number}" not in self.pace:
+                    self._warn(
+                        f"no other worker has this scheduler, so its learning rate was that of step 0 in {made} steps"
+                    )
                 self._calls[number] = calls
                 self.pace[f"rate {number}"] = calls / made
             due = self.pace.get(f"origin {number}", 0) + skipped * self.pace.get(f"rate {number}", 0)

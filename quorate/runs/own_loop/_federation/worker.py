@@ -111,7 +111,9 @@ class Worker:
             anchor = self._sent or _Sent(self.offer.model["parameters"], self._counted_step)
             self._parts.write(offer.model, anchor.parameters)
             unsent = self.step - anchor.step
-            self.step = max(self.step, instruction.step + unsent)
+            # A late worker made its unsent steps during earlier rounds, so they don't put it ahead of the others.
+            is_late = offer.version > self.offer.version + 1
+            self.step = max(self.step, instruction.step + (0 if is_late else unsent))
             self.step = min(self.step, self._settings.steps or self.step)
             self._counted_step = self.step - unsent
         self.offer = offer

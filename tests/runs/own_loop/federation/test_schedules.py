@@ -35,6 +35,11 @@ def test_a_newcomer_has_the_rates_of_a_worker_that_made_all_steps(kind, every):
     assert list_rates(kind, every, 21, pace)[0] == pytest.approx(expected[21:])
 
 
+def test_a_scheduler_that_no_other_worker_has_is_reported():
+    with pytest.raises(pytest.fail.Exception, match="no other worker has this scheduler"):
+        list_rates("cosine", 1, 21, {})
+
+
 def test_a_rate_that_is_set_by_hand_is_reported():
     optimizer = torch.optim.SGD([torch.zeros(1)], 1.0)
     warnings = []
