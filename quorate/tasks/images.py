@@ -167,7 +167,10 @@ class _ImageReader(Preprocessing):
         how = "the image processor that the format pretrained writes"
         if isinstance(self.reader.transform, Squares):
             how = f"(value / 255 - {list(MEAN[:channels])}) / {list(DEVIATION[:channels])}"
-        return [f"An image of shape {self.reader.transform.shape}, normalised by {how}.", *self._list_first_steps()]
+        return [
+            f"An image of shape {self.reader.transform.shape}, on white if transparent, normalised by {how}.",
+            *self._list_first_steps(),
+        ]
 
     def describe_outputs(self, rows: NewRows) -> NewRows:
         return rows._replace(classes=self.answer.categories, logits=True)

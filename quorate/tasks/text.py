@@ -7,6 +7,7 @@ classification", EACL 2017.
 
 from __future__ import annotations
 
+import os
 import re
 import unicodedata
 import zlib
@@ -168,7 +169,8 @@ class _TextReader(Preprocessing):
             root, names = list_unlabelled(path, (".txt",))
             if not names:
                 raise DataError(f"`{path}` holds no .txt files", f"give a table with the column `{self.column}`")
-            return self._encode([_read_text_file(root / each) for each in names], "file", names, [])
+            keys = [os.fsencode(each).decode(errors="replace") for each in names]
+            return self._encode([_read_text_file(root / each) for each in names], "file", keys, [])
         where: dict[str, Any] = {"new_for": self.data, "trained_on": self.file, "_trained": self.trained}
         rows = read_rows(path.parent, path.name, needed={self.column: "text"}, **where)
         key, keys = find_key_column(rows.columns, [self.column, self.answer.name])

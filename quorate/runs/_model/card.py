@@ -8,6 +8,7 @@ from typing import Any
 
 from quorate.core._run_facts import is_simulated
 from quorate.runs import run_folder
+from quorate.runs._model.continuing import lacks_global_model
 from quorate.runs._model.loading import Final
 from quorate.runs.recipe.recipe import Recipe
 
@@ -59,7 +60,7 @@ def _describe_training(final: Final, facts: Mapping[str, Any], recipe: Recipe) -
     steps, workers = ("rounds", "clients") if facts.get("federated") else ("steps", "workers")
     task, program = (recipe.tables[kind]["name"].rpartition("/")[2] for kind in ("task", "program"))
     length = f"{facts['result']['steps']} {steps}" if facts["result"] else "unfinished"
-    lines = [f"Task {task}, program {program}: {length}, {facts['workers']} {workers}; Quorate {facts['quorate']}."]
+    lines = [f"Task {task}, program {program}: {length}, {workers}: {facts['workers']}; Quorate {facts['quorate']}."]
     base = recipe.base_model
     if base is not None and base.weights:
         name = base.name if base.revision else base.name.rpartition("/")[2]
@@ -68,7 +69,13 @@ def _describe_training(final: Final, facts: Mapping[str, Any], recipe: Recipe) -
         lines.append("It began with the weights of an earlier training, which this card does not cover.")
     if final.client is not None:
         lines.append(f"This is the personal model of client {final.client}.")
+    elif "rank" not in facts and _has_personal_parts(final, recipe):
+        lines.append("This is the global model: the clients' personal layers or statistics are UNTRAINED in it.")
     return lines
+
+
+def _has_personal_parts(final: Final, recipe: Recipe) -> bool:
+    return final.task.buffers.name == "local" or lacks_global_model(recipe.program.keywords.get("algorithm"))
 
 
 def _describe_scores(final: Final, result: Mapping[str, Any]) -> list[str]:
@@ -86,7 +93,7 @@ def _describe_scores(final: Final, result: Mapping[str, Any]) -> list[str]:
 
         study = read_study(final.run)
         for validation in () if study is None else study.validations:
-            lines += describe(validation, None)
+            lines += [f"At the sites, with the model that each uses: {each}" for each in describe(validation, None)]
     return lines or ["This run's folder has no evaluation."]
 
 

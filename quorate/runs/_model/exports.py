@@ -6,6 +6,7 @@ import copy
 import inspect
 import io
 import json
+import logging
 import os
 import re
 import tempfile
@@ -139,6 +140,8 @@ def _write_standalone(final: Final, where: Path, is_onnx: bool) -> Path:
     module = Standalone(final, copied, dict(example)).eval()
     with torch.no_grad():
         outputs = list(module(module.example))
+    if is_onnx:  # whose inputs and outputs share one set of names
+        outputs = [f"output/{name}" if name in module.example else name for name in outputs]
     inputs = {name: _describe_input(each, bool(module.longest)) for name, each in module.example.items()}
     facts: dict[str, Any] = {"inputs": inputs, "outputs": outputs, "classes": module.rule.classes}
     if module.columns is not None:
@@ -199,6 +202,7 @@ def _convert_to_onnx(module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> 
     if find_spec("onnx") is None or find_spec("onnxscript") is None:
         raise RunError("ONNX files need two more packages", install_command("onnx"))
     require_supported("ONNX files", "onnx", "onnxscript")
+    logging.getLogger("torch.onnx._internal.exporter._registration").setLevel(logging.ERROR)  # it misses torchvision
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the exporter's own

@@ -27,13 +27,13 @@ def add_names(model: Any, module: Standalone, outputs: Sequence[str]) -> None:
         graph.inputs[place].name = name
     for place, name in enumerate(outputs):
         inner = graph.outputs[place]
-        if name in _CLASSES and module.rule.classes:
+        if name.removeprefix("output/") in _CLASSES and module.rule.classes:
             classes = list(module.rule.classes)
             node = _make_encoder(graph, inner, keys_int64s=list(range(len(classes))), values_strings=classes)
             node.outputs[0].type = ir.TensorType(ir.DataType.STRING)
             graph.append(node)
             graph.outputs[place] = node.outputs[0]
-        graph.outputs[place].name = f"output/{name}" if name in module.example else name
+        graph.outputs[place].name = name
 
 
 def _look_up_strings(graph: Any, inner: Any, numbers: dict[str, int], others: int) -> Any:

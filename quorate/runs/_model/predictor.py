@@ -31,6 +31,11 @@ def read_inputs(final: Final, given: Any) -> NewRows:
     Raises:
         DataError: If they are not what the training took.
     """
+    if final.task.read_rows is None and not isinstance(next(iter(final.task.test.batches(2)))[0], Tensor):
+        raise DataError(
+            "this model takes several inputs, which a file of arrays can't hold",
+            "leave out the file; call `quorate.load(RUN).model` with them, or export the model with --standalone",
+        )
     if isinstance(given, str | os.PathLike):
         return _read_file(final, Path(given))
     if isinstance(given, Tensor | np.ndarray):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import datetime
 import math
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -25,8 +26,10 @@ _KEY = "row of the request"  # a first column of numbers, so that no row looks b
 def list_rows(given: Any, text_column: str | None) -> Any:
     """Convert a data frame, or a list of texts for a model of texts, to a list of rows."""
     if hasattr(given, "to_dicts"):
-        return given.to_dicts()
+        return given.with_columns(pl.col(pl.Float32).cast(pl.String).cast(pl.Float64)).to_dicts()
     if hasattr(given, "notna") and hasattr(given, "columns"):
+        narrow = list(given.select_dtypes("float32"))  # by their shortest digits, so that -99.9 stays a known code
+        given = given.astype(dict.fromkeys(narrow, "string")).astype(dict.fromkeys(narrow, "Float64"))
         return given.rename(columns=str).astype(object).where(given.notna().to_numpy(), None).to_dict("records")
     if text_column is not None and isinstance(given, list) and all(isinstance(each, str) for each in given):
         return [{text_column: each} for each in given]
@@ -67,6 +70,7 @@ def encode_rows(rows: Any, read_rows: Callable[[Path], NewRows], _suffix: str = 
         try:
             columns = {name: _build_column(name, [row[name] for row in rows]) for name in rows[0]}
             if _suffix == ".csv":
+                _refuse_booleans(columns)
                 pl.DataFrame(columns).write_csv(path)
             else:
                 pl.DataFrame({_KEY: range(len(rows)), **columns}).write_parquet(path)
@@ -75,11 +79,19 @@ def encode_rows(rows: Any, read_rows: Callable[[Path], NewRows], _suffix: str = 
         return _read_temporary_file(path, read_rows)._replace(key="", keys=())
 
 
+def _refuse_booleans(columns: Mapping[str, pl.Series]) -> None:
+    """Refuse values without one spelling, for a reader that hashes the texts of its cells."""
+    for name, column in columns.items():
+        if column.dtype == pl.Boolean:
+            raise DataError(f"`{name[:100]}` holds booleans", "give them as texts, spelt as in the training's file")
+
+
 def _read_temporary_file(path: Path, read_rows: Callable[[Path], NewRows]) -> NewRows:
     try:
         found = read_rows(path)
     except DataError as error:
-        raise DataError(error.problem.replace(str(path), path.stem), error.hint) from error
+        hint = error.hint and re.sub(rf"`?{_KEY}`?(, )?", "", error.hint).rstrip(", ")
+        raise DataError(error.problem.replace(str(path), path.stem), hint) from error
     # Notes on the temporary file mean nothing to a client, and may name the server's files.
     return found._replace(notes=[note for note in found.notes if not isinstance(note, FileNote)])
 

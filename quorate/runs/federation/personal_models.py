@@ -65,4 +65,4 @@ def _warn_if_untrained(run: Path, recipe: Recipe, training: Training, client: in
     if client is not None:
         text += f", since it has none of client {client}"
     hint = "give --client I, or `client=` in Python; a site has its own in its folder `model`"
-    warnings.warn(QuorateWarning(f"{text}; {hint}"), stacklevel=2)
+    warnings.warn_explicit(f"{text}; {hint}", QuorateWarning, str(run), 0)  # at each load, not once in a process

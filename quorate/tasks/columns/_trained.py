@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 from collections.abc import Iterable, Iterator, Mapping
@@ -29,17 +30,21 @@ class TrainedColumns(BaseModel):
         folder: The data folder at that time. New files within it get the settings of their parent folders, too.
         settings: The entries of its `site.toml` files.
         units: The units that the cells have named.
+        notations: The orders of dates, and the marks in numbers.
     """
 
     folder: str = ""
     settings: dict[str, ColumnSettings] = {}
     units: dict[str, str] = {}
+    notations: dict[str, str] = {}
 
     @classmethod
     def describe(cls, data: Path, settings: Mapping[str, ColumnSettings], columns: Iterable[Column]) -> TrainedColumns:
         """Return the reading of some columns."""
+        columns = list(columns)
+        notations = {each.name: each._notation for each in columns if each._notation}
         units = {each.name: each._written_unit for each in columns if each._written_unit}
-        return cls(folder=os.path.abspath(data), settings=dict(settings), units=units)
+        return cls(folder=os.path.abspath(data), settings=dict(settings), units=units, notations=notations)
 
     def to_json(self) -> dict[str, Any]:
         """Return the value that a run stores."""
@@ -52,8 +57,16 @@ class TrainedColumns(BaseModel):
         for name in names:
             before = trained[name] if trained.has(name) else ColumnSettings()
             now = given[name] if given.has(name) else ColumnSettings()
-            if (before.factor, before.values, before.missing) != (now.factor, now.values, now.missing):
-                yield f"`{name}` has other settings in {site} than when the model was trained"
+            for key in ("factor", "values", "missing"):
+                was, found_value = (json.dumps(getattr(each, key), ensure_ascii=False) for each in (before, now))
+                if getattr(before, key) != getattr(now, key):
+                    yield (
+                        f"`{name}` is read with {key} = {found_value[:100]}, but had {was[:100]} in the training; this"
+                        f" {site} replaces all settings of the training's"
+                    )
+            orders = [each.notations.get(name, "") for each in (self, new)]
+            if all(each.endswith("first") for each in orders) and orders[0] != orders[1]:
+                yield f"`{name}` is read as {orders[1]}, but was {orders[0]} in the training"
             known = _find_unit(self._get_unit(name), before, now)
             found = _find_unit(new._get_unit(name), now, before)
             if known and found and not _is_same_unit(known, found):

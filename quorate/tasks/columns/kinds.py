@@ -60,6 +60,8 @@ class Column:
     exact: bool = False
     is_quantity: bool = False
     _written_unit: str = field(default="", repr=False, compare=False)
+    _notation: str = field(default="", repr=False, compare=False)
+    """The order of dates; or the decimal mark, followed by the thousands separator if the cells have one."""
 
     @property
     def is_empty(self) -> bool:
@@ -94,7 +96,9 @@ class Column:
         return replace(self, values=self.values.gather(rows), origins=origins, markers=markers)
 
 
-def parse_columns(table: Table, settings: Mapping[str, ColumnSettings], where: str) -> ByName[Column]:
+def parse_columns(
+    table: Table, settings: Mapping[str, ColumnSettings], where: str, _notations: Mapping[str, str] | None = None
+) -> ByName[Column]:
     """Infer each column's kind and parse its cells; return the columns by their shared names.
 
     Args:
@@ -108,18 +112,27 @@ def parse_columns(table: Table, settings: Mapping[str, ColumnSettings], where: s
     for name, each in settings.items():
         named[table.columns.resolve_name(each.source or name)] = name
     usual = _decimal_mark(table)
+    trained = ByName(_notations or {})
     found = ByName[Column]()
     for source, cells in table.columns.items():
         name = named.get(source, source)
         if source not in named and name in settings:  # its owner takes another column for this one
             continue
-        one = _Reader(table, source, name, settings.get(name, ColumnSettings()), usual, where)
+        one = _Reader(
+            table,
+            source,
+            name,
+            settings.get(name, ColumnSettings()),
+            usual,
+            where,
+            trained[name] if trained.has(name) else "",
+        )
         found[name] = one.read(cells)
     return found
 
 
 def _decimal_mark(table: Table) -> str:
-    """Return the decimal mark on which all unambiguous columns agree; else the file format's default, or ""."""
+    """Return the decimal mark on which all unambiguous columns agree; else ""."""
     marks = set[str]()
     for cells in table.columns.values():
         text = cells.text.head(_FIRST).drop_nulls().cast(pl.String)
@@ -127,7 +140,7 @@ def _decimal_mark(table: Table) -> str:
             found = read_numbers(text)
             if found.unclear is None and not found.values.null_count():
                 marks.add(found.point)
-    return marks.pop() if len(marks) == 1 else table.point
+    return marks.pop() if len(marks) == 1 else ""
 
 
 @dataclass(frozen=True)
@@ -145,6 +158,8 @@ class _Reader:
     settings: ColumnSettings
     usual: str
     where: str
+    trained: str = ""
+    """The column's notation in a model's training data, which decides where new cells are ambiguous."""
 
     def read(self, cells: Cells) -> Column:
         """Apply the missing-value settings to the cells, and parse them into a `Column`.
@@ -241,12 +256,14 @@ class _Reader:
         found = read_numbers(text, self.settings.decimal or "")
         note = ""
         if found.unclear is not None:
-            if not self.usual:
+            was_seen = any(mark in found.unclear for mark in self.trained if mark in ".,")
+            usual = self.usual or (self.trained[0] if was_seen else self.table.point)
+            if not usual:
                 raise DataError(
                     f"`{self.table.path}`: {excerpt(found.unclear)} in column `{self.source}` can be two numbers",
                     self._setting_hint('decimal = "," or decimal = "."'),
                 )
-            found, note = read_numbers(text, self.usual), f"decimal mark `{self.usual}`, as in the rest of the file"
+            found, note = read_numbers(text, usual), f"decimal mark `{usual}`, as in the rest of the file"
         values = found.values if stored is None else found.values.fill_null(stored)
         strays = (cells.present() & values.is_null()).arg_true()
         present = int(cells.present().sum())
@@ -273,7 +290,8 @@ class _Reader:
                     f"`{self.table.path}`: column `{self.source}` has numbers with several units: {units}",
                     "convert them to one unit in the file, or " + self._setting_hint('kind = "category"'),
                 )
-        return self._make_number_or_key_column(values, cells, max(found.units, key=len, default=""), note, asked)
+        column = self._make_number_or_key_column(values, cells, max(found.units, key=len, default=""), note, asked)
+        return replace(column, _notation=_find_marks(text, found.point))
 
     def _make_number_or_key_column(self, values: pl.Series, cells: Cells, unit: str, note: str, asked: bool) -> Column:
         """Return a numeric column scaled by the `factor` setting, or a key column if the values are row identifiers."""
@@ -284,6 +302,12 @@ class _Reader:
     def _parse_dates(self, cells: Cells, asked: bool) -> Column | None:
         """Parse the cells as dates; None if they aren't dates. `asked` means that the settings declare this kind."""
         found = read_dates(cells.text, self.settings.date or "", self.settings.first_year or FIRST_YEAR)
+        has_order = cells.text.drop_nulls().head(_FIRST).cast(pl.String).str.contains(r"^\d\d?[/-]\d").any()
+        if has_order and self.trained.endswith("first") and not self.settings.date:
+            as_trained = read_dates(cells.text, self.trained, self.settings.first_year or FIRST_YEAR)
+            is_short = bool(found.short_years) or self.trained != "year first"
+            if is_short and as_trained.values.null_count() <= found.values.null_count():
+                found = as_trained
         if found.may_begin_with_year is not None and not is_old_reading():
             raise DataError(
                 f"`{self.table.path}`: {excerpt(found.may_begin_with_year)} in column `{self.source}` may begin"
@@ -312,7 +336,7 @@ class _Reader:
                     self._setting_hint("first_year = 1920, or the earliest year that is meant,"),
                 )
             note += f"; years of two digits are {years[0]} to {years[-1]}"
-        return self._make_column("date", values, note)
+        return replace(self._make_column("date", values, note), _notation=found.order if has_order else "")
 
     def _parse_texts(self, cells: Cells) -> Column:
         """Parse text cells as categories, or as free text or keys if most of them are distinct."""
@@ -350,6 +374,15 @@ class _Reader:
             f"`{self.table.path}`: row {place} has {excerpt(cell)} as `{self.source}`, which {wrong}",
             self._setting_hint(setting),
         )
+
+
+def _find_marks(text: pl.Series, point: str) -> str:
+    """Return the decimal mark and any thousands separator of numbers; "" if they have neither."""
+    texts = text.cast(pl.String)
+    separator = "." if point == "," else ","
+    if texts.str.contains(separator, literal=True).any():
+        return point + separator
+    return point if texts.str.contains(point, literal=True).any() else ""
 
 
 def _strip_zero_decimals(text: pl.Series) -> pl.Series:

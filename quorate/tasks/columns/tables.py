@@ -163,6 +163,7 @@ def read_rows(
             partly=new_for is not None or _trained is not None,
             texts=texts,
             keeps_codes=keeps_codes,
+            _notations=None if _trained is None else _trained.notations,
             is_optional=partial(mapping.holds_for_other_tables, path),
         )
         notes += [FileNote(f"{path.name}: {note}") for note in table.notes]
@@ -230,6 +231,7 @@ def read_columns(
     texts: Sequence[str] = (),
     is_optional: Callable[[str], bool] = lambda name: False,
     keeps_codes: bool = False,
+    _notations: Mapping[str, str] | None = None,
 ) -> tuple[Table, ByName[Column]]:
     """Read a file, and return its raw table and its parsed columns by shared name.
 
@@ -287,6 +289,13 @@ def read_columns(
         table.notes[:] = [note for note in table.notes if not isinstance(note, HeaderNote)]
     settings = as_texts | dict(settings)
     if partly:
+        for name, each in own.items():
+            if (
+                each.kind in ("number", "date")
+                and table.columns.has(name)
+                and not table.columns.has(each.source or name)
+            ):
+                raise DataError(f"`{path}` has `{name}`, but {site} reads it from `{each.source}`", "use that heading")
         own = {name: each for name, each in own.items() if table.columns.has(each.source or name)}
     if needed is not None:
         sources = {table.columns.resolve_name(each.source or name): each.kind for name, each in own.items()}
@@ -297,7 +306,7 @@ def read_columns(
     elif partly:
         settings = {name: each for name, each in settings.items() if table.columns.has(each.source or name)}
     with report_failures(path):
-        columns = parse_columns(table, settings, site)
+        columns = parse_columns(table, settings, site, _notations)
     columns.update({name: keys_as_numbers(columns[name]) for name, each in own.items() if each.kind is None})
     if table.origins is not None:
         columns.update({name: replace(each, origins=table.origins) for name, each in columns.items()})

@@ -132,6 +132,8 @@ class RawColumns(nn.Module):
                 found[heading] = f'string, one of {list(each.settings.values or each.names)}; "" if missing'
             else:
                 found[heading] = f"int64, the position in {list(each.names)}; -1 if missing, {len(each.names)} if other"
+            if each.settings.values:
+                found[heading] += f"; the file's values mean {each.settings.values}"
         return found
 
 

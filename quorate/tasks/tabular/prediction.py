@@ -67,7 +67,8 @@ class TableReader(Preprocessing):
 
     def describe_inputs(self) -> list[str]:
         """Name the columns."""
-        return [f"The columns {', '.join(each.name for each in self.features[:-1])}.", *self.warnings]
+        names = ", ".join(each.name for each in self.features[:-1])
+        return [f"It predicts {self.features[-1].name} from {names}.", *self.warnings]
 
     def describe_outputs(self, rows: NewRows) -> NewRows:
         """Add the classes and the decision rule."""

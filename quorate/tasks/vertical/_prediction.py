@@ -68,6 +68,7 @@ class PartyEncodings:
             own = set(map(normalize_name, self.columns[party]))
             joined.settings |= {name: each for name, each in reading.settings.items() if normalize_name(name) in own}
             joined.units |= reading.units
+            joined.notations |= reading.notations
         return joined
 
     def encode(self, party: str, columns: ByName[Column], rows: int, bins: int) -> BinnedColumns:

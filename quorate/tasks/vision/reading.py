@@ -117,7 +117,8 @@ def read_images(paths: Sequence[Path], reader: Reader, *, chooses_range: bool) -
     notes = [_describe_lost(reason, files) for reason, files in lost.items()]
     if not kept:
         raise DataError(
-            f"none of {len(paths)} images can be read: {'; '.join(notes)}", "`folder` is where the files are"
+            f"none of {len(paths)} images can be read: {'; '.join(notes)}",
+            "check the files; in a recipe, `folder` is where they are",
         )
     if stacks := [paths[place] for place, survey in kept.items() if survey.has_frames]:
         notes.append(

@@ -3,6 +3,7 @@
 import json
 import shutil
 
+import polars as pl
 import pytest
 
 import quorate
@@ -45,6 +46,28 @@ def test_unusual_values_are_pointed_out(run, change, note):
         run.predict([ROW | change])
     with roles.serve_whole_model(run.folder, None, None, BatchSettings()) as running:
         assert note in running.service.predict_rows([ROW | change])[1]["notes"][0]
+
+
+def test_ambiguous_cells_are_read_as_in_the_training(tmp_path):
+    rows = [f"{day:02d}/03/2021;{day % 9 + 1}.200,50;{day % 7}.5;{'ab'[day % 2]}" for day in range(1, 29)]
+    (tmp_path / "t.csv").write_text("\n".join(["day;cost;lab;sick", *rows]))
+    (tmp_path / "site.toml").write_text('[columns.lab]\nmissing = ["-99.9", "0.5"]')
+    run = train(tmp_path)
+    expected = run.predict([{"day": "2021-03-04", "cost": 2500, "lab": None}])
+    frame = pl.DataFrame({"day": "04/03/2021", "cost": "2.500", "lab": pl.Series([-99.9], dtype=pl.Float32)})
+    assert run.predict(frame) == run.predict(frame.to_pandas()) == expected
+    with pytest.warns(QuorateWarning, match="`day` is read as month first, but was day first"):
+        run.predict([{"day": "03/22/2021", "cost": 2500, "lab": 1.5}])
+
+
+def test_booleans_are_not_hashed_with_a_guessed_spelling(tmp_path):
+    (tmp_path / "c.csv").write_text("label,new\n" + "1,True\n0,False\n" * 20)
+    task = {"name": "streamed_clicks", "file": "c.csv", "bits": 6}
+    program = {"name": "sparse_server", "steps": 4}
+    run = train(tmp_path, task=task, workers=2, program=program, optimizer={"name": "adagrad", "lr": 0.5})
+    assert run.predict([{"new": "True"}])["probability"][0] > 0.6
+    with pytest.raises(DataError, match="`new` holds booleans"):
+        run.predict([{"new": True}])
 
 
 def test_a_request_names_no_file_of_the_server(run):
