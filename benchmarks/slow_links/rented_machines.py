@@ -11,6 +11,7 @@ updates; `loud-liar` also multiplies them by 10.
 
 Reading: Each figure is of one run, and all machines share two cores. Times include the start and the end. A pause is
 the longest time between two steps of a worker, outside the server's restart and the run's end.
+A liar that only reverses its updates shortens the mean's step, which does no harm in so short a run.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ def test_mismatching_tables_are_refused(tmp_path, text, says):
 
 
 def test_values_far_outside_the_training_range_give_a_warning(tmp_path):
-    with pytest.warns(QuorateWarning, match="`bmi` reaches 2250, but only 30 in the training data: normalise"):
+    with pytest.warns(QuorateWarning, match="`bmi` reaches 2250, but at most 30 in the training data: normalise"):
         read(tmp_path, "age,bmi\n40,2250\n")
 
 
