@@ -299,7 +299,13 @@ def estimate_curves(
     if len(parts) > 1 and rule.min_cell > 1:
         notes.append("The curve of all rows has only the times that the curves of all groups have.")
     if len(drawn) > 1:
-        notes += _describe_log_rank(rows[drawn, :, :-1], rule.min_cell * len(by_site) if is_coarse else 0)
+        test = _describe_log_rank(rows[drawn, :, :-1], rule.min_cell * len(by_site) if is_coarse else 0)
+        if test and settings.times:
+            test.append(
+                f"The test ends at {grid[-1]:g}, the last of `times`, and ignores later events. To test the whole"
+                " follow-up, remove `times` from [study]."
+            )
+        notes += test
     withheld = (
         "The size of this group is withheld in the cohort's table, and its curve would reveal it. If a few rows have"
         " another or no category, leave them out with `rows` in [task]."

@@ -171,3 +171,45 @@ def test_real_processes_with_secure_aggregation_equal_statsmodels(monkeypatch):
     assert call(monkeypatch, "run", "recipe.toml", "--workers", 3, "--out", "run") == 0
     assert_coefficients(table.by_statsmodels())
     assert sorted(read_study(Path("run")).sites.values()) == list(SITES)
+
+
+def change(expression, sites=SITES):
+    for site in sites:
+        pl.read_csv(f"{site}.csv").with_columns(expression).write_csv(f"{site}.csv")
+
+
+def fit(monkeypatch):
+    assert call(monkeypatch, "run", "recipe.toml", "--out", "run") == 0
+    return json.loads(Path("run/run.json").read_text())
+
+
+def test_listed_codes_are_categories(monkeypatch):
+    table = write(task={"categories": {"ward": ["1", "2", "3"]}})
+    change(pl.col("ward").replace_strict({"a": 1, "b": 2, "c": 3}))
+    fit(monkeypatch)
+    assert_coefficients(table.by_statsmodels())
+
+
+def test_files_with_different_units_get_a_warning(monkeypatch, capsys):
+    write()
+    change(pl.format("{} mg/dL", pl.col("age").round(1)), SITES[:2])
+    change(pl.format("{} umol/L", pl.col("age").round(1)), SITES[2:])
+    (warning,) = fit(monkeypatch)["data_warnings"]
+    assert "`mg/dL` in one file and `umol/L` in another" in warning
+    assert "umol/L" in capsys.readouterr().out
+
+
+def test_a_missing_category_gets_the_average_of_the_finite_effects(monkeypatch, capsys):
+    write()
+    change(pl.when(ward="c").then(pl.lit("no")).otherwise("y").alias("y"))
+    fit(monkeypatch)
+    Path("new.txt").write_text("age,year,ward\n55,2017,a\n55,2017,\n55,2017,b\n")
+    a, missing, b = predict(monkeypatch, capsys, "new.txt")[0]["event_probability"]
+    assert min(a, b) < missing < max(a, b)
+
+
+def test_deaths_per_time_are_not_called_overdispersed_and_the_log_rank_test_names_its_end(monkeypatch):
+    write("cox", program={"family": "poisson"}, study={"times": [5, 10], "curves_by": "ward"})
+    assert "Overdispersion" not in str(fit(monkeypatch)["regression"]["warnings"])
+    assert read_study(Path("run")).regression.dispersion > 1.5
+    assert "The test ends at 10," in Path("run/study.json").read_text()

@@ -146,11 +146,13 @@ async def agree_as_server(
     address: str,
     log: Log,
     on_listening: Callable[[int], None],
+    _keep_warning: Log = lambda text: None,
 ) -> tuple[Recipe, str]:
     """Agree on the task's columns with the clients; return the completed recipe, and the address with its port.
 
     Args:
         run: function that runs a recipe as `quorate.runs.federation.server.run_server` does.
+        _keep_warning: receives each difference between the clients' data that was not corrected.
 
     Raises:
         QuorateError: if the data of the clients don't fit together.
@@ -198,6 +200,8 @@ async def agree_as_server(
         async with sites.listening(address):
             if await sites.run_data_comparison(columns, counts, wanted):
                 break
+    for warning in sites.differences:
+        _keep_warning(warning)
     for note in notes:
         log(Problem(note))
     try:
@@ -285,6 +289,7 @@ class _Sites:
 
     Args:
         comparison: the number of the last comparison of each client's data with the others'.
+        differences: the warnings of that comparison.
     """
 
     def __init__(self, recipe: Recipe, identity: ServerIdentity, log: Log) -> None:
@@ -293,6 +298,7 @@ class _Sites:
         self._columns: dict[int, list[SharedColumn]] = {}
         self._compared = dict[int, Compared | None]()
         self._asked = Counter[int]()
+        self.differences = list[str]()
         self._answer, self._changed, self.comparison = Answer(state="wait"), asyncio.Event(), 0
 
     @property
@@ -370,6 +376,7 @@ class _Sites:
         self.comparison += 1
         self._compared.clear()
         self._asked.clear()
+        self.differences.clear()
         task = {
             "comparison": self.comparison,
             "mixed": find_mixed_kind_columns(self._columns.values()),
@@ -378,11 +385,13 @@ class _Sites:
         self._answer = Answer(state="wait", task=task)
         await self._wait_for_clients(self._compared, wanted)
         ended = [number for number, each in self._compared.items() if each is not None and each.ends]
-        for number, each in self._compared.items():
+        for number, each in sorted(self._compared.items()):
             if each is not None and each.why:
                 name = self._identity.registry.clients[number].name
                 more = "; it can join again with corrected data" if each.ends else ""
-                self._log(Problem(f"the data of client `{name}` ({number}) may not fit the others': {each.why}{more}"))
+                difference = f"the data of client `{name}` ({number}) may not fit the others': {each.why}"
+                self.differences.append(difference)
+                self._log(Problem(difference + more))
         for number in ended:
             self._columns.pop(number, None)
         return not ended

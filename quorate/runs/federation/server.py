@@ -209,11 +209,14 @@ async def run_server(
         list_auditors(recipe)  # or say now that the recipe names none
     if not is_settled(recipe) and not (where / "run.json").exists():
         recipe = recipe.with_task(agreed_task_settings(inherit_settings(recipe)))
+    differences = list[str]()
     if not is_settled(recipe):
         if (where / "run.json").exists():
             recipe = recipe.with_task(agreed_task_settings(run_folder.read_run_recipe(where)))
         else:
-            recipe, address = await agree_as_server(run_server, recipe, identity, address, log, on_listening)
+            recipe, address = await agree_as_server(
+                run_server, recipe, identity, address, log, on_listening, differences.append
+            )
             on_listening = _ignore_port
     if (where / "run.json").exists():
         recipe = run_folder.with_original_loading(recipe, where)
@@ -238,6 +241,8 @@ async def run_server(
     if audited:
         require_data(training, recipe.workers)
     if not (where / "run.json").exists():
+        if differences:
+            facts |= {key: [*facts.get(key, ()), *differences] for key in ("data_notes", "data_warnings")}
         run_folder.create(where, recipe, ENGINE, recipe.workers, data, facts | {"batching": "exact"})
     with run_folder.hold_while_running(where, {"data": str(data.resolve()) if data else None}):
         run = OpenRun(where, recipe, recipe.workers, lambda: training, progress, log, finishing=FINISHING)

@@ -85,6 +85,7 @@ class Regression(Federated):
         if study is None or study.regression is None:
             return []
         lines = describe(study.regression)
+        lines += [f"warning: {each}" for each in facts.get("data_warnings", ())]
         shown = [each for each in study.validations if each.design != "apparent"] or study.validations
         for validation in shown:
             lines += describe_validation(validation, study.sites if len(study.sites) > 1 else None)

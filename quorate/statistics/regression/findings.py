@@ -12,6 +12,7 @@ from quorate.statistics.regression.fit import Fit, describe_missing, format_coun
 from quorate.statistics.regression.inference import Inference
 from quorate.statistics.regression.labels import Labels, list_names
 from quorate.statistics.regression.problem import count_levels
+from quorate.tasks.columns.encoding import MOST_CATEGORIES
 
 _ROWS_PER_TERM = 10  # Peduzzi et al., Journal of Clinical Epidemiology 49(12), 1996
 _FEW_GROUPS = 30
@@ -26,6 +27,7 @@ def collect_warnings(fit: Fit, inference: Inference, labels: Labels, min_cell: i
     """
     return [
         *_check_maximum(fit, inference, labels, min_cell),
+        *_check_repeated_people(fit),
         *_check_rows(fit, labels, min_cell),
         *_check_terms(fit, labels),
         *_check_categories(fit, labels),
@@ -87,6 +89,23 @@ def _describe_one_sided_levels(fit: Fit, labels: Labels, min_cell: int) -> Itera
                 name = f"{labels.name_variable(factor.predictor)}[{labels.name_level(factor.predictor, level)}]"
                 role = ", the reference," * (level == labels.find_reference(factor))
                 yield f"{'Every' if total > 0.5 else 'No'} row with `{name}`{role} has an event."
+
+
+def _check_repeated_people(fit: Fit) -> Iterator[str]:
+    """Yield warnings if some people have several rows, which the model does not allow for."""
+    problem = fit.model.problem
+    if fit.count("people") >= problem.rows:
+        return
+    if problem.design.family == "cox":
+        yield (
+            "Some people have several rows, and each row is at risk from time 0. If the rows are successive periods"
+            " of one follow-up, with a start and a stop, the hazard ratios are wrong: entry times are not supported."
+        )
+    if not problem.design.schema.has_groups:
+        yield (
+            "By the sites' rule `person`, some people have several rows. The rows are treated as independent, so"
+            ' intervals may be too narrow. For cluster-robust ones, write group = "..." with that column in [task].'
+        )
 
 
 def _check_rows(fit: Fit, labels: Labels, min_cell: int) -> Iterator[str]:
@@ -157,9 +176,9 @@ def _check_categories(fit: Fit, labels: Labels) -> Iterator[str]:
             yield f"{cause}, so the reference is `{name}[{used}]` instead."
         if other in levels:
             yield (
-                f"`{name}[{labels.name_level(factor.predictor, other)}]` joins the categories that are too rare to have"
-                f" a term, or to be named by a site. To choose the categories, list them as `{name} = [...]` below"
-                " [task.categories]."
+                f"`{name}[{labels.name_level(factor.predictor, other)}]` joins the categories that are not among the"
+                f" {MOST_CATEGORIES} most frequent, too rare to be named by a site, or missing from the recipe's list."
+                f" To choose the categories, list them as `{name} = [...]` below [task.categories]."
             )
     if empty:
         yield f"No complete row has these categories, so they have no estimate: {labels.list_terms(empty)}."
@@ -182,6 +201,8 @@ def _check_uncertainty(fit: Fit, inference: Inference, min_cell: int) -> Iterato
         )
     if design.schema.has_groups and (groups := fit.count("people")) < max(_FEW_GROUPS, 2 * terms):
         yield f"There are only {format_count(groups, min_cell)} groups, so robust standard errors may be too small."
+    if design.schema.event is not None:  # Pearson's statistic then reflects the short times alone
+        return
     dispersion, df = inference.dispersion, inference.residual_df
     if dispersion is not None and dispersion > 1.1 and chdtrc(df, dispersion * df) < 0.01:
         effect = f"Standard errors are too small, by a factor of about {dispersion**0.5:.2f}"

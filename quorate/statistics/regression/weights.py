@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from quorate.statistics.regression.fit import FittedModel
+from quorate.statistics.regression.fit import FittedModel, is_one_sided
 from quorate.statistics.regression.problem import count_levels
 from quorate.tasks.records import Floats
 
@@ -17,6 +17,7 @@ def compute_parameters(model: FittedModel, widths: Sequence[int]) -> Floats:
     """Return the flat weights and biases of the model that `quorate.tasks.tabular.regression_task` builds.
 
     The weights of a column's categories have the mean 0, so that a row with none of them gets their average effect.
+    Without `ridge`, the average omits categories with a single outcome, because their effects diverge.
 
     Args:
         widths: The number of inputs of each predictor. A number is the first of its inputs.
@@ -30,7 +31,11 @@ def compute_parameters(model: FittedModel, widths: Sequence[int]) -> Floats:
         if factor.predictor >= 0:
             levels = count_levels(model.problem.products, factor)
             effects = np.array([coefficients[factor.columns[each]] if each in factor.columns else 0 for each in levels])
-            mean = np.average(effects, weights=[rows for rows, _ in levels.values()])
+            sizes = np.array([rows for rows, _ in levels.values()])
+            is_finite = np.array([not is_one_sided(design, *each) for each in levels.values()])
+            if is_finite.any() and not design.settings.ridge:
+                sizes = sizes * is_finite
+            mean = np.average(effects, weights=sizes)
             weights[starts[factor.predictor] + np.array(list(levels))] = effects - mean
             bias += mean
             own = weights[starts[factor.predictor] :]

@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import combinations
 from pathlib import Path
 from typing import Any
 
 import polars as pl
 from pydantic import BaseModel
 
+from quorate.core.log import Problem
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.codes import is_singular_and_plural
 from quorate.tasks.columns.encoding import Feature
@@ -79,6 +81,34 @@ class TrainedColumns(BaseModel):
     def _get_unit(self, name: str) -> str:
         units = ByName(self.units)
         return units[name] if units.has(name) else ""
+
+
+def warn_of_mixed_units(
+    parts: Sequence[Column], settings: Sequence[Mapping[str, ColumnSettings]], site: str
+) -> list[str]:
+    """Return a warning if the files of one table have a column in different units.
+
+    Args:
+        parts: The column of each file.
+        settings: The settings with which each file was read.
+    """
+    name = parts[0].name
+    readings = list[tuple[str, ColumnSettings]]()
+    for column, known in zip(parts, map(ByName, settings), strict=True):
+        reading = column._written_unit, known[name] if known.has(name) else ColumnSettings()
+        if reading not in readings:
+            readings.append(reading)
+    for (written, own), (other_written, other) in combinations(readings, 2):
+        unit = _find_unit(written, own, other)
+        other_unit = _find_unit(other_written, other, own)
+        if unit and other_unit and not _is_same_unit(unit, other_unit):
+            setting = setting_hint("factor = ...", name, f"a {site} in a folder for the files with one unit")
+            text = (
+                f"`{name}` has the unit {excerpt(unit)} in one file and {excerpt(other_unit)} in another, and units"
+                f" are not converted; convert the values, or {setting}"
+            )
+            return [Problem(text)]
+    return []
 
 
 def _find_unit(written: str, own: ColumnSettings, other: ColumnSettings) -> str:

@@ -199,7 +199,8 @@ def _compare_numbers(
         factor = estimate_unit_factor((low, middle, high), (their_low, their_middle, their_high))
         if factor is not None:
             is_unit = max(factor, 1 / factor) >= OTHER_UNIT
-            hint = setting_hint(f"factor = {_format_conversion_factor(1 / factor)}", name, where)
+            hint = f"the others' values are about {_format_two_digits(1 / factor)} times yours; if the unit differs, "
+            hint += setting_hint("the exact conversion as factor = ...", name, where)
             yield Difference(public, problem, hint, "unlikely" if is_unit else "odd")
     yield from _find_sentinel_value(exact, numbers, where)
     values, rows = np.unique(numbers, return_counts=True)
@@ -268,12 +269,6 @@ def _compare_missing_rate(
             setting_hint('missing = ["..."], with the cells that mean a missing value,', agreed.name, where),
             "odd",
         )
-
-
-def _format_conversion_factor(factor: float) -> str:
-    """Format a unit conversion factor, snapped to a power of ten if it is close to one."""
-    power = 10.0 ** round(float(np.log10(factor)))
-    return _format_two_digits(power if 0.6 < factor / power < 1.6 else factor)
 
 
 def _format_two_digits(number: float) -> str:

@@ -109,7 +109,10 @@ def _read_parquet(path: Path, is_code: Callable[[str], bool]) -> Table:
         else _parquet_column_to_cells(each)
         for name, each in found.items()
     }
-    return Table(path, ByName(columns), lambda row: row + 1, ".")
+    table = Table(path, ByName(columns), lambda row: row + 1, ".")
+    if any(each.dtype in (pl.Duration, pl.Time) for each in found.values()):
+        table.notes.append("read durations and times of day as numbers of days")
+    return table
 
 
 def read_nested(path: Path) -> pl.DataFrame:
@@ -179,10 +182,14 @@ def _count_text_bytes(column: pl.Series) -> int:
 
 
 def _parquet_column_to_cells(column: pl.Series) -> Cells:
-    """Convert a typed Parquet column to `Cells`: numbers, dates or text."""
+    """Convert a typed Parquet column to `Cells`: numbers, dates or text. Durations and times become days."""
     empty = pl.Series(dtype=pl.String).clear(len(column))
     if column.dtype.is_numeric():
         return Cells(empty, column.cast(pl.Float64).fill_nan(None))
+    if column.dtype == pl.Duration:
+        return Cells(empty, column.dt.total_microseconds() / 86_400_000_000)
+    if column.dtype == pl.Time:  # stored as nanoseconds since midnight
+        return Cells(empty, column.to_physical() / 86_400_000_000_000)
     if column.dtype.is_temporal():
         days = column.cast(pl.Datetime("us")).cast(pl.Int64) / 86_400_000_000
         return Cells(empty, None, days)

@@ -101,7 +101,8 @@ def disclose_columns(
     kinds[target] = _find_target_kind(columns[target], given.has(target))
     unknown = sum(kind == "category" and not given.has(name) for name, kind in kinds.items())
     for name, kind in kinds.items():
-        if kind == "category" and given.has(name):
+        has_codes = kind == "number" and name != target
+        if (kind == "category" or has_codes) and given.has(name):
             found.append(SharedColumn(name=name, kind="category", categories=tuple(sorted(given[name]))))
         elif kind == "category":
             counts = as_text(columns[name]).drop_nulls().rename("name").value_counts()

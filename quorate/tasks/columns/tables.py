@@ -17,7 +17,7 @@ from torch import Tensor
 from quorate.core.errors import DataError
 from quorate.tasks.columns import MISSING, ByName, Table, normalize_name
 from quorate.tasks.columns._notes import FileNote, HeaderNote
-from quorate.tasks.columns._trained import TrainedColumns
+from quorate.tasks.columns._trained import TrainedColumns, warn_of_mixed_units
 from quorate.tasks.columns.files import clean_codes, read, report_failures
 from quorate.tasks.columns.kinds import Column, parse_columns
 from quorate.tasks.columns.permission import get_table_gate
@@ -178,6 +178,9 @@ def read_rows(
     files = pl.Series(np.repeat(np.arange(len(parts)), lengths))
     first = parts[0]
     whole = first if len(parts) == 1 else ByName({name: _concatenate_column(name, parts, paths) for name in first})
+    if len(parts) > 1:
+        for name in first:
+            notes += warn_of_mixed_units([part[name] for part in parts], [each.settings for each in mappings], site)
     return Rows(whole, files, notes)
 
 

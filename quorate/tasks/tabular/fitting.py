@@ -12,7 +12,15 @@ import polars as pl
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns._notes import CountNote
-from quorate.tasks.columns.encoding import FEW, HOLDS, Feature, build_classes, fit_input_feature, fit_target_feature
+from quorate.tasks.columns.encoding import (
+    FEW,
+    HOLDS,
+    Feature,
+    as_text,
+    build_classes,
+    fit_input_feature,
+    fit_target_feature,
+)
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint
 from quorate.tasks.records import Integers
@@ -45,6 +53,8 @@ def fit_features(
     positions, found = None if rows is None else pl.Series(rows).cast(pl.get_index_type()), list[Feature]()
     for column in roles.list_predictors(columns):
         column = column.with_categories(given[column.name]) if column.name in given else column
+        if column.name in given and column.kind == "number":
+            column = replace(column, kind="category", values=as_text(column))
         if positions is not None and column.kind in ("number", "date", "category"):
             column = replace(column, values=column.values.gather(positions))
         if (feature := fit_input_feature(column)) is None:

@@ -146,7 +146,11 @@ def _judge_features(rows: Selection, roles: Roles, given: Sequence[Feature], is_
     outcome = _site_checks.apply_own_conditions(table[roles.target], roles.conditions)
     target = fit_target(ByName({**table, table.resolve_name(roles.target): outcome}), roles)
     _site_checks.require_target(table, target, roles.conditions)
-    return fit_features(table, roles, target, None, is_linear)
+    features = fit_features(table, roles, target, None, is_linear)
+    for each in features[:-1]:
+        if each.kind == "category" and table[each.name].kind == "number":  # the recipe lists its codes
+            _site_checks.require_few_levels(gate, table[each.name])
+    return features
 
 
 def _require_complete_rows(train: Part, roles: Roles, given: Sequence[Feature]) -> None:

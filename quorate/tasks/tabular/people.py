@@ -107,7 +107,21 @@ def warn_of_repeated_ids(rows: Selection, tested: Selection | None, roles: Roles
             ids = as_text(tested.columns[name])
             if shared := int(ids.is_in(as_text(column).implode()).sum()):
                 found.append(Problem(f"`{name}` repeats: {shared:,} test rows have a value that `file` has; {advice}"))
-    return found[:3]
+    return [*_warn_of_people_as_owners(rows, tested, roles), *found[:3]]
+
+
+def _warn_of_people_as_owners(rows: Selection, tested: Selection | None, roles: Roles) -> list[str]:
+    """Return a warning if each owner seems to be one person, whose rows are divided into training and test data."""
+    if tested is not None or not roles.owner or not _has_person_id_name(rows.columns[roles.owner]):
+        return []
+    if not _FEW_PEOPLE <= len(np.unique(rows.owner)) < len(rows):
+        return []
+    text = (
+        f"each `{roles.owner}` has rows in both the training and the test data. If it identifies people, results are"
+        f" too good for new people; to test on those, write group = {json.dumps(roles.owner, ensure_ascii=False)} in"
+        " [task] instead of `owner`"
+    )
+    return [Problem(text)]
 
 
 def _is_row_counter(column: Column) -> bool:

@@ -297,5 +297,6 @@ def _require_kinds(columns: ByName[Column], roles: Roles) -> None:
     if negative := int((time.values < 0).sum()):
         raise DataError(
             f"`time` can't be negative, but `{time.name}` is negative in {negative:,} rows",
-            "correct them, or " + setting_hint('missing = ["-1"]', time.name, "site.toml"),
+            "correct them; if they stand for missing values, "
+            + setting_hint('missing = ["..."]', time.name, "site.toml"),
         )

@@ -84,10 +84,19 @@ def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again
         write_table(tmp_path / f"s{number}", number, factor=1000 if number == 2 else 1)
     error, results, log = asyncio.run(asyncio.wait_for(main(), 100))
     assert "don't fit the others': your `age` has a median of 5" in error.problem
-    assert "write factor = 0.001 below [columns.age] in site.toml" in error.hint
+    assert "factor = ... below [columns.age] in site.toml" in error.hint
     assert "client `c2` (2) may not fit the others': `age` has a different scale" in "".join(log)
     assert results[-1]["steps"] == 20
+    assert "data_warnings" not in json.loads((tmp_path / "run" / "run.json").read_text())
     model = quorate.load(tmp_path / "run").model  # without the sites' data
     assert model(torch.zeros(4, 5)).shape == (4, 2)
     (age, *_) = read_run_recipe(tmp_path / "run").tables["task"]["features"]
     assert (age["center"], age["scale"]) == (pytest.approx(50, abs=3), pytest.approx(20, abs=4))
+
+
+def test_the_run_keeps_the_differences_with_which_a_site_took_part(tmp_path, identities):
+    for number in range(3):
+        write_table(tmp_path / f"s{number}", number, factor=2.2 if number == 2 else 1)
+    federated(tmp_path, identities, table_recipe(tmp_path))
+    warnings = json.loads((tmp_path / "run" / "run.json").read_text())["data_warnings"]
+    assert "the data of client `c2` (2) may not fit the others': `age` has a different scale" in warnings

@@ -1,5 +1,7 @@
 """What goes wrong in a regression is reported, and the other estimates stay right."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -120,3 +122,15 @@ def test_an_exact_fit_has_no_standard_errors():
     assert found.coefficients[1].estimate == pytest.approx(2)
     assert set(column(found, "std_error")) == {None}
     assert find_warning(found, "No standard errors")
+
+
+def test_cox_regression_says_that_all_rows_of_a_person_begin_at_time_0():
+    assert "at risk from time 0" in find_warning(simulate("cox", repeats=2).regress(), "Some people")
+    assert not simulate("cox").regress().warnings
+
+
+def test_repeated_people_without_groups_are_reported(monkeypatch):
+    table = simulate("linear", repeats=4)
+    assert not table.regress().warnings
+    monkeypatch.setattr(type(table), "schema", replace(table.schema, has_groups=False))
+    assert "too narrow" in find_warning(table.regress(), "By the sites' rule")

@@ -45,13 +45,12 @@ def test_similar_sites_get_no_deviation_warnings():
     assert found(site(0, 40)) == []
 
 
-@pytest.mark.parametrize(
-    ("name", "factor", "text"), [("age", 10, "factor = 0.1"), ("dose", 1000, "factor = 0.001"), ("dose", 0.01, "100")]
-)
-def test_another_unit_is_named_with_a_hint(name, factor, text):
+@pytest.mark.parametrize(("name", "factor"), [("age", 10), ("dose", 12), ("dose", 1000), ("dose", 0.01)])
+def test_another_unit_is_named_with_a_hint(name, factor):
     (each,) = found(site(0, **{name: lambda values: values * factor}))
     assert each.how == "unlikely"
-    assert text in each.hint
+    assert float(each.hint.split("about ")[1].split()[0]) == pytest.approx(1 / factor, rel=0.15)
+    assert "exact conversion as factor = ..." in each.hint
     assert each.hint.endswith(f"below [columns.{name}] in site.toml")
     assert each.public == f"`{name}` has a different scale"
     if name == "age":

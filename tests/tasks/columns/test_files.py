@@ -234,3 +234,12 @@ def test_a_missing_column_is_explained_by_the_missing_header(tmp_path):
     (tmp_path / "a.csv").write_text("5,y\n1,2\n3,4\n")
     with pytest.raises(DataError, match=r"no column `y`: it has no header.*\n.*begin the file with a row"):
         read(tmp_path / "a.csv").columns["y"]
+
+
+@pytest.mark.parametrize("unit", ["ms", "us", "ns"])
+def test_durations_and_times_of_day_are_numbers_of_days(tmp_path, unit):
+    stay = pl.Series([datetime.timedelta(hours=36), None], dtype=pl.Duration(unit))
+    pl.DataFrame({"stay": stay, "at": [datetime.time(6), datetime.time(18)]}).write_parquet(tmp_path / "t.parquet")
+    table = read(tmp_path / "t.parquet")
+    assert cells(table) == {"stay": ["1.5", None], "at": ["0.25", "0.75"]}
+    assert "numbers of days" in table.notes[0]

@@ -51,3 +51,10 @@ def test_ids_that_repeat_are_named_unless_they_are_the_group(tmp_path, name, val
     frame = draw_patients(200, visits=4).drop("patient").with_columns(values.alias(name))
     assert [each.split(":")[0] for each in list_warnings(load(tmp_path, frame))] == [f"`{name}` repeats"] * warns
     assert not list_warnings(load(tmp_path, group=name))
+
+
+def test_owners_that_are_people_get_a_warning(tmp_path):
+    frame = draw_patients(200, visits=4)
+    (warning,) = list_warnings(load(tmp_path, frame, owner="patient"))
+    assert 'group = "patient" in [task] instead of `owner`' in warning
+    assert not list_warnings(load(tmp_path, frame.rename({"patient": "clinic"}), owner="clinic"))
