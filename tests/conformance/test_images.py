@@ -10,7 +10,7 @@ import torch
 from PIL import Image
 
 import quorate
-from quorate.core.errors import DataError, RecipeError, RunError
+from quorate.core.errors import DataError, RecipeError
 from quorate.runs.federation.agreement import fingerprints, require_common_scale
 from quorate.runs.federation.client import run_client
 from quorate.runs.recipe.recipe import resolve
@@ -268,10 +268,10 @@ def test_a_checkpoint_in_bfloat16_is_trained_in_float32(tmp_path, family, withou
     task = {"name": "images", "folder": "all", "test_folder": "all", "model": str(tmp_path / "base")}
     quorate.run(RECIPE | {"task": task}, data=tmp_path, out=tmp_path / "run")
     assert {each.dtype for each in quorate.load(tmp_path / "run").model.parameters()} == {torch.float32}
+    before = quorate.load(tmp_path / "run").predict(tmp_path / "all")
     path = tmp_path / "base" / "preprocessor_config.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"image_mean": [0.1, 0.2, 0.3]}))
-    with pytest.raises(RunError, match="or image processor"):
-        _ = quorate.load(tmp_path / "run").model
+    assert quorate.load(tmp_path / "run").predict(tmp_path / "all") == before  # the run has its own processor
 
 
 def test_sites_of_version_0_3_are_refused_only_if_they_would_prepare_images_in_another_way(tmp_path):

@@ -31,7 +31,7 @@ from quorate.training.embedding_training import SparseTraining, look_up_rows
 from tests.commands import call
 from tests.runs.device_runs import ALL_CASES, FEDERATED, QUICK, SYNCHRONOUS, resolve
 from tests.runs.model.samples import write_bert, write_resnet
-from tests.runs.test_devices import OWN_PROGRAMS, SCRIPT, TASKS
+from tests.runs.small_tasks import OWN_PROGRAMS, SCRIPT, TASKS
 from tests.tasks.data_gate.task_files import write_task_files
 from tests.tasks.language.models import tiny
 from tests.tasks.vertical.parties import PARTIES, write_tables

@@ -4,6 +4,7 @@ The model has BatchNorm, dropout, and frozen and tied parameters. `QUORATE_ALL_C
 """
 
 import os
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -45,7 +46,9 @@ def compare(run, name, settings=None, **changes):
     for line in read_rounds(run):
         reference.run_round(line["accepted"])
     assert reference.round == tables["program"]["rounds"]
-    assert_same_model(run, reference.x)
+    is_personal = name in ("fed_per", "fed_rep", "local_only") or changes.get("buffers") == {"name": "local"}
+    with pytest.warns(UserWarning, match="are untrained") if is_personal else nullcontext():
+        assert_same_model(run, reference.x)
     for client in range(len(SIZES)):
         assert_same_model(run, reference.client_model(client), client)
 
