@@ -26,7 +26,8 @@ def data(
     file: Annotated[
         Path,
         typer.Argument(
-            help="`.csv`, `.tsv`, `.xlsx`, `.xls`, `.ods` or `.parquet`; with --model, any file of `language_model`."
+            help="`.csv`, `.tsv`, `.xlsx`, `.xls`, `.ods`, `.parquet`, `.dta`, `.sav`, `.zsav`, `.sas7bdat` or `.xpt`;"
+            " with --model, any file of `language_model`."
         ),
     ],
     write: Annotated[

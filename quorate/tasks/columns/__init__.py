@@ -1,4 +1,4 @@
-"""Reads real-world tables (text files, workbooks and Parquet), and infers the type of each column.
+"""Reads real-world tables (text, workbooks, Parquet, Stata, SPSS and SAS), and infers the type of each column.
 
 `read` returns the cells of a file, without titles and totals. `kinds` infers a column's type from all of its rows. Both
 reject ambiguous input, and name the row, the column and the fix. `encoding` converts columns to model inputs.
@@ -7,7 +7,7 @@ reject ambiguous input, and name the row, the column and the fix. `encoding` con
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeVar
@@ -17,6 +17,7 @@ from torch import Tensor
 
 from quorate.core._library_versions import require_supported
 from quorate.core.errors import DataError, suggestion
+from quorate.tasks.columns._variables import Variable
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers.tables import normalize_name as normalize_name
 
@@ -29,6 +30,7 @@ MISSING = (
 """A regular expression for the common ways to write a missing value."""
 UNCOMPUTED = "(formula without a value)"
 """The text of a cell whose formula no spreadsheet program has computed."""
+_MOST_DAYS = 95_000_000  # from 1970; polars panics when it formats a date that is much further away
 
 
 T = TypeVar("T")
@@ -128,7 +130,8 @@ class Cells:
             shown = self.numbers.cast(pl.String)
             text = text.fill_null(pl.select(pl.when(is_whole).then(whole.cast(pl.String)).otherwise(shown)).to_series())
         if self.dates is not None:
-            text = text.fill_null(self.dates.cast(pl.Int32, strict=False).cast(pl.Date).cast(pl.String))
+            days = self.dates.clip(-_MOST_DAYS, _MOST_DAYS)
+            text = text.fill_null(days.cast(pl.Int32, strict=False).cast(pl.Date).cast(pl.String))
         return text
 
 
@@ -152,6 +155,11 @@ class Table:
     point: str = ""
     notes: list[str] = field(default_factory=list)
     origins: Tensor | None = None
+    _variables: Mapping[str, Variable] = field(default_factory=dict, repr=False)
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values()))) if self.columns else 0
+
+    def _get_variable(self, name: str) -> Variable:
+        """Return what the file declares about a column."""
+        return self._variables.get(name) or Variable()

@@ -24,6 +24,7 @@ from quorate.core._library_versions import is_older
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
 from quorate.tasks.columns._notes import NO_HEADER
+from quorate.tasks.columns._truncation import require_complete
 from quorate.tasks.columns.layout import SAMPLE, find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_content, open_file
 from quorate.tasks.readers.expansion import require_gzip_expansion
@@ -44,8 +45,8 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
         names: the names of all columns, for a file that may have no header.
 
     Raises:
-        DataError: if the file can't be read, holds no table, exceeds the limits, or has a row with more cells than its
-            header.
+        DataError: if the file can't be read, holds no table, exceeds the limits, ends within a row, or has a row with
+            more cells than its header.
     """
     lines = count_lines(path)
     found, notes = _detect_encoding(path, encoding)
@@ -65,6 +66,7 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
             raise _header_too_long_error(path)
         require_rows(path, lines, len(header.names), separator, found)
         begin = header.first + int(bool(named))
+        require_complete(path, encoding, separator, len(header.names), begin)
         skipped = numbered[header.first][0] - 1 if header.first < len(numbered) else start.count("\n") + 1
         frame = _read_with_polars(path, found, separator, len(header.names), skipped)
         if frame is None:

@@ -45,7 +45,8 @@ def describe_column(column: Column) -> Described:
         text += f" and {len(counts) - _SHOWN} others" if len(counts) > _SHOWN else ""
     elif len(present):
         text = ", ".join(str(each)[:20] for each in present.head(_SHOWN - 1))
-    return Described(column.name, column.kind, text, len(column.values) - missing, column.note)
+    note = "; ".join(filter(None, (column._labels, *column._assumptions, column.note)))
+    return Described(column.name, column.kind, text, len(column.values) - missing, note)
 
 
 def site_file(columns: Iterable[Column], known: Mapping[str, ColumnSettings]) -> dict[str, Any]:
@@ -63,5 +64,8 @@ def site_file(columns: Iterable[Column], known: Mapping[str, ColumnSettings]) ->
 
 
 def format_day(days: float) -> str:
-    """Format a number of days since 1970 as an ISO date."""
-    return (date(1970, 1, 1) + timedelta(days=int(days))).isoformat()
+    """Format a number of days since 1970 as an ISO date, if it is within the years 1 to 9999."""
+    try:
+        return (date(1970, 1, 1) + timedelta(days=days // 1)).isoformat()
+    except (OverflowError, ValueError):
+        return "after 9999" if days > 0 else "before the year 1"

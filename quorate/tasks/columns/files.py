@@ -1,4 +1,4 @@
-"""Reads tables of all forms: text, workbooks and Parquet, one file or several with the same columns."""
+"""Reads tables of all forms: text, workbooks, Parquet, and the files of Stata, SPSS and SAS."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ import polars as pl
 
 from quorate.core import limits
 from quorate.core.errors import DataError
-from quorate.tasks.columns import MISSING, ByName, Cells, Table
+from quorate.tasks.columns import _MOST_DAYS, MISSING, ByName, Cells, Table
+from quorate.tasks.columns._readstat import FORMATS, read_labelled
+from quorate.tasks.columns._variables import Variable
 from quorate.tasks.columns.delimited import read_delimited
 from quorate.tasks.columns.layout import Locate, find_header, is_total
 from quorate.tasks.columns.parquet_footer import read_sizes
@@ -22,6 +24,8 @@ from quorate.tasks.columns.written import unambiguous_numbers
 from quorate.tasks.readers import DAMAGED, open_file, out_of_memory
 from quorate.tasks.readers.old_reading import is_old_reading
 
+_DECIMAL_DIGITS = 38  # the most that polars reads
+_LEFT_OUT = f"left out: lists, objects, binary values and decimals of over {_DECIMAL_DIGITS} digits are not read"
 _LAST = 5  # rows below a table, at most
 _MANY = 1 << 14  # rows that show whether a column has few different texts
 
@@ -80,12 +84,14 @@ def read_cells(
         return read_delimited(path, encoding, header)
     if path.suffix.lower() in SUFFIXES:
         return read_workbook(path, sheet, header, locate)
+    if path.suffix.lower() in FORMATS:
+        return read_labelled(path, encoding)
     return _read_parquet(path, is_code)
 
 
 def is_delimited(path: Path) -> bool:
     """Return whether a table is read as a file of text."""
-    return path.suffix.lower() not in (*SUFFIXES, ".parquet", ".pq")
+    return path.suffix.lower() not in (*SUFFIXES, *FORMATS, ".parquet", ".pq")
 
 
 def keep_table_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
@@ -109,7 +115,13 @@ def _read_parquet(path: Path, is_code: Callable[[str], bool]) -> Table:
         else _parquet_column_to_cells(each)
         for name, each in found.items()
     }
-    table = Table(path, ByName(columns), lambda row: row + 1, ".")
+    variables = dict[str, Variable]()
+    for name, each in found.items():
+        if each.dtype == pl.Binary:
+            variables[name] = Variable(notes=[_LEFT_OUT])
+        elif each.dtype.is_temporal() and int(columns[name].present().sum()) < each.count():
+            variables[name] = Variable(notes=["read dates or durations that stand for infinity as missing"])
+    table = Table(path, ByName(columns), lambda row: row + 1, ".", _variables=variables)
     if any(each.dtype in (pl.Duration, pl.Time) for each in found.values()):
         table.notes.append("read durations and times of day as numbers of days")
     return table
@@ -152,7 +164,15 @@ def _require_parquet_sizes(path: Path, file: BinaryIO) -> Mapping[str, pl.DataTy
     """Check a Parquet file's declared sizes against the limits, rewind it, and return its schema."""
     size, declared = file.seek(0, os.SEEK_END), read_sizes(path, file)
     limits.require_expansion(path, declared.decompressed, size)
-    schema = pl.read_parquet_schema(file)
+    # polars would panic at a time zone such as `+05:30`. Timestamps are stored in UTC, so the zone is not needed.
+    os.environ.setdefault("POLARS_IGNORE_TIMEZONE_PARSE_ERROR", "1")
+    try:
+        schema = pl.read_parquet_schema(file)
+    except pl.exceptions.PanicException as error:
+        raise DataError(
+            f"`{path}` is not a valid Parquet file, or has a type that polars lacks, such as Arrow's list view",
+            "save it again without such columns",
+        ) from error
     limits.require_table(path, declared.rows, len(schema))
     file.seek(0)
     return schema
@@ -161,14 +181,24 @@ def _require_parquet_sizes(path: Path, file: BinaryIO) -> Mapping[str, pl.DataTy
 def _read_columns(path: Path, file: BinaryIO) -> dict[str, pl.Series]:
     """Read a Parquet file's columns after checking the limits; nested and binary columns are returned as all null."""
     schema = _require_parquet_sizes(path, file)
-    plain = [place for place, dtype in enumerate(schema.values()) if not dtype.is_nested() and dtype != pl.Binary]
+    plain = [place for place, dtype in enumerate(schema.values()) if _is_plain(dtype)]
     if not plain:
         raise DataError(f"`{path}` has no column of numbers, dates or texts", "save the table with such columns")
     frame = pl.read_parquet(file) if len(plain) == len(schema) else pl.read_parquet(file, columns=plain)
     found = {each.name: each.alias("") for each in frame}  # polars would take a name like `^a$` for a pattern
+    found = {name: each.ext.storage() if hasattr(each.dtype, "ext_storage") else each for name, each in found.items()}
     limits.require_table(path, len(frame), len(schema), sum(map(_count_text_bytes, found.values())))
     empty = pl.Series(dtype=pl.Binary).clear(len(frame))
     return {name: found.get(name, empty) for name in schema}
+
+
+def _is_plain(dtype: pl.DataType) -> bool:
+    """Return whether a column of this type can be read as numbers, dates or texts."""
+    if hasattr(dtype, "ext_storage"):  # an extension type of Arrow, for which early versions of polars have no class
+        return _is_plain(dtype.ext_storage())
+    if isinstance(dtype, pl.Decimal):
+        return (dtype.precision or 0) <= _DECIMAL_DIGITS
+    return not dtype.is_nested() and dtype != pl.Binary
 
 
 def _count_text_bytes(column: pl.Series) -> int:
@@ -191,8 +221,8 @@ def _parquet_column_to_cells(column: pl.Series) -> Cells:
     if column.dtype == pl.Time:  # stored as nanoseconds since midnight
         return Cells(empty, column.to_physical() / 86_400_000_000_000)
     if column.dtype.is_temporal():
-        days = column.cast(pl.Datetime("us")).cast(pl.Int64) / 86_400_000_000
-        return Cells(empty, None, days)
+        days = column.cast(pl.Datetime("us"), strict=False).cast(pl.Int64) / 86_400_000_000
+        return Cells(empty, None, days.set((days.abs() > _MOST_DAYS).fill_null(False), None))
     if column.dtype == pl.Binary:
         return Cells(empty)
     return Cells(column.cast(pl.String))
@@ -201,7 +231,8 @@ def _parquet_column_to_cells(column: pl.Series) -> Cells:
 def _drop_non_data_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
     """Clean the cells; drop blank rows, repeated headers, trailing totals and notes, and empty unnamed columns."""
     cleaned = {
-        name: _clean_cells(table.columns.pop(name), is_code(name)) for name in list(table.columns)
+        name: _clean_cells(table.columns.pop(name), is_code(name) or bool(table._get_variable(name).labels))
+        for name in list(table.columns)
     }  # popped, because numbers stored as text take much memory
     present = {name: cells.present() for name, cells in cleaned.items()}
     columns = ByName[Cells](
@@ -220,6 +251,8 @@ def _drop_non_data_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
     notes, below = [*table.notes], 0
     last = [each.take(kept.tail(_LAST)) for each in columns.values()]
     last = [each if is_old_reading() else each.with_categories(("None", "none", "NONE")) for each in last]
+    if table.path.suffix.lower() in FORMATS:  # all rows are observations, also `Total hip replacement`
+        last = []
     for row in reversed(list(zip(*(each.as_text().to_list() for each in last), strict=True))):
         if below + 1 >= len(kept) or not is_total([cell or "" for cell in row]):
             break
@@ -231,7 +264,7 @@ def _drop_non_data_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
     if len(kept) < len(filled):
         columns = ByName({name: each.take(kept) for name, each in columns.items()})
     origins = None if table.origins is None else table.origins[kept.cast(pl.Int64).to_torch()]
-    return Table(table.path, columns, lambda row: table.place(int(kept[row])), table.point, notes, origins)
+    return replace(table, columns=columns, place=lambda row: table.place(int(kept[row])), notes=notes, origins=origins)
 
 
 def clean_codes(cells: Cells) -> Cells:

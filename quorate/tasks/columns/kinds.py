@@ -16,6 +16,10 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
+from quorate.tasks.columns._bounds import is_measured, list_bounds, replace_bounds, suggest_settings
+from quorate.tasks.columns._earlier_runs import began_before_0_5
+from quorate.tasks.columns._value_labels import apply_labels, format_labels
+from quorate.tasks.columns._variables import summarize_notes
 from quorate.tasks.columns.codes import has_codes, has_labelled_codes, is_singular_and_plural
 from quorate.tasks.columns.settings import ColumnSettings, Kind, suggest_values_setting
 from quorate.tasks.columns.spellings import is_category, merge_spellings
@@ -62,6 +66,10 @@ class Column:
     _written_unit: str = field(default="", repr=False, compare=False)
     _notation: str = field(default="", repr=False, compare=False)
     """The order of dates; or the decimal mark, followed by the thousands separator if the cells have one."""
+    _labels: str = field(default="", repr=False, compare=False)
+    """The file's variable label and first value labels, for its owner."""
+    _assumptions: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    """Notes on labels, formats and bounds, which the notes of the table summarize."""
 
     @property
     def is_empty(self) -> bool:
@@ -101,6 +109,8 @@ def parse_columns(
 ) -> ByName[Column]:
     """Infer each column's kind and parse its cells; return the columns by their shared names.
 
+    What was assumed about labels, formats and bounds is added to the table's notes.
+
     Args:
         settings: column settings by shared name; the kinds of all other columns are inferred from their cells.
         where: name of the settings file, for error hints.
@@ -128,6 +138,7 @@ def parse_columns(
             trained[name] if trained.has(name) else "",
         )
         found[name] = one.read(cells)
+    table.notes.extend(summarize_notes({name: each._assumptions for name, each in found.items()}))
     return found
 
 
@@ -185,7 +196,36 @@ class _Reader:
             listed = [*self.settings.not_missing, *(() if is_old_reading() else self.settings.values)]
             markers = cells.markers.set(cells.markers.is_in(listed).fill_null(False), None)
             cells = replace(cells.with_categories(listed), markers=markers)
-        return replace(self._parse_by_kind(cells), markers=cells.markers)
+        return replace(self._parse_with_metadata(cells), markers=cells.markers)
+
+    def _parse_with_metadata(self, cells: Cells) -> Column:
+        """Apply the file's value labels and the setting `bounds`, and parse the cells."""
+        variable = self.table._get_variable(self.source)
+        notes = list(variable.notes)
+        has_labels = False
+        if variable.labels and self.settings.kind != "ignore":
+            cells, has_labels, assumed = apply_labels(cells, variable.labels, self.settings, self._cell_error)
+            notes += assumed
+        if self.settings.bounds and (bounds := list_bounds(cells)):
+            cells = replace_bounds(cells, bounds, self.settings.bounds)
+            notes.append(f"replaced bounds by numbers, as `bounds` in {self.where} says")
+        if has_labels and self.settings.kind is None:
+            column = self._parse_texts(cells, exact=True)
+        else:
+            column = self._parse_by_kind(cells)
+        if self.settings.kind in ("ignore", "key"):
+            notes = []
+        labels = "; ".join(filter(None, (variable.title, format_labels(variable.labels))))
+        return replace(column, _labels=labels, _assumptions=tuple(notes))
+
+    def _refuse_bounds(self, cells: Cells, asked: bool) -> None:
+        """Refuse a cell such as `>90` among numbers; `asked` means that the settings declare numbers."""
+        if not asked and (self.settings.values or began_before_0_5()):
+            return
+        bounds = list_bounds(cells)
+        if bounds and (asked or is_measured(cells, bounds, FEW)):
+            row = cells.text.cast(pl.String).index_of(bounds[0]) or 0
+            raise self._cell_error(row, bounds[0], "is not a number, but a bound", suggest_settings(bounds[0]))
 
     def _require_computed(self, cells: Cells) -> None:
         """Refuse a column of a workbook in which a formula has no stored value."""
@@ -202,6 +242,8 @@ class _Reader:
     def _parse_by_kind(self, cells: Cells) -> Column:
         """Parse the cells as the declared kind or, without one, as the first that fits: numbers, dates, texts."""
         asked = self.settings.kind
+        if asked is None and self.settings.bounds and cells.present().any():
+            asked = "number"
         if self.settings.values:
             cells = Cells(self._map_values(cells.as_text()))
         text = cells.text
@@ -249,6 +291,7 @@ class _Reader:
         if text.null_count() == len(text):
             without = stored is None or not stored.is_not_null().any()
             return None if without or stored is None else self._make_number_or_key_column(stored, cells, "", "", asked)
+        self._refuse_bounds(cells, asked)
         if not asked and stored is None and not mostly_numbers(text):
             return None
         if not asked and not is_old_reading() and has_labelled_codes(text if stored is None else cells.as_text()):
@@ -295,6 +338,10 @@ class _Reader:
 
     def _make_number_or_key_column(self, values: pl.Series, cells: Cells, unit: str, note: str, asked: bool) -> Column:
         """Return a numeric column scaled by the `factor` setting, or a key column if the values are row identifiers."""
+        if not asked and not began_before_0_5() and values.is_infinite().any():
+            row = int(values.is_infinite().arg_true()[0])
+            cell = cells.as_text()[row]
+            raise self._cell_error(row, cell, "is not a finite number", f"missing = [{cell!r}]")
         if not asked and not unit and len(values) > FEW and _is_row_identifier(values, self.name):
             return self._make_column("key", cells.as_text(), "all are different")
         return replace(self._make_column("number", values * self.settings.factor, note, unit), exact=asked)
@@ -338,7 +385,7 @@ class _Reader:
             note += f"; years of two digits are {years[0]} to {years[-1]}"
         return replace(self._make_column("date", values, note), _notation=found.order if has_order else "")
 
-    def _parse_texts(self, cells: Cells) -> Column:
+    def _parse_texts(self, cells: Cells, exact: bool = False) -> Column:
         """Parse text cells as categories, or as free text or keys if most of them are distinct."""
         text = cells.text if cells.numbers is None and cells.dates is None else cells.as_text()
         names = text.drop_nulls().unique().cast(pl.String)
@@ -346,7 +393,7 @@ class _Reader:
             long = names.str.contains(r"\s\S+\s").mean()
             kind: Kind = "text" if float(long or 0) > 0.5 else "key"  # type: ignore[arg-type]
             return self._make_column(kind, text.cast(pl.String), "nearly all are different")
-        return self._parse_categories(cells, exact=False)
+        return self._parse_categories(cells, exact)
 
     def _parse_categories(self, cells: Cells, exact: bool) -> Column:
         """Parse the cells as categories, merging equivalent spellings.

@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from typing import Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, field_validator
+from pydantic import BaseModel, ConfigDict, Field, FiniteFloat, field_validator
 
 Kind = Literal["number", "category", "date", "text", "key", "ignore"]
 
@@ -31,6 +31,8 @@ class ColumnSettings(BaseModel):
         values: a mapping from this file's spellings to the shared values: `{Ja = "1", Nein = "0"}`.
         missing: cell texts that mean a missing value, such as "<5".
         not_missing: usual markers of a missing value that are categories in this column, such as "NA" or "null".
+        bounds: what cells such as `>90` count as: "limit", the number without its sign; or a number for each, before
+            `factor`: `{">90" = 95, "<0.5" = 0.25}`. None: among numbers, they are an error.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -45,11 +47,12 @@ class ColumnSettings(BaseModel):
     values: dict[str, str | int | float] = Field(default_factory=dict)
     missing: tuple[str, ...] = ()
     not_missing: tuple[str, ...] = ()
+    bounds: Literal["limit"] | dict[str, FiniteFloat] | None = None
 
-    @field_validator("missing", mode="before")
+    @field_validator("missing", "not_missing", mode="before")
     @classmethod
     def _accept_numbers(cls, given: Any) -> Any:
-        """Convert numbers in the `missing` list to strings before validation."""
+        """Convert numbers in a list of cells to strings before validation."""
         if not isinstance(given, list | tuple):
             return given
         return tuple(str(each) if type(each) in (int, float) else each for each in given)

@@ -19,7 +19,10 @@ from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.settings import ColumnSettings
 from quorate.tasks.data_gate.column_rules import SITE
 
-TABLE_SUFFIXES = (".csv", ".tsv", ".xlsx", ".xls", ".xlsm", ".xlsb", ".ods", ".parquet", ".pq")
+TABLE_SUFFIXES = (
+    *(".csv", ".tsv", ".xlsx", ".xls", ".xlsm", ".xlsb", ".ods", ".parquet", ".pq"),
+    *(".dta", ".sav", ".zsav", ".sas7bdat", ".xpt"),
+)
 
 
 def read_site_file(path: Path) -> dict[str, ColumnSettings]:

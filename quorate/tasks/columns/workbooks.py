@@ -103,7 +103,7 @@ def _read_sheet(path: Path, sheet: str) -> tuple[dict[str, Any], dict[int, list[
     arguments = json.dumps(
         {"sheet": sheet, "memory": memory, "seconds": seconds, "also_hidden": is_old_reading()}
     ).encode()
-    done = _run_script(path, arguments + b"\n" + content, seconds)
+    done = _run_script(path, arguments + b"\n" + content, seconds, _SCRIPT, _SMALLER)
     if done.returncode == -signal.SIGXCPU:
         raise DataError(f"`{path}` takes more than {seconds} seconds to read, too long for its size", _SMALLER)
     if done.returncode:
@@ -127,16 +127,16 @@ def _read_sheet(path: Path, sheet: str) -> tuple[dict[str, Any], dict[int, list[
     return facts, dict(lines)
 
 
-def _run_script(path: Path, given: bytes, seconds: int) -> subprocess.CompletedProcess[bytes]:
-    """Run the script that reads a workbook, and kill it if it hangs: a sleeping process never reaches its CPU limit."""
-    command = [sys.executable, "-P", str(_SCRIPT)]  # -P: modules in the script's folder must not shadow others
+def _run_script(path: Path, given: bytes, seconds: int, script: Path, hint: str) -> subprocess.CompletedProcess[bytes]:
+    """Run a script that reads a file, and kill it if it hangs: a sleeping process never reaches its CPU limit."""
+    command = [sys.executable, "-P", str(script)]  # -P: modules in the script's folder must not shadow others
     # Rust deadlocks if it has no memory for the backtrace of a failed allocation.
     environment = os.environ | {"RUST_BACKTRACE": "0", "RUST_LIB_BACKTRACE": "0"}
     ended, hangs, pipe = threading.Event(), threading.Event(), subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment) as process:
 
         def kill_if_hanging() -> None:
-            """Watch the process that reads the workbook; if it hangs, set `hangs` and kill the process."""
+            """Watch the process that reads the file; if it hangs, set `hangs` and kill the process."""
             if wait_for_hang(process.pid, limits.WORKBOOK_IDLE_SECONDS, _SLOWEST * seconds, ended):
                 hangs.set()
                 process.kill()
@@ -150,7 +150,7 @@ def _run_script(path: Path, given: bytes, seconds: int) -> subprocess.CompletedP
             process.kill()
         watcher.join()
     if hangs.is_set() and process.returncode:
-        raise DataError(f"`{path}` can't be read: the process that reads it stopped making progress", _SMALLER)
+        raise DataError(f"`{path}` can't be read: the process that reads it stopped making progress", hint)
     return subprocess.CompletedProcess(command, process.returncode, output, errors)
 
 

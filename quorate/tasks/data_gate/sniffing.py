@@ -13,13 +13,13 @@ from itertools import pairwise
 from pathlib import Path
 
 from quorate.tasks.data_gate.rules import fold_names
-from quorate.tasks.readers.lines import detect_encoding
+from quorate.tasks.readers.lines import _STATISTICAL, detect_encoding
 from quorate.tasks.readers.tables import SEPARATORS
 
 _SUFFIXES = (
     *(".csv", ".tsv", ".tab", ".psv", ".xlsx", ".xlsm", ".xlsb", ".xls", ".ods", ".parquet", ".pq"),
     *(".json", ".jsonl", ".ndjson", ".xml", ".arff", ".arrow", ".feather", ".orc", ".avro"),
-    *(".sav", ".dta", ".sas7bdat", ".xpt", ".rds", ".rdata", ".dbf", ".db", ".sqlite", ".sql"),
+    *(".sav", ".zsav", ".dta", ".sas7bdat", ".sas7bcat", ".xpt", ".rds", ".rdata", ".dbf", ".db", ".sqlite", ".sql"),
 )
 _BINARY_TABLE = re.compile(
     rb"PAR1|ARROW1|SQLite format|\xd0\xcf\x11\xe0|PK\x03\x04.{26}(\[Content_Types\]|mimetype|_rels/|xl/|docProps/)",
@@ -41,7 +41,7 @@ def holds_table(path: Path, known: Collection[str]) -> bool:
     if Path(path.name.lower().removesuffix(".gz")).suffix in _SUFFIXES:
         return True
     start = _read_start(path)
-    if _BINARY_TABLE.match(start):
+    if _BINARY_TABLE.match(start) or re.match(_STATISTICAL, start):
         return True
     text = start.decode(detect_encoding(start[:4]), "replace")
     if "\0" in text:

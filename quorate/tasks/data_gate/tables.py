@@ -26,6 +26,8 @@ from torch import Tensor
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
+from quorate.tasks.columns._truncation import require_complete
+from quorate.tasks.columns._value_labels import replace_codes
 from quorate.tasks.columns.delimited import count_lines, require_rows
 from quorate.tasks.columns.files import is_delimited, keep_table_rows, read_cells, report_failures
 from quorate.tasks.columns.layout import SAMPLE, Header, find_header, is_header_row, name_columns
@@ -132,12 +134,20 @@ def _filter_allowed_columns(gate: DataGate, rules: ColumnRules, table: Table) ->
             raise _refuse_table(rules, table.path, "names columns, and the table has no header")
         if len(names) == 1 and _may_be_several(names[0], table.columns[names[0]], rules.known):
             raise _refuse_table(rules, table.path, "names columns, and those of the table can't be told apart")
-    allowed, person = _choose_allowed_columns(gate, rules, table.path, names)
-    ids = None if person is None else table.columns[names[person]].as_text().to_list()
+    headings = [table._get_variable(name).raw_name or name for name in names]
+    allowed, person = _choose_allowed_columns(gate, rules, table.path, headings)
+    ids = None if person is None else _list_ids(rules, table, names[person])
     origins = _assign_origins(gate, rules, table.path, len(table), ids)
-    return replace(
-        table, columns=ByName({names[each]: table.columns[names[each]] for each in allowed}), origins=origins
-    )
+    columns = ByName({names[each]: table.columns[names[each]] for each in allowed})
+    variables = {name: each for name, each in table._variables.items() if name in columns}
+    return replace(table, columns=columns, origins=origins, _variables=variables)
+
+
+def _list_ids(rules: ColumnRules, table: Table, name: str) -> list[str | None]:
+    """Return the cells of the column of people. Labels replace codes, which Stata's `encode` numbers anew per file."""
+    labels = table._get_variable(name).labels
+    undescribed = {code: label for code, label in labels.items() if rules.read_person(code) == code}
+    return replace_codes(table.columns[name].as_text(), undescribed).to_list()
 
 
 def _may_be_several(heading: str, cells: Cells, known: Collection[str]) -> bool:
@@ -225,6 +235,7 @@ def _read_named_text(gate: DataGate, rules: ColumnRules, path: Path, encoding: s
     limits.require_columns(path, len(names))
     allowed, person = _choose_allowed_columns(gate, rules, path, names, encoding)
     require_rows(path, length, len(allowed), separator, opened_as)
+    require_complete(path, opened_as, separator, len(names), row + 1)
     lines, cells = _read_body(path, separator, row + 1, len(names), [*allowed, *([] if person is None else [person])])
     ids = None if person is None else [_list_readings(each)[0] for each in cells.pop()]
     notes = [f"left out the {row} lines above the header"] if any(map(any, top[int(bool(stated)) : row])) else []

@@ -26,7 +26,12 @@ _ENCODINGS = {
 }
 """Patterns for the first bytes of texts that are not UTF-8: a byte-order mark, or two wide ASCII characters."""
 _EXPORT = "open it, and export the table as CSV, or the text as plain text"
+_STATISTICAL = rb"<stata_dta>|[n-s][\x01\x02]\x01\0|\$FL[23]@|\0{12}\xc2\xea\x81|HEADER RECORD\*{7}LIB"
 _NO_TEXT = {
+    _STATISTICAL: (
+        "a file of Stata, SPSS or SAS",
+        "read it as a table, uncompressed and with its usual suffix: .dta, .sav, .sas7bdat or .xpt",
+    ),
     rb"PK\x03\x04": ("a zip archive or a workbook, such as .xlsx", _EXPORT),
     rb"\xd0\xcf\x11\xe0": ("an old workbook or document, such as .xls", _EXPORT),
     rb"\{\\rtf": ("rich text", _EXPORT),

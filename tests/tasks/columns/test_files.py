@@ -9,6 +9,7 @@ import xlsxwriter
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns.files import read
+from quorate.tasks.columns.tables import read_rows
 from quorate.tasks.data_gate import DataRules
 from quorate.tasks.data_gate.guard import guard_data
 from quorate.tasks.data_gate.tables import read_guarded
@@ -93,6 +94,34 @@ def test_a_workbook_has_texts_numbers_and_dates(tmp_path):
     assert found.notes[0] == "read the sheet `Data`, not `Notes`"
     with pytest.raises(DataError, match="no sheet `data2`"):
         read(path, sheet="data2")
+
+
+@pytest.mark.integration
+def test_unusual_parquet_types_are_read_or_left_out_with_a_note(tmp_path):
+    pa = pytest.importorskip("pyarrow")
+    columns = {
+        "decimal": pa.array([1, 2], pa.decimal128(5, 2)),
+        "half": pa.array([1.0, 2.0]).cast(pa.float16()),
+        "dictionary": pa.array([1, 2]).dictionary_encode(),
+        "zone": pa.array([86_400, 172_800], pa.timestamp("s", "+05:30")),
+        "extension": pa.array(["1", "2"], pa.json_() if hasattr(pl, "Extension") else pa.string()),
+        "until": pa.array([1, 2**31 - 1], pa.date32()),
+        "null": pa.nulls(2),
+        "map": pa.array([[("a", 1)], []], pa.map_(pa.string(), pa.int8())),
+        "long": pa.array([1, 2], pa.decimal256(76, 38)),
+    }
+    pytest.importorskip("pyarrow.parquet").write_table(pa.table(columns), tmp_path / "a.parquet")
+    rows = read_rows(tmp_path, "a.parquet")
+    assert [each.values.to_list() for each in rows.columns.values()] == [[1, 2]] * 5 + [[1, None]] + [[None, None]] * 3
+    assert [note.split(": ")[1] for note in rows.notes] == ["`until`", "`map`, `long`"]
+
+
+def test_infinity_is_refused_until_it_counts_as_missing(tmp_path):
+    pl.DataFrame({"ratio": [1.5, float("inf")]}).write_parquet(tmp_path / "a.parquet")
+    with pytest.raises(DataError, match="row 2 has `inf` as `ratio`"):
+        read_rows(tmp_path, "a.parquet")
+    (tmp_path / "site.toml").write_text('[columns.ratio]\nmissing = ["inf"]')
+    assert read_rows(tmp_path, "a.parquet").columns["ratio"].values.to_list() == [1.5, None]
 
 
 def test_a_parquet_file_keeps_its_types(tmp_path):

@@ -86,7 +86,7 @@ def test_each_format_is_read_from_each_kind_of_file(tmp_path, name, suffix):
     record, settings, expected = FORMATS[name]
     task = load(save(tmp_path / f"a{suffix}", [record] * 10), **settings)
     assert show(task.train) == expected
-    assert task.notes[0].startswith("read 10 records as ")
+    assert any(note.startswith("read 10 records as ") for note in task.notes)
 
 
 @pytest.mark.parametrize(

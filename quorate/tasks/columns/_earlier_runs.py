@@ -1,0 +1,12 @@
+"""Tells the checks that version 0.5 has added whether a table is read for a run that began without them."""
+
+from __future__ import annotations
+
+from quorate.tasks.data.split_options import get_split_options
+from quorate.tasks.readers.old_reading import is_old_reading
+
+
+def began_before_0_5() -> bool:
+    """Return whether the run whose task is being loaded began with version 0.4 or earlier."""
+    options = get_split_options()
+    return is_old_reading() or options.is_old or options.overrides_test
